@@ -20,13 +20,13 @@ from hypothesis import HealthCheck, settings
 from tests.support import needs, seeds
 
 _LONGEST = "test_run.py"
-"""The random plans of tests/sim."""
+"""The file that takes longest: the random plans of tests/sim."""
 
 # No database of past failures: the seed alone repeats a failure, on any machine.
 settings.register_profile(
     "default",
     database=None,
-    deadline=None,  # the shared machines of CI stall; pytest-timeout catches what hangs
+    deadline=None,  # Shared CI machines stall. pytest-timeout catches real hangs.
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
@@ -36,7 +36,7 @@ settings.load_profile(os.environ.get("KVNODE_PROFILE", "default"))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Offer a random order, which finds tests that depend on what ran before them."""
+    """Add `--shuffle`, which finds tests that depend on the tests that ran before them."""
     parser.addoption(
         "--shuffle",
         action="store_true",
@@ -46,29 +46,31 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Hand the seed to hypothesis before its own plugin reads the option."""
+    """Restore ignored signals, and pass the seed to Hypothesis before its plugin reads it."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        # A shell's background job: what tests start would ignore it too, and some are interrupted.
+        # A shell's background job ignores SIGINT. Child processes would inherit that, but some
+        # tests need to interrupt them.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN or hasattr(config, "workerinput"):
-        # Under nohup. What tests start hears it again, since no handler outlives an exec; the run
-        # itself, with its workers, still outlives its terminal.
+        # Under nohup, replace SIG_IGN with a handler that does nothing. The test run and its
+        # workers still survive a hangup, but child processes get the signal, because exec resets
+        # handlers.
         signal.signal(signal.SIGHUP, lambda *_: None)
     if config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(seeds.run_seed())
 
 
 class _Backwards(pytest.Dir):
-    """A folder whose tests are imported from the last to the first."""
+    """A directory whose test modules are imported in reverse order."""
 
     def collect(self) -> Iterable[pytest.Item | pytest.Collector]:
         return reversed([*super().collect()])
 
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
-    """Have every other worker begin at the end: what one of them compiles, the others only read.
+    """Make every second worker collect in reverse, so that workers reuse each other's bytecode.
 
-    In a fresh clone that is half of what it costs to begin.
+    In a fresh clone, compiling is half of the startup time.
     """
     is_odd = os.environ.get("PYTEST_XDIST_WORKER", "gw0")[-1] in "13579"
     return _Backwards.from_parent(parent, path=path) if is_odd else None
@@ -95,10 +97,10 @@ def _shuffled_position(item: pytest.Item) -> tuple[int, int]:
 
 
 def pytest_collection_finish() -> None:
-    """Keep the collector of garbage off what was collected: thousands of tests, which never die.
+    """Exclude the collected tests from garbage collection, and collect less often.
 
-    Going through them again and again took a fifth of the time of small tests, and looking for
-    garbage as often as is usual takes 3 % of a simulated cluster's.
+    Scanning thousands of long-lived test objects took a fifth of the time of small tests, and the
+    default thresholds cost a simulated cluster 3 % of its time.
     """
     gc.collect()
     gc.freeze()
@@ -106,7 +108,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_report_header() -> str:
-    """Say how to repeat this run."""
+    """Print the seed that repeats this run."""
     return f"seed: KVNODE_SEED={seeds.run_seed()} ({seeds.origin()})"
 
 
@@ -114,7 +116,7 @@ def pytest_report_header() -> str:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Print the seed with every failure; fail what had to run here and was skipped."""
+    """Print the seed with every failure, and fail a skipped test that is required to run here."""
     report = yield
     if report.skipped and isinstance(report.longrepr, tuple):
         reason = report.longrepr[2].removeprefix("Skipped: ")
@@ -144,11 +146,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture
 def seed(request: pytest.FixtureRequest) -> int:
-    """Return this test's own seed: the run's seed and the test's name decide it."""
+    """Return this test's seed, which is derived from the run's seed and the test's name."""
     return seeds.derive(seeds.run_seed(), request.node.nodeid)
 
 
 @pytest.fixture
 def rng(seed: int) -> random.Random:
-    """Return this test's own source of chance."""
+    """Return a random number generator with this test's seed."""
     return random.Random(seed)

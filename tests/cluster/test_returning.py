@@ -174,7 +174,7 @@ def excess(samples: Sequence[Sample]) -> float:
 
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("has_hints", [True, False], ids=["with hints", "without hints"])
-def test_replicas_converge_after_an_outage_with_and_without_hints(has_hints: bool) -> None:
+def test_replicas_converge_after_an_outage_of_one_node(has_hints: bool) -> None:
     settings = KEYSPACES + ("" if has_hints else "\n[limits]\nhint_bytes = 0\n")
     seconds = lasting(4, soak_s=300)
     load = Load(

@@ -93,7 +93,7 @@ class World:
 
     @property
     def admin(self) -> kvclient.Client:
-        """A client for the test's own questions, which no step uses for data."""
+        """A client for the test's own queries, which no step uses for data."""
         return self.clients.get("admin")
 
     def start_command(self, words: Sequence[object]) -> CommandProcess:
@@ -122,7 +122,7 @@ class World:
             time.sleep(min(0.02 + waited_s / 10, 0.3))
 
     def look_for_hints(self) -> None:
-        """End the calm if a fallback node has taken a write, as it may on a busy machine."""
+        """Mark the model as not calm if a fallback took a write, as it may on a busy machine."""
         now = time.time()
         if self.model.is_calm and any(map(self.layout.may_use_fallbacks, self.layout.keyspaces)):
             ledgers = self.caller.insist("listing hints", lambda: self.admin.hints()).values()

@@ -1,1 +1,1 @@
-"""The second tier of tests: full figures, run by hand; see tests/soak/__main__.py."""
+"""The soak: long, full-size test runs that are started by hand. See tests/soak/__main__.py."""

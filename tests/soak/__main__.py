@@ -1,11 +1,12 @@
-"""`python -m tests.soak [JOB ...]`: the same claims as in CI, tried as hard as they deserve.
+"""`python -m tests.soak [JOB ...]`: checks the same properties as CI, at full size and duration.
 
-Each job is a pytest run with full figures (tests/support/scale.py) or thorough search, or random
-plans of the simulator on all processors, each under a fresh seed, which also decides the order of
-the tests. KVNODE_SEED gives the first seed instead. A job that fails prints its output with its
-seed, and the exit status is 1.
-What tests measured (tests/support/figures.py) is printed too, also if they fail. The last lines are
-a table of all. Its test file is tests/unit/test_soak.py.
+A job is a pytest run at full size (tests/support/scale.py) or with a thorough search, a run of the
+fuzzers, or random simulator plans on all CPUs. Each run gets a fresh seed, which also decides the
+order of the tests. KVNODE_SEED gives the first seed instead. A job that fails prints its output and
+its seed, and the exit status is 1.
+
+The tests' measurements (tests/support/figures.py) are printed even if the tests fail. The output
+ends with a table of all runs.
 """
 
 from __future__ import annotations
@@ -30,19 +31,19 @@ TIMEOUT_S = 3_600
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run, of pytest, the simulator or the fuzzers."""
+    """A named run of pytest, the simulator or the fuzzers."""
 
     name: str
     tests: tuple[str, ...] = ()
     hours: float = 0
-    """Simulated ones, instead of tests."""
+    """Simulated hours to run in the simulator, instead of tests."""
     fuzz_s: float = 0
     """CPU seconds for each target of tests/soak/fuzz, instead of tests."""
     runs: int = 1
-    """How many times, each with a seed of its own."""
+    """The number of runs, each with its own seed."""
     settings: dict[str, str] = field(default_factory=dict)
     is_measured: bool = False
-    """Whether the branches that it takes are counted (tests/soak/branches.py)."""
+    """Whether branch coverage is measured (tests/soak/branches.py)."""
 
 
 def _rolling(name: str, kind: str) -> Job:
@@ -94,8 +95,8 @@ JOBS = (
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
-    Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_with_and_without_hints",)),
-    # The short forms, as in CI: what takes long there has a job of its own.
+    Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_of_one_node",)),
+    # These run at CI's size. The tests that scale up have jobs of their own.
     Job("every test on real processes", ("tests/cluster",), runs=3, settings={VARIABLE: "0"}),
     Job("unit tests", ("tests/unit", "tests/contract"), runs=3, settings={VARIABLE: "0"}),
     Job("simulated clusters", ("tests/sim",), runs=5),
@@ -105,7 +106,7 @@ JOBS = (
     Job("vote rules and restamping", (
         "tests/property/test_vote_rules.py", "tests/property/test_restamping.py",
     )),
-    # Once, with CI's figures: a branch is taken or it is not.
+    # One run at CI's size is enough to show which branches are taken.
     Job("branches", branches.TESTS, settings={VARIABLE: "0"}, is_measured=True),
     Job("laws", ("tests/property",), runs=3, settings={"KVNODE_PROFILE": "thorough"}),
 )  # fmt: skip
@@ -113,12 +114,12 @@ JOBS = (
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What became of one run.
+    """The result of one run.
 
     Attributes:
-        said: its last line.
-        took_s: how long it took.
-        told: the figures of its tests, a line each.
+        said: The last line of its output.
+        took_s: Its duration in seconds.
+        told: The measurements that its tests reported, one line each.
     """
 
     said: str
@@ -176,7 +177,7 @@ def main(words: Sequence[str] | None = None) -> int:
     if unknown := [name for name in chosen if name not in names]:
         parser.error(f"no job {unknown[0]!r}; there are {', '.join(names)}")
     os.environ[SHARE] = str(asked.share)
-    # Without bytecode each start of a node compiles it, for seconds, beside what is measured.
+    # Without bytecode, every node start compiles for seconds, which distorts the measurements.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     first_seed = int(os.environ.get(seeds.VARIABLE, seeds.fresh()))
     rows = []

@@ -1,9 +1,9 @@
-"""Which branches the quick tests take of the parts that decide what is kept.
+"""Measures the branch coverage of the components that decide which data is kept.
 
-`python -m tests.soak branches` runs the tests that need no real process under coverage.py and tells
-a line for each part; a part below `LEAST` percent fails the job. Laws: a branch counts if some test
-took it, in either direction; `assert_never` counts for nothing, since mypy holds that nothing gets
-there (pyproject.toml, tool.coverage). Its test file is tests/unit/test_soak.py.
+`python -m tests.soak branches` runs the tests that need no real process under coverage.py, and
+prints one line for each component in `PARTS`. A component below `LEAST` percent fails the job. A
+branch counts if any test took it. `assert_never` is excluded, because mypy proves it unreachable
+(pyproject.toml, tool.coverage).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 LEAST = 98.0
-"""Percent of the branches of each part that tests must take."""
+"""The minimum branch coverage of each component, in percent."""
 
 PARTS: dict[str, tuple[str, ...]] = {
     "versions": (
@@ -50,7 +50,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "runtime/clients/codec", "runtime/topology_codec",
     ),
 }  # fmt: skip
-"""The modules of each part."""
+"""The modules of each component."""
 
 TESTS = (
     "tests/unit/core",
@@ -66,18 +66,18 @@ TESTS = (
 
 
 def files() -> list[str]:
-    """Return every module that is measured, from the root."""
+    """Return the path of every measured module, relative to the repository root."""
     return [_path(name) for names in PARTS.values() for name in names]
 
 
 def command(tests: tuple[str, ...], data: Path) -> list[str]:
-    """Return the command that begins a pytest run of `tests` under measurement."""
+    """Return the command that runs `tests` with pytest under coverage.py."""
     run = [sys.executable, "-m", "coverage", "run", f"--data-file={data}"]
     return [*run, f"--include={','.join(files())}", "-m", "pytest", "-q", *tests]
 
 
 def measured(data: Path, root: Path) -> dict[str, Any]:
-    """Return coverage.py's report of a run, as its JSON format has it."""
+    """Return coverage.py's JSON report of a run."""
     report = data.with_suffix(".json")
     subprocess.run(
         [sys.executable, "-m", "coverage", "json", "-q", f"--data-file={data}", "-o", report],
@@ -90,9 +90,9 @@ def measured(data: Path, root: Path) -> dict[str, Any]:
 
 
 def judge(told: Mapping[str, Any]) -> tuple[list[str], bool]:
-    """Return a line for each part, and whether all are good enough.
+    """Return a line for each component, and whether all reach the minimum coverage.
 
-    A module that no test imported has taken none of its branches.
+    A module that no test imported fails its component.
     """
     lines, is_good = [], True
     for part, names in PARTS.items():

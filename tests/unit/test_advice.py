@@ -1,8 +1,8 @@
-"""No message advises a step that is not safe in the very state in which it is shown.
+"""No message may advise a step that is unsafe in the situation in which it is shown.
 
-Whoever reads a message follows it, at the worst moment, and once for each node. So each text of the
-source that names a step which destroys data, or leaves it behind, stands here with the reason why
-it is safe where it is shown; a new one fails until somebody has thought of that.
+Operators follow a message's advice in an emergency, and repeat it on every node. So every string in
+the source that names a step which destroys or abandons data is listed here, with the reason why it
+is safe. A new one fails the test until it has been reviewed and listed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ STEP = re.compile(
     r"|permanently (?:gone|lost))|--restored"
 )
 SAFE = {
-    # data stays where it is
+    # Advice about stored data.
     "omit --nodes, or choose another directory": "the cluster that is there is not touched",
     "omit --base-port, or choose another directory": "the cluster that is there is not touched",
     "omit --config, or choose another directory": "the cluster that is there is not touched",
@@ -43,7 +43,7 @@ SAFE = {
     "remove its rights instead": "the user asked to remove the administrator",
     "Move a node's data to other nodes and remove it": "what the command does",
     "name the members that are permanently lost": "one that answers is refused",
-    # who commands a key or a life
+    # Advice about cluster keys and node identities, and descriptions of flags.
     "For a new cluster, create one with `kvnode config --key": "else its nodes refuse the new key",
     "Only if that is permanently lost": "nothing is left that could be preferred",
     "--restored does not help while the original is running": "advises against it",
@@ -56,16 +56,16 @@ SAFE = {
     "an empty one matches nothing": "it describes a range's end key, and advises no step",
     "remove the text above it": "it is about a file to import, not about stored data",
     "Nodes remove them a minute or two": "it describes reaping, and advises only to wait",
-    # processes, not data
+    # Advice that affects processes, not data.
     "kill {} --signal TERM": "a stop in order, of one node, which is to be looked into",
     "kill {}": "proposed only where reads outlive one death, and the disk stays",
 }
 
 
 def texts(tree: ast.AST) -> Iterator[str]:
-    """Yield each text that the program holds, fields as {}, without docstrings."""
+    """Yield every string literal except docstrings, with each f-string field as {}."""
     told: set[int] = set()
-    for node in ast.walk(tree):  # a text comes after what it is a part of
+    for node in ast.walk(tree):  # The walk visits a parent before its children.
         if isinstance(node, ast.JoinedStr):
             told.update(map(id, node.values))
             yield "".join(
@@ -78,7 +78,7 @@ def texts(tree: ast.AST) -> Iterator[str]:
 
 
 def steps() -> dict[str, str]:
-    """Return each text that names a step, and where it is."""
+    """Return each string that names a destructive step, with the file that contains it."""
     modules = [path for source in SOURCES for path in sorted((ROOT / source).rglob("*.py"))]
     return {
         text: str(path.relative_to(ROOT))
@@ -89,7 +89,7 @@ def steps() -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_step_that_destroys_is_safe_where_it_is_advised() -> None:
+def test_every_message_that_advises_a_destructive_step_is_listed_as_safe() -> None:
     found = steps()
     unsafe = [text for text in found if not any(phrase in text for phrase in SAFE)]
     assert {found[text]: text for text in unsafe} == {}, "is it safe there?"
@@ -100,5 +100,5 @@ def test_a_step_that_destroys_is_safe_where_it_is_advised() -> None:
     "advice",
     ["remove its folder: the others fill it again", "use another disk", "start it with --restored"],
 )
-def test_a_destructive_step_is_noticed(advice: str) -> None:
+def test_pattern_matches_destructive_advice(advice: str) -> None:
     assert STEP.search(advice)

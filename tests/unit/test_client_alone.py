@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 NODE_ONLY = ("kvnode", "rocksdict", "uvloop", "rich", "prometheus_client", "sortedcontainers")
 ALLOWED = ("google", "hpack", "mmh3", "kvclient", "kvproto")
-"""typing_extensions comes with grpcio."""
+"""The top-level packages that the client may load."""
 GRPC_LOADS = ("grpc_health", "grpc_reflection", "grpc_tools")
 """`import grpc` imports these itself where they are installed; the client never names them."""
 
@@ -27,8 +27,8 @@ sys.meta_path.insert(0, Absent())
 begun_with = set(sys.modules)  # what .pth files of the environment load is not the client's doing
 """
 
-# Every module of the client, not only those that its __init__ needs at once; but for the plugin
-# that pytest loads, which has no use without it.
+# Import every module of the client, not only those that its __init__ loads. The exception is the
+# pytest plugin, which needs pytest.
 IMPORT_ALL = """
 import kvclient
 for found in pkgutil.walk_packages(kvclient.__path__, "kvclient."):
@@ -46,7 +46,7 @@ print(*sorted(tops - set(%r)))
 
 
 def isolated(program: str) -> subprocess.CompletedProcess[str]:
-    """Run `program` in a fresh interpreter where what only the node needs cannot be imported."""
+    """Run `program` in a fresh interpreter that cannot import the node or its dependencies."""
     return subprocess.run(
         [sys.executable, "-c", BLOCK.format(blocked=NODE_ONLY) + program],
         cwd=ROOT / "client",
@@ -58,7 +58,7 @@ def isolated(program: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", NODE_ONLY)
-def test_the_block_keeps_out_what_only_the_node_needs(name: str) -> None:
+def test_import_blocker_blocks_the_node_only_packages(name: str) -> None:
     done = isolated(f"import {name}")
     assert done.returncode == 1
     assert f"blocked: {name}" in done.stderr
@@ -69,11 +69,11 @@ def test_every_module_of_the_client_imports_without_the_node() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_the_client_loads_nothing_installed_but_its_own_dependencies() -> None:
+def test_client_loads_no_installed_package_beyond_its_dependencies() -> None:
     done = isolated(IMPORT_ALL + PRINT_FOREIGN % ((*ALLOWED, *GRPC_LOADS),))
     assert (done.stdout.strip(), done.returncode) == ("", 0), done.stderr
 
 
-def test_what_else_the_client_would_load_is_noticed() -> None:
+def test_import_of_an_undeclared_package_is_detected() -> None:
     done = isolated("import pluggy" + PRINT_FOREIGN % (ALLOWED,))
     assert "pluggy" in done.stdout.split()

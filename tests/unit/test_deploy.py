@@ -1,8 +1,7 @@
-"""What starts a node for people (docs/deploy): the tools that read these files take them, and
-kvnode takes the commands in them.
+"""The deployment files in docs/deploy are valid, and kvnode accepts the commands in them.
 
-Tools that are missing have their tests skipped: `systemd-analyze`, and `kubeconform`, which looks
-its schemas up in the net, or where KUBECONFORM_SCHEMAS says.
+Tests are skipped if their tool is missing: `systemd-analyze`, or `kubeconform`, which downloads its
+schemas unless KUBECONFORM_SCHEMAS gives another location.
 """
 
 from __future__ import annotations
@@ -33,19 +32,20 @@ def takes(*command: str | Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze here")
-def test_systemd_takes_the_unit(tmp_path):
+def test_systemd_unit_is_valid(tmp_path):
     file = tmp_path / "kvnode@n1.service"
-    file.write_text(UNIT.replace("/opt/kvnode/bin/kvnode", sys.executable))  # what is there
+    # Any existing executable.
+    file.write_text(UNIT.replace("/opt/kvnode/bin/kvnode", sys.executable))
     takes("systemd-analyze", "verify", "--man=no", file)
 
 
 @pytest.mark.skipif(shutil.which("kubeconform") is None, reason="no kubeconform here")
-def test_kubernetes_takes_the_manifests():
+def test_kubernetes_manifests_are_valid():
     schemas = os.environ.get("KUBECONFORM_SCHEMAS", "default")
     takes("kubeconform", "-strict", "-schema-location", schemas, *DEPLOY.glob("kubernetes*.yaml"))
 
 
-def test_kvnode_takes_the_commands():
+def test_cli_parses_the_commands_of_the_unit_and_the_pod():
     (unit,) = re.findall(r"^ExecStart=/opt/kvnode/bin/kvnode (.+)$", UNIT, re.MULTILINE)
     pod = re.findall(r"^ +- (serve|--\S+)$", PODS, re.MULTILINE)
     for verb, *words in (unit.split(), pod):
@@ -53,7 +53,7 @@ def test_kvnode_takes_the_commands():
     assert 'ENTRYPOINT ["/opt/kvnode/bin/kvnode"]' in IMAGE
 
 
-def test_probes_ask_what_a_node_answers_while_it_starts_rebuilds_or_joins():
+def test_kubernetes_probes_use_the_unauthenticated_live_and_ready_routes():
     asked = dict(re.findall(r"^ +(\w+)Probe:\n +httpGet: \{path: (\S+),", PODS, re.MULTILINE))
     assert asked == {"startup": "/live", "liveness": "/live", "readiness": "/ready"}
     assert {HTTP_ROUTES[path] for path in asked.values()} == {Requirement.ANYONE}, (
@@ -61,13 +61,13 @@ def test_probes_ask_what_a_node_answers_while_it_starts_rebuilds_or_joins():
     )
 
 
-def test_the_image_is_made_of_files_that_there_are():
+def test_containerfile_copies_only_files_that_exist():
     copied = re.findall(r"^COPY (?!--from)(.+) /src\S*$", IMAGE, re.MULTILINE)
     root = DEPLOY.parents[1]
     assert [name for line in copied for name in line.split() if not (root / name).exists()] == []
 
 
-def test_whose_the_data_is_is_said_alike():
+def test_image_and_pod_run_as_the_same_user():
     (user,) = re.findall(r"^USER (\d+):", IMAGE, re.MULTILINE)
     assert f"runAsUser: {user}, fsGroup: {user}" in PODS
 

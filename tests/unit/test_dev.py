@@ -1,6 +1,6 @@
-"""Claims about dev.py: what a fresh clone is told, and when its environment is current.
+"""Tests of dev.py: its messages in a fresh clone, and when it rebuilds the environment.
 
-That it can build one is shown by every run of CI, which begins with it.
+Building an environment is not tested here, because every CI run begins with that.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def run(*args: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Let dev.py believe that an empty folder with lock files is its clone."""
+    """Point dev.py at a temporary directory with stub lock files as its clone."""
     for name in ("pyproject.toml", "run.lock", "dev.lock"):
         (tmp_path / name).write_text(f"# {name}\n")
     (tmp_path / ".venv").mkdir()
@@ -45,27 +45,29 @@ def stamp(clone: Path, kind: str) -> None:
     (clone / ".venv" / "kvnode-stamp").write_text(dev.stamp_of(kind))
 
 
-def test_what_is_tested_fits() -> None:
+def test_running_python_is_a_supported_version() -> None:
     assert dev.fits()
 
 
 @pytest.mark.parametrize("version", [(3, 9, 2), (3, 10, 13), (3, 15, 0)])
-def test_another_python_is_taken_where_there_is_one(
+def test_unsupported_python_switches_to_an_installed_supported_one(
     monkeypatch: pytest.MonkeyPatch, version: tuple[int, int, int]
 ) -> None:
-    """Python 3.15 ended in the words of pip, which found no rocksdict for it."""
+    """Without the switch, Python 3.15 fails in pip, which finds no rocksdict for it."""
     taken: list[tuple[str, list[str]]] = []
     monkeypatch.setattr(sys, "version_info", version)
     monkeypatch.setattr(
         shutil, "which", {"python3.14": "/bin/false", "python3.12": sys.executable}.get
     )
     monkeypatch.setattr(os, "execv", lambda path, words: taken.append((path, words)))
-    with suppress(SystemExit):  # where the true one would not return
+    with suppress(SystemExit):  # The real execv would not return.
         dev.take_fitting_python(["up", "--detach"])
     assert taken == [(sys.executable, [sys.executable, dev.__file__, "up", "--detach"])]
 
 
-def test_where_no_python_will_do_one_line_says_which_would(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_supported_python_the_error_names_the_supported_versions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "version_info", (3, 15, 0))
     monkeypatch.setattr(shutil, "which", lambda name: None)
     with pytest.raises(
@@ -74,11 +76,11 @@ def test_where_no_python_will_do_one_line_says_which_would(monkeypatch: pytest.M
         dev.take_fitting_python(["up"])
 
 
-def test_an_old_python_can_read_the_file_far_enough_to_refuse() -> None:
+def test_dev_py_parses_on_python_3_8_so_that_it_can_report_the_version() -> None:
     ast.parse((ROOT / "dev.py").read_text(), feature_version=(3, 8))
 
 
-def test_a_python_that_makes_no_environments_is_told_what_to_install(
+def test_python_without_venv_support_gets_advice_on_what_to_install(
     clone: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
@@ -98,14 +100,14 @@ def test_an_environment_is_current_until_its_lock_or_the_project_changes(clone: 
     assert not dev.is_current("run")
 
 
-def test_the_dev_environment_will_do_for_running_but_not_the_other_way_round(clone: Path) -> None:
+def test_dev_environment_satisfies_run_but_not_the_reverse(clone: Path) -> None:
     stamp(clone, "dev")
     assert dev.is_current("run")
     stamp(clone, "run")
     assert not dev.is_current("dev")
 
 
-def test_tools_are_added_to_an_environment_that_nodes_may_run_from(
+def test_dev_tools_are_added_to_a_run_environment_without_recreating_it(
     clone: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
@@ -119,7 +121,7 @@ def test_tools_are_added_to_an_environment_that_nodes_may_run_from(
     assert done[3:] == ["new", "dev"]
 
 
-def test_an_unknown_verb_is_wrong_usage_and_the_known_ones_are_listed() -> None:
+def test_unknown_verb_is_a_usage_error_that_lists_the_verbs() -> None:
     done = run("tset")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("dev.py: no such verb: tset\nusage: ")
@@ -135,18 +137,20 @@ def test_a_tool_that_fails_stops_the_run_with_its_status(capfd: pytest.CaptureFi
 
 @pytest.fixture
 def ran(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
-    """Note what dev.py would run, instead of running it."""
+    """Record the commands that dev.py would run, instead of running them."""
     words: list[tuple[str, ...]] = []
     for name in ("setup", "run", "become"):
         monkeypatch.setattr(dev, name, lambda *more: words.append(more))
-    monkeypatch.chdir(ROOT)  # where it goes, and back
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # which it takes away
+    monkeypatch.chdir(ROOT)  # dev.py changes the directory; this restores it afterwards.
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # dev.py removes this variable.
     return words
 
 
 @pytest.fixture
 def ending(clone: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """Give a function that puts tools in place which say their words and end as a `case` says."""
+    """Provide a function that installs fake tools. They echo their arguments, then exit according
+    to the given shell `case` branches.
+    """
     (clone / "bin").mkdir()
     monkeypatch.setattr(dev, "BIN", clone / "bin")
 
@@ -215,14 +219,14 @@ def test_no_test_runs_after_a_check_has_failed(ending, monkeypatch, capfd) -> No
     assert run_test_verb(monkeypatch, capfd) == (3, ["ruff check ."])
 
 
-def test_nodes_that_tests_start_may_keep_their_bytecode(ran: list[tuple[str, ...]]) -> None:
+def test_test_verb_lets_nodes_write_bytecode(ran: list[tuple[str, ...]]) -> None:
     dev.test(["tests/cluster"])
     assert ("python", "-m", "pytest", "tests/cluster") in ran
     assert "PYTHONDONTWRITEBYTECODE" not in os.environ
 
 
 @pytest.mark.parametrize("lock", dev.LOCKS.values(), ids=lambda lock: lock.name)
-def test_every_pin_of_a_lock_is_exact_and_hashed_and_its_head_says_how_to_renew_it(
+def test_lock_file_has_exact_hashed_pins_and_says_how_to_regenerate_it(
     lock: Path,
 ) -> None:
     head, *pins = re.split(r"\n(?=[a-z])", lock.read_text())
@@ -231,7 +235,7 @@ def test_every_pin_of_a_lock_is_exact_and_hashed_and_its_head_says_how_to_renew_
     assert all(re.match(r"[\w.-]+==\S+ .*--hash=sha256:", pin, re.DOTALL) for pin in pins)
 
 
-def test_what_is_tested_is_what_runs() -> None:
+def test_dev_lock_contains_every_pin_of_the_runtime_lock() -> None:
     run_pins, dev_pins = (
         set(re.findall(r"^([\w.-]+==\S+)", lock.read_text(), re.MULTILINE))
         for lock in (dev.LOCKS["run"], dev.LOCKS["dev"])

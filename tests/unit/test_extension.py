@@ -33,7 +33,8 @@ SAFE_NAMES = """
     Py_BuildValue Py_DecRef Py_IncRef Py_LIMITED_API Py_None Py_ssize_t Python
 """
 """Names of the C API that mean the same in all headers from 3.11 on. Before you add one, compare
-what `cc -E` makes of it with the headers of each version."""
+its expansion by `cc -E` with the headers of each version.
+"""
 
 LATER_HEADER = f"""
 #include "{HEADERS}/Python.h"
@@ -102,7 +103,7 @@ def build_and_exercise(tree: Path, headers: Path, monkeypatch: pytest.MonkeyPatc
     assert done.returncode == 0, done.stderr
 
 
-def test_the_source_uses_only_what_means_the_same_in_all_headers():
+def test_c_source_uses_only_api_names_that_are_stable_across_versions():
     code = re.sub(r"/\*.*?\*/", "", (ROOT / hatch_build.SOURCE).read_text(), flags=re.DOTALL)
     assert set(re.findall(r"\b_?P[yY]\w+", code)) - set(SAFE_NAMES.split()) == set()
     assert [text for text in re.findall(r'"[^"\n]*"', code) if "#" in text] == []

@@ -29,7 +29,7 @@ def requesting_client():
 
 
 @pytest.mark.parametrize("cut", [0, 12])
-def test_a_client_takes_no_message_after_the_end_of_the_stream(cut):
+def test_client_ignores_messages_after_the_end_of_the_stream(cut):
     client = requesting_client()
     data = frame(Kind.DATA, END_STREAM, 1, MESSAGE) + frame(Kind.DATA, 0, 1, MESSAGE)
     assert client.receive(data[:cut]) + client.receive(data[cut:]) == [b"x"]

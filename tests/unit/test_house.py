@@ -1,6 +1,6 @@
-"""The house in order: what ruff, mypy and import-linter cannot hold, held by tests.
+"""Enforces the project's source rules that ruff, mypy and import-linter cannot check.
 
-Each check of tests/support/house.py is first shown a bad snippet, then the tree.
+Each check in tests/support/house.py is first tried on a bad snippet, then run on the source tree.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def parsed(module: Path) -> ast.Module:
 
 
 def teardown_module() -> None:
-    """Forget the trees: the collector of garbage would go through them in all tests that follow."""
+    """Free the syntax trees, which the garbage collector would scan during all later tests."""
     parsed.cache_clear()
     house.nodes_of.cache_clear()
 
@@ -44,7 +44,9 @@ def snippet(text: str) -> ast.Module:
 
 
 def told(check: Callable[[ast.Module], list[house.Fault]], modules: list[Path]) -> list[str]:
-    """Return what a check finds in any module: a test for each would cost more than the checks."""
+    """Return a check's faults in all modules. One test per module would cost more than the
+    checks.
+    """
     return [
         f"{module}:{fault.line}: {fault.what}"
         for module in modules
@@ -76,7 +78,7 @@ def told(check: Callable[[ast.Module], list[house.Fault]], modules: list[Path]) 
         "async def f(): ...",
     ],
 )
-def test_what_acts_or_reads_a_clock_is_impure(bad: str) -> None:
+def test_purity_check_flags_io_clocks_and_nondeterminism(bad: str) -> None:
     assert house.impurities(snippet(bad)) != []
 
 
@@ -91,7 +93,7 @@ def test_what_acts_or_reads_a_clock_is_impure(bad: str) -> None:
         "def f(now): return now()",
     ],
 )
-def test_what_is_handed_in_is_pure(good: str) -> None:
+def test_purity_check_accepts_pure_imports_and_injected_clocks(good: str) -> None:
     assert house.impurities(snippet(good)) == []
 
 
@@ -120,7 +122,7 @@ def test_core_is_pure() -> None:
         "class A:\n    s: set[int]\ndef f(a):\n    for x in a.s: send(x)",
     ],
 )
-def test_walking_a_set_into_effects_is_found(bad: str) -> None:
+def test_order_dependent_iteration_over_a_set_is_flagged(bad: str) -> None:
     tree = snippet(bad)
     assert house.unordered_loops(tree, house.set_attributes([tree])) != []
 
@@ -141,12 +143,12 @@ def test_walking_a_set_into_effects_is_found(bad: str) -> None:
         "def f():\n    seen = set()\ndef g(seen: list[int]):\n    for x in seen: send(x)",
     ],
 )
-def test_an_order_that_is_given_is_no_fault(good: str) -> None:
+def test_sorted_or_order_independent_iteration_is_accepted(good: str) -> None:
     tree = snippet(good)
     assert house.unordered_loops(tree, house.set_attributes([tree])) == []
 
 
-def test_core_walks_no_set_into_effects() -> None:
+def test_core_never_depends_on_set_iteration_order() -> None:
     attributes = house.set_attributes([parsed(each) for each in modules("kvnode/core")])
     walks = functools.partial(house.unordered_loops, attributes=attributes)
     assert told(walks, modules("kvnode/core")) == []
@@ -162,7 +164,7 @@ def test_a_missing_docstring_or_test_file_is_a_fault() -> None:
     assert house.docstring_faults(parsed(Path("tests/support/house.py")), ROOT) == []
 
 
-def test_every_module_says_what_it_is() -> None:
+def test_every_module_has_a_docstring() -> None:
     asked = [
         module
         for module in modules(*CODE, "proto", "tests", "bench")
@@ -171,15 +173,15 @@ def test_every_module_says_what_it_is() -> None:
     assert told(functools.partial(house.docstring_faults, root=ROOT), asked) == []
 
 
-# --- nothing goes unsaid, nothing is said twice ---------------------------------------------------
+# ---- printing and swallowed exceptions -----------------------------------------------------------
 
 
-def test_a_print_is_found() -> None:
+def test_call_of_print_is_flagged() -> None:
     assert house.prints(snippet("def f():\n    print(1)")) == [house.Fault(2, "prints")]
     assert house.prints(snippet("console.print(1)")) == []
 
 
-def test_only_the_command_prints() -> None:
+def test_only_the_cli_prints() -> None:
     silent = ("kvnode/core", "kvnode/storage", "kvnode/runtime", "client/kvclient")
     assert told(house.prints, modules(*silent)) == []
 
@@ -191,7 +193,7 @@ def test_a_bare_or_silent_except_is_found(bad: str) -> None:
     assert house.silent_excepts(snippet(f"try: f()\n{bad}")) != []
 
 
-def test_an_except_that_concludes_something_is_no_fault() -> None:
+def test_except_that_handles_its_exception_is_accepted() -> None:
     assert house.silent_excepts(snippet("try: f()\nexcept KeyError: x = None")) == []
 
 
@@ -212,7 +214,7 @@ def setting(default: int, **metadata: object) -> dataclasses.Field[Any]:
 
 
 @pytest.mark.parametrize("lost", WHOLE)
-def test_a_setting_without_its_unit_range_or_sentence_is_a_fault(lost: str) -> None:
+def test_setting_without_unit_range_or_description_is_flagged(lost: str) -> None:
     kept = {key: value for key, value in WHOLE.items() if key != lost}
     assert house.setting_faults(setting(5, **kept)) == [f"wait_ms lacks {lost}"]
 
@@ -244,5 +246,5 @@ def test_a_raise_in_an_except_star_is_found() -> None:
     )
 
 
-def test_no_except_star_raises() -> None:
+def test_no_except_star_handler_raises_a_new_exception() -> None:
     assert told(house.raises_in_except_star, modules(*CODE, "tests", "bench")) == []

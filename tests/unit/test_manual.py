@@ -1,4 +1,4 @@
-"""The manual: every link leads to a file and a heading that exist, also from docstrings."""
+"""Every link in the manual, and every page that the source names, must exist."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 
 def anchor(heading: str) -> str:
-    """Return what GitHub calls a heading in links."""
+    """Return the anchor that GitHub generates for a heading."""
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
 
 
@@ -29,7 +29,7 @@ def anchors(page: Path) -> frozenset[str]:
 
 
 def broken(page: Path, text: str) -> list[str]:
-    """Return the links of a page that lead nowhere; those to other sites aren't looked at."""
+    """Return the broken links of a page. Links to other sites are not checked."""
     found = []
     for link in re.findall(r"\]\(([^)\s]+)\)", FENCE.sub("", text)):
         path, _, heading = link.partition("#")
@@ -40,18 +40,18 @@ def broken(page: Path, text: str) -> list[str]:
     return found
 
 
-def test_a_heading_is_named_as_in_links() -> None:
+def test_heading_is_converted_to_its_github_anchor() -> None:
     assert anchor("Read, change, put back") == "read-change-put-back"
     assert anchor("What `status` says") == "what-status-says"
 
 
-def test_a_link_to_nothing_is_found() -> None:
+def test_link_to_a_missing_file_or_heading_is_reported() -> None:
     text = "[a](gone.md) [b](README.md#gone) [c](#gone) [d](README.md) [e](https://example.org)"
     assert broken(ROOT / "README.md", text) == ["gone.md", "README.md#gone", "#gone"]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
+def test_page_has_no_broken_links(page: Path) -> None:
     assert broken(page, page.read_text()) == []
 
 

@@ -1,8 +1,8 @@
-"""The alerts and the Grafana board that come with kvnode (docs/deploy).
+"""Tests of the Prometheus alerts and the Grafana dashboard in docs/deploy.
 
-`promtool` reads them as Prometheus would, and plays what alerts are for. Where it is missing (it is
-in Debian's package `prometheus`) those tests are skipped; that the figures exist is held by
-tests/cluster/test_services.py.
+`promtool` parses them as Prometheus would, and evaluates the alerts on example series. Those tests
+are skipped if it is missing; it is in Debian's package `prometheus`. tests/cluster/test_services.py
+checks that the metrics exist.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ def promtool(*words: str | Path) -> None:
 
 
 @needs_promtool
-def test_promtool_takes_the_alerts():
+def test_alert_rules_are_valid():
     promtool("check", "rules", ALERTS)
 
 
 @needs_promtool
-def test_promtool_takes_what_the_board_asks(tmp_path):
+def test_dashboard_queries_are_valid_promql(tmp_path):
     expressions = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
     asked = [expression.replace("$__rate_interval", "5m") for expression in expressions]
     rules = [{"record": f"board:{place}", "expr": each} for place, each in enumerate(asked)]
-    file = tmp_path / "board.yml"  # JSON is YAML
+    file = tmp_path / "board.yml"  # JSON is valid YAML.
     file.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
     promtool("check", "rules", file)
 
@@ -55,7 +55,7 @@ def counted(outcome: str, values: str) -> dict[str, str]:
 
 
 def busy(share: float) -> list[dict[str, str]]:
-    """Three nodes, each with work for this share of the time."""
+    """Return the series of three nodes that are each busy for this fraction of the time."""
     return [
         one
         for instance in ("n1", "n2", "n3")
@@ -113,7 +113,7 @@ PLAYS = {
 
 @pytest.mark.slow
 @needs_promtool
-def test_alerts_are_raised_for_what_they_are_for_and_for_nothing_else(tmp_path):
+def test_each_scenario_fires_exactly_its_expected_alerts(tmp_path):
     names = [rule["alert"] for rule in alerts()]
     played = [
         {
@@ -138,7 +138,7 @@ def test_alerts_are_raised_for_what_they_are_for_and_for_nothing_else(tmp_path):
 
 
 def alerts() -> list[dict[str, str]]:
-    """Return the rules by name; without a reader of YAML, whose lines are all that is needed."""
+    """Return the name of each alert rule. Matching lines is enough, so no YAML parser is used."""
     lines = ALERTS.read_text().splitlines()
     return [{"alert": line.split()[-1]} for line in lines if "- alert:" in line]
 
@@ -149,7 +149,7 @@ def test_every_alert_says_what_to_do():
     assert all("summary:" in rule and "action:" in rule for rule in rules)
 
 
-def test_panels_lie_beside_one_another():
+def test_dashboard_panels_do_not_overlap():
     taken: dict[tuple[int, int], str] = {}
     for panel in BOARD["panels"]:
         at = panel["gridPos"]

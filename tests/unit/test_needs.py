@@ -1,4 +1,4 @@
-"""Where CI is root, no test is missing because the machine lacks something."""
+"""When CI runs as root, a test that is skipped for a missing capability fails."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_wrong(): assert False, "needs mending"
 
 
 def run(folder: Path, *, user: int, variable: str) -> tuple[str, dict[str, int]]:
-    """Run tests that are skipped; return what was said, and how many ended in which way."""
+    """Run pytest on tests that skip. Return its output, and the number of tests per outcome."""
     (folder / "conftest.py").write_text(CONFTEST.format(user=user))
     (folder / "test_it.py").write_text(TESTS)
     done = subprocess.run(
@@ -52,14 +52,14 @@ def run(folder: Path, *, user: int, variable: str) -> tuple[str, dict[str, int]]
     return done.stdout, {how: int(count) for count, how in ends}
 
 
-def test_what_root_lacks_in_ci_fails_by_name_and_other_skips_stay(tmp_path: Path) -> None:
+def test_in_ci_as_root_capability_skips_fail_and_other_skips_remain(tmp_path: Path) -> None:
     said, ends = run(tmp_path, user=0, variable="1")
     assert ends == {"failed": 1, "error": 1, "skipped": 1, "xfailed": 1}, said
     assert "this machine lacks what .ci/run promises: needs permission to mount a tmpfs" in said
     assert "this machine lacks what .ci/run promises: needs root" in said
 
 
-def test_elsewhere_it_is_skipped(tmp_path: Path) -> None:
+def test_outside_ci_a_missing_capability_only_skips_the_test(tmp_path: Path) -> None:
     said, ends = run(tmp_path, user=0, variable="")
     assert ends == {"skipped": 3, "xfailed": 1}, said
 
@@ -68,7 +68,7 @@ def test_elsewhere_it_is_skipped(tmp_path: Path) -> None:
     ("user", "variable", "is_there"),
     [(0, "1", True), (1000, "1", False), (0, "", False), (0, "0", False)],
 )
-def test_only_ci_as_root_promises_anything(
+def test_capabilities_are_required_only_in_ci_as_root(
     user: int, variable: str, is_there: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: user)
@@ -77,5 +77,5 @@ def test_only_ci_as_root_promises_anything(
     assert not is_promised("takes too long")
 
 
-def test_ci_promises_it() -> None:
+def test_ci_script_sets_the_variable_that_requires_capabilities() -> None:
     assert f"export {VARIABLE}=1\n" in (ROOT / ".ci/run").read_text()

@@ -44,7 +44,7 @@ def as_shown() -> Callable[[str, bytes], int]:
 
 @pytest.mark.parametrize("token", [by_the_steps, as_shown()], ids=["the steps", "the example"])
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector[0])
-def test_the_pages_words_lead_to_its_tokens(
+def test_documented_algorithm_produces_the_documented_tokens(
     token: Callable[[str, bytes], int], vector: tuple[str, ...]
 ) -> None:
     _, keyspace, key, expected, partition = vector
@@ -60,7 +60,7 @@ def test_the_page_has_all_published_vectors() -> None:
     assert [key_of(vector[2]) for vector in VECTORS] == keys
 
 
-def test_the_example_between_the_steps_is_right() -> None:
+def test_documented_intermediate_hash_is_correct() -> None:
     data = bytes.fromhex("000764656661756c7461")
     assert data == b"\x00\x07defaulta"
     assert f"`{murmur3(data, 0x6B766E64)[0]:#018x}`" in PAGE

@@ -1,4 +1,4 @@
-"""How much of a test runs."""
+"""Tests of scaling test sizes and time bounds between CI and the soak."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.scale import SHARE, VARIABLE, lasting, scaled, soak_bound
 
 
 @pytest.mark.parametrize(("setting", "times"), [(None, 2), ("", 2), ("0", 2), ("1", 9)])
-def test_full_figures_run_only_when_asked_for(
+def test_full_size_is_used_only_when_the_soak_variable_is_set(
     monkeypatch: pytest.MonkeyPatch, setting: str | None, times: int
 ) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
@@ -21,7 +21,7 @@ def test_full_figures_run_only_when_asked_for(
     ("setting", "share", "seconds"),
     [("0", "1", 6), ("0", "0.1", 6), ("1", "1", 600), ("1", "0.3", 180), ("1", "0.001", 6)],
 )
-def test_a_share_shortens_a_soak_and_never_below_what_ci_does(
+def test_share_shortens_a_soak_but_not_below_the_ci_duration(
     monkeypatch: pytest.MonkeyPatch, setting: str, share: str, seconds: int
 ) -> None:
     monkeypatch.setenv(VARIABLE, setting)

@@ -1,4 +1,4 @@
-"""Claims about tests/support/seeds.py and tests/conftest.py."""
+"""Tests of seeding and shuffling in tests/support/seeds.py and tests/conftest.py."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def test_each_test_has_a_seed_of_its_own(seed: int, rng: random.Random) -> None:
 
 
 ALONE = ("--disable-plugin-autoload", "-p", "hypothesispytest", "-p", "tests.conftest")
-"""This project's conftest, and what it needs."""
+"""The pytest options that load only this project's conftest and the plugin that it needs."""
 
 
 def probe(where: Path, *, seed: int) -> str:
-    """Run the probe under this project's conftest; return what pytest printed of the failure."""
+    """Run the probe tests with this project's conftest, and return pytest's output."""
     (where / "test_probe.py").write_text(PROBE)
     command = [sys.executable, "-m", "pytest", *ALONE, "--rootdir", str(where)]
     env = os.environ | {"KVNODE_SEED": str(seed), "PYTHONPATH": str(seeds.ROOT)}
@@ -98,7 +98,7 @@ def test_what_tests_start_hears_every_signal():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spread", [(), ("-p", "xdist", "-n1")])
-def test_under_nohup_and_in_the_background_what_tests_start_hears_signals(
+def test_child_processes_receive_signals_under_nohup_and_in_background_jobs(
     tmp_path: Path, spread: tuple[str, ...]
 ) -> None:
     (tmp_path / "test_hears.py").write_text(HEARS)

@@ -1,4 +1,4 @@
-"""The soak runs what it names, and says so when it fails."""
+"""Tests of the soak runner: it runs the named jobs, and reports their failures."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_it() -> None:
 
 @pytest.fixture(autouse=True)
 def _lean(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give planted tests this project's options, and only the plugins that those need."""
+    """Run the generated tests with this project's options, and only the plugins that those need."""
     plugins = "-p timeout -p hypothesispytest -p tests.conftest"
     monkeypatch.setenv("PYTEST_ADDOPTS", f"--disable-plugin-autoload {plugins}")
 
@@ -44,10 +44,10 @@ def job(tmp_path: Path, text: str) -> soak.Job:
     return soak.Job("planted", (str(test),))
 
 
-def test_a_job_runs_as_often_as_is_asked_with_its_share_of_the_full_figures(
+def test_job_runs_the_requested_number_of_times_with_the_given_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv(SHARE, "1")  # put back afterwards
+    monkeypatch.setenv(SHARE, "1")  # restored afterwards
     monkeypatch.setattr(soak, "JOBS", (job(tmp_path, GOOD),))
     assert soak.main(["planted", "--runs", "2", "--share", "0.5"]) == 0
     table = capsys.readouterr().out.partition("| job |")[2]
@@ -56,7 +56,7 @@ def test_a_job_runs_as_often_as_is_asked_with_its_share_of_the_full_figures(
     )
 
 
-def test_a_job_that_fails_fails_the_soak_and_what_it_measured_is_in_the_table(
+def test_failed_job_fails_the_soak_and_its_measurements_are_in_the_table(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(soak, "JOBS", (job(tmp_path, BAD),))
@@ -66,14 +66,14 @@ def test_a_job_that_fails_fails_the_soak_and_what_it_measured_is_in_the_table(
     assert "| a form: worst ms 7, failed 0; FAILED: 1 failed" in table
 
 
-def test_simulated_hours_are_a_job_as_tests_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one plan is enough, a short one
+def test_job_of_simulated_hours_runs_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # One short plan is enough.
     result = soak.run(soak.Job("planted", hours=1e-6), 7)
     assert "simulated hours in" in result.said
     assert result.said.endswith(": 0 violations")
 
 
-def test_an_unknown_job_is_refused_with_those_there_are(
+def test_unknown_job_error_lists_the_available_jobs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit):
@@ -126,7 +126,7 @@ def test_it() -> None:
 """
 
 
-def test_a_measured_job_tells_the_branches_it_took_and_fails_if_they_are_few(
+def test_coverage_job_reports_its_branches_and_fails_below_the_minimum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(branches, "PARTS", {"versions": ("core/versions/dvvset",)})
@@ -140,7 +140,7 @@ def test_a_measured_job_tells_the_branches_it_took_and_fails_if_they_are_few(
     assert soak.run(few, 1).said.startswith("1 passed")
 
 
-def test_branches_are_summed_part_by_part() -> None:
+def test_branch_coverage_is_summed_per_component() -> None:
     def module(taken: int, there: int, *left: tuple[int, int]) -> dict[str, object]:
         summary = {"covered_branches": taken, "num_branches": there}
         return {"summary": summary, "missing_branches": left}
@@ -153,10 +153,10 @@ def test_branches_are_summed_part_by_part() -> None:
         line == "branches of write: 198 of 200, 99.0 %; "
         "not taken: core/quorum/put_coordinator 7->9 8->-1"
     )
-    assert not is_good  # nothing was told of the other parts
+    assert not is_good  # The report has no data for the other components.
 
 
-def test_a_module_that_was_never_imported_fails_its_part() -> None:
+def test_module_that_was_never_imported_fails_its_component() -> None:
     lines, is_good = branches.judge({"files": {}})
     assert not is_good
     assert len(lines) == len(branches.PARTS)

@@ -1,5 +1,8 @@
-"""docs/internals/testing.md: every failure that the project is held to has a test, and the test
-exists; what it says that the simulator checks is what the simulator checks."""
+"""Checks docs/internals/testing.md against the code.
+
+Every failure scenario that it lists names existing tests, and the invariants that it lists are
+those that the simulator checks.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HEADING = "## Failure scenarios\n"
 ROWS = (*range(1, 36), *range(37, 41), 42, 43, 44, 45)
 SIMULATED_ALONE = {2, 5, 11, 12, 15, 16, 17, 18, 19, 28}
-"""What needs an order of messages that only the simulator can bring about."""
+"""The scenarios that need a message order which only the simulator can produce."""
 
 
 def table(page: str) -> dict[int, list[str]]:
@@ -23,9 +26,9 @@ def table(page: str) -> dict[int, list[str]]:
 
 
 def missing(cell: str) -> list[str]:
-    """Return what a cell names and is not there: files, and parts of the names of tests.
+    """Return the files and the fragments of test names that a cell cites but that do not exist.
 
-    A file without a folder is in the folder of the one before.
+    A file without a directory is in the directory of the previous file.
     """
     found: list[str] = []
     folder, text = "", ""
@@ -46,7 +49,7 @@ PAGE = (ROOT / "docs/internals/testing.md").read_text()
 ROWS_TOLD = table(PAGE)
 
 
-def test_every_failure_has_a_row() -> None:
+def test_every_failure_scenario_has_a_row_in_the_table() -> None:
     assert list(ROWS_TOLD) == list(ROWS)
 
 
@@ -68,7 +71,7 @@ def test_every_test_that_a_row_names_exists(number: int) -> None:
         "tests/unit/test_testing_page.py; test_nothing.py",
     ],
 )
-def test_what_is_not_there_is_found(cell: str) -> None:
+def test_citation_of_a_missing_file_or_test_is_reported(cell: str) -> None:
     assert len(missing(cell)) == 1
 
 
@@ -89,13 +92,15 @@ def invariants_of_the_code() -> set[str]:
     return {name for text in texts for name in re.findall(f'"({INVARIANT})"', text)}
 
 
-def test_the_table_of_invariants_has_those_of_the_code_and_no_others() -> None:
+def test_documented_invariants_match_those_of_the_simulator() -> None:
     rows = re.findall(r"^\| ([^|]+) \|", CHECKED, re.MULTILINE)
     assert named(" ".join(rows)) == invariants_of_the_code()
 
 
-def test_every_invariant_is_seen_to_break_somewhere() -> None:
-    """By a test that plants its violation, a mutant, or a kept plan without its fix."""
+def test_every_invariant_is_shown_to_detect_a_violation() -> None:
+    """A test plants the violation, a mutant causes it, or a regression plan without its fix
+    does.
+    """
     tests = " ".join(path.read_text() for path in SIM.glob("test_*.py"))
     plans = " ".join(path.read_text() for path in SIM.glob("regressions/*.json"))
     bugs = " ".join(path.read_text() for path in SIM.glob("bugs/*.py"))

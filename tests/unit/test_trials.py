@@ -1,4 +1,4 @@
-"""A trial that went wrong leaves what shows why."""
+"""A failed fault trial keeps its directory and history for diagnosis."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support import trials
 
 
 class Folder:
-    """As much of a cluster as a trial itself touches."""
+    """A stub with the only parts of a cluster that `suffer` uses."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -27,7 +27,7 @@ class Folder:
 @pytest.mark.parametrize(
     ("read_again", "is_kept"), [("x", False), (None, True)], ids=["sound", "a lost write"]
 )
-def test_the_folder_of_an_unsound_trial_is_kept_with_its_history(
+def test_directory_of_a_failed_trial_is_kept_with_its_history(
     read_again: str | None,
     is_kept: bool,
     tmp_path: Path,

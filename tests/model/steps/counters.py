@@ -1,4 +1,4 @@
-"""Steps that count."""
+"""Steps that increment, set and read counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The life of a `kvnode` command that runs in the background while other steps go on.
+"""Runs a `kvnode` command in the background while other steps continue.
 
 A CommandStep starts the command, and FinishCommand waits for it, perhaps after an interrupt. One
 command runs at a time, and only while its keyspaces have their quorums. It must therefore succeed;
