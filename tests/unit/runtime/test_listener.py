@@ -1,4 +1,6 @@
-"""One port for everybody: single streams are served here, the rest by gRPC behind it."""
+"""Tests of the node's port, which serves single-stream connections itself and relays the others to
+grpcio's server.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +36,13 @@ PATIENT_S = 20.0
 
 
 class House:
-    """A listener with gRPC's own server behind it; `async with` opens and ends both."""
+    """A listener in front of a grpcio server. `async with` starts and stops both."""
 
     def __init__(self, address: str = "") -> None:
         self.address = address or f"127.0.0.1:{free_base(1)}"
         self.crashes: list[BaseException] = []
         self.is_own: list[bool] = []
-        """Of each stream that was served, whether it was at the listener, and not by gRPC's
-        server."""
+        """For each stream served, whether the listener served it rather than grpcio's server."""
         self.ended = asyncio.Event()
         streams = {"Talk": self._talk}
         self._server = grpc.aio.server(options=server_options(Limits(client_streams=8)))
@@ -92,9 +93,10 @@ async def _much(_: bytes, __: Any) -> bytes:
 
 
 async def until(question: Callable[[], bool]) -> None:
-    """Let the loop run until the answer is yes."""
+    """Run the event loop until the condition holds."""
     async with asyncio.timeout(PATIENT_S):
-        while not question():  # noqa: ASYNC110 (nobody tells)
+        # noqa: ASYNC110 (there is no event to wait for)
+        while not question():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
@@ -105,7 +107,7 @@ def unread(transport: asyncio.Transport) -> int:
 
 
 async def end_of(stream: ClientEnd) -> Status:
-    """Read until a stream ends; return how."""
+    """Read a stream to its end, and return its status."""
     try:
         while await stream.read() is not None:
             pass
@@ -114,7 +116,7 @@ async def end_of(stream: ClientEnd) -> Status:
     return Status(Code.OK, "")
 
 
-def test_a_single_stream_is_served_at_the_door() -> None:
+def test_listener_serves_a_single_stream_connection_itself() -> None:
     async def test() -> None:
         async with House() as house:
             stream = await house.dial()
@@ -128,7 +130,7 @@ def test_a_single_stream_is_served_at_the_door() -> None:
     run(test)
 
 
-def test_clients_of_grpcs_own_making_find_the_same_methods_and_more() -> None:
+def test_standard_grpc_clients_reach_streaming_and_unary_methods() -> None:
     async def test() -> None:
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
             talk: Any = channel.stream_stream(TALK)
@@ -147,7 +149,7 @@ def test_clients_of_grpcs_own_making_find_the_same_methods_and_more() -> None:
     run(test)
 
 
-def test_a_refusal_reaches_either_kind_of_client_as_it_is() -> None:
+def test_error_status_reaches_both_kinds_of_client_unchanged() -> None:
     async def test() -> None:
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
             stream = await house.dial()
@@ -162,7 +164,7 @@ def test_a_refusal_reaches_either_kind_of_client_as_it_is() -> None:
     run(test)
 
 
-def test_a_stream_that_is_not_there_is_refused_by_name() -> None:
+def test_unknown_streaming_method_is_refused() -> None:
     async def test() -> None:
         async with House() as house:
             with pytest.raises(StreamEnded, match="unknown streaming method"):
@@ -171,7 +173,7 @@ def test_a_stream_that_is_not_there_is_refused_by_name() -> None:
     run(test)
 
 
-def test_a_bug_in_a_method_is_told_to_the_node() -> None:
+def test_exception_in_a_handler_is_reported_as_a_crash() -> None:
     async def test() -> None:
         async with House() as house:
             stream = await house.dial()
@@ -182,7 +184,7 @@ def test_a_bug_in_a_method_is_told_to_the_node() -> None:
     run(test)
 
 
-def test_who_says_nothing_is_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_with_an_incomplete_preface_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unauthenticated, "DEADLINE_S", 0.05)
 
     async def test() -> None:
@@ -198,7 +200,7 @@ def test_who_says_nothing_is_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
     run(test)
 
 
-def test_who_comes_when_few_files_are_left_is_sent_away_and_that_is_told_once(
+def test_connections_are_refused_near_the_file_limit_and_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
@@ -216,14 +218,14 @@ def test_who_comes_when_few_files_are_left_is_sent_away_and_that_is_told_once(
     assert told.startswith("connections_refused")
 
 
-def test_connections_of_grpcs_own_making_leave_files_to_single_streams(
+def test_relayed_connections_leave_file_descriptors_for_single_streams(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
         async with House() as house:
 
             def limit(_: int) -> tuple[int, int]:
-                """Half of it is taken as the latest connection comes."""
+                """Return a limit of which the latest connection has reached half."""
                 latest = [*house.listener._open][-1].get_extra_info("socket")
                 return 2 * latest.fileno(), 2 * latest.fileno()
 
@@ -241,22 +243,24 @@ def test_connections_of_grpcs_own_making_leave_files_to_single_streams(
 
 
 def highest_file() -> int:
-    """Return the highest number of an open file of this process; below it there may be gaps."""
+    """Return this process's highest open file descriptor."""
     return max(int(file.name) for file in Path("/dev/fd").iterdir())
 
 
-def test_a_burst_of_grpcs_connections_takes_no_more_files_than_it_may(
+def test_burst_of_relayed_connections_stays_within_the_file_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each was let through while there was room, and took two more files once all had been."""
+    """A relayed connection needs two more descriptors later, and they must be reserved when it is
+    admitted.
+    """
     hello = frames.PREFACE + frames.settings_frame({})
 
     async def test() -> None:
         async with House() as house:
             gc.collect()  # files that earlier tests have left
             before = highest_file() + 1
-            # With its client's end each takes two files at first, and three of its own at last: the
-            # bound lies between what there is then, and what there would be.
+            # Counting the client's end, each connection uses two descriptors at first and four once
+            # it is relayed. The limit lies between those two totals.
             coming, most = before + 50, 3 * before + 130
             host, _, port = house.address.rpartition(":")
             with ExitStack() as stack:
@@ -276,7 +280,7 @@ def test_a_burst_of_grpcs_connections_takes_no_more_files_than_it_may(
     run(test)
 
 
-def test_what_is_open_ends_with_the_door_and_the_port_is_free_again() -> None:
+def test_closing_the_listener_ends_its_streams_and_frees_the_port() -> None:
     async def test() -> None:
         async with House() as house:
             stream = await house.dial()
@@ -294,7 +298,7 @@ def test_what_is_open_ends_with_the_door_and_the_port_is_free_again() -> None:
 
 
 def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled() -> None:
-    """GRPC's own server cancelled it, and its caller was told nothing that it could act on."""
+    """A grpcio server would cancel the call, and a client cannot know whether to retry that."""
 
     async def test() -> None:
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
@@ -314,7 +318,7 @@ def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled
     run(test)
 
 
-def test_a_slow_client_hears_all_before_the_door_closes() -> None:
+def test_slow_client_receives_buffered_output_before_the_listener_closes() -> None:
     async def test() -> None:
         async with House() as house:
             stream = await house.dial()
@@ -328,7 +332,7 @@ def test_a_slow_client_hears_all_before_the_door_closes() -> None:
     run(test)
 
 
-def test_who_reads_nothing_of_what_grpc_answers_is_given_up() -> None:
+def test_client_that_never_reads_its_response_is_disconnected() -> None:
     asked = http2.Connection(is_single=False)
     asked.ask("/test.Echo/Much", "here")
     asked.send(b"")
@@ -340,13 +344,13 @@ def test_who_reads_nothing_of_what_grpc_answers_is_given_up() -> None:
             host, _, port = house.address.rpartition(":")
             with socket.create_connection((host, int(port))) as client:
                 client.sendall(b"".join(asked.out))
-                await until(lambda: len(house.listener._open) == 2)  # a way in, and a way out
+                await until(lambda: len(house.listener._open) == 2)  # both sides of the relay
                 await until(lambda: not house.listener._open)
 
     run(test)
 
 
-def test_everywhere_is_by_either_protocol() -> None:
+def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
     async def test() -> None:
         port = free_base(1)
         async with House(f"[::]:{port}"):
@@ -357,7 +361,7 @@ def test_everywhere_is_by_either_protocol() -> None:
     run(test)
 
 
-def test_nothing_is_lost_on_the_way_through_when_both_sides_are_busy() -> None:
+def test_relay_loses_no_data_when_both_directions_are_busy() -> None:
     async def test() -> None:
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
             talk: Any = channel.stream_stream(TALK)

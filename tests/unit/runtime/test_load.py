@@ -1,4 +1,4 @@
-"""How busy a node is."""
+"""Tests of the node's CPU and memory measurements."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes, waited_seconds
 
 
-def test_running_and_waiting_for_a_processor_count(tmp_path):
+def test_busy_time_includes_time_waiting_for_a_cpu(tmp_path):
     told = tmp_path / "schedstat"
     told.write_text("1500000000 250000000 77\n")
     assert busy_seconds(told) == 1.75
@@ -20,7 +20,7 @@ def test_running_and_waiting_for_a_processor_count(tmp_path):
 
 
 @pytest.mark.parametrize("text", [None, "", "0 0"])
-def test_where_the_system_does_not_tell_the_process_does(tmp_path, text):
+def test_busy_time_falls_back_to_process_time_without_schedstat(tmp_path, text):
     told = tmp_path / "schedstat"
     if text is not None:
         told.write_text(text)
@@ -30,7 +30,7 @@ def test_where_the_system_does_not_tell_the_process_does(tmp_path, text):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells of one thread")
-def test_any_thread_can_ask_and_its_own_work_does_not_count():
+def test_busy_time_excludes_the_work_of_other_threads():
     def work() -> None:
         until = time.thread_time() + 0.2
         while time.thread_time() < until:
@@ -43,19 +43,19 @@ def test_any_thread_can_ask_and_its_own_work_does_not_count():
     other = threading.Thread(target=work)
     other.start()
     other.join()
-    # On a busy machine either has waited for a processor; the one that worked more often.
+    # On a busy machine both threads wait for a CPU, but the working thread waits more.
     assert 0 <= seen[1] - seen[0] < own[0]
 
 
-def test_memory_is_that_of_this_process():
+def test_memory_usage_falls_when_the_process_frees_memory():
     held = b"x" * (64 << 20)
     size, before = len(held), memory_bytes()
     del held
-    # Not the other way round: meanwhile the system may take pages that nobody has used lately.
+    # Growth would be unreliable to test, because the kernel may page out idle memory meanwhile.
     assert 1 << 20 < memory_bytes() <= before - size // 2
 
 
-def test_free_memory_is_what_the_machine_says(tmp_path):
+def test_free_memory_is_read_from_meminfo(tmp_path):
     told = tmp_path / "meminfo"
     told.write_text("MemTotal: 900 kB\nMemFree: 1 kB\nMemAvailable:  512 kB\n")
     assert free_memory_bytes(told) == 512 * 1_024

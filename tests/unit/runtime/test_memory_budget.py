@@ -1,4 +1,4 @@
-"""What many share: whoever is greedy leaves as much as he has, and nothing is lost."""
+"""Tests of shared memory budgets, in which a holder can use at most as much as it leaves free."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 
 
 def fill(budget: MemoryBudget) -> int:
-    """Take one after another as much as a single holder may have; return how much that was."""
+    """Take as much as one holder is allowed, and return the amount."""
     held = 0
     while budget.has_room(1, beside=held):
         budget.take(1)
@@ -16,20 +16,20 @@ def fill(budget: MemoryBudget) -> int:
     return held
 
 
-def test_one_alone_may_have_half_and_the_next_half_of_what_is_left() -> None:
+def test_each_holder_can_take_half_of_the_remaining_budget() -> None:
     budget = MemoryBudget(1_200)
     assert [fill(budget) for _ in range(3)] == [600, 300, 150]
 
 
-def test_what_is_given_back_is_free_again() -> None:
+def test_returned_memory_is_free_again() -> None:
     budget = MemoryBudget(100)
-    budget.take(130)  # what must be said is said, be there room or not
+    budget.take(130)  # a mandatory response can exceed the budget
     assert budget.free == -30
     budget.give_back(130)
     assert budget.free == 100
 
 
-def test_to_give_back_more_than_was_taken_is_a_bug() -> None:
+def test_returning_more_than_was_taken_is_an_assertion_error() -> None:
     with pytest.raises(AssertionError):
         MemoryBudget(100).give_back(1)
 

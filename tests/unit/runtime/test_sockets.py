@@ -1,4 +1,4 @@
-"""A port is listened at wherever this machine has the address."""
+"""Tests of listening on every local address that a host name resolves to."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Listen = Callable[[str], list[str]]
 
 @pytest.fixture
 def listen() -> Iterator[Listen]:
-    """Give a function that listens, and returns at which hosts."""
+    """Yield a function that listens on an address and returns the hosts that it bound."""
     opened: list[socket.socket] = []
 
     def at(address: str) -> list[str]:
@@ -30,7 +30,7 @@ def listen() -> Iterator[Listen]:
 
 
 class Resolver:
-    """Stands for a hosts file, and for a machine on which IPv6 may be off."""
+    """A fake resolver on a machine where IPv6 is disabled."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *hosts: str) -> None:
         self._hosts = hosts
@@ -54,7 +54,7 @@ class Resolver:
 
 @pytest.mark.parametrize("hosts", [("::1", "127.0.0.1"), ("127.0.0.1", "::1")])
 @pytest.mark.parametrize("off", [errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT])
-def test_a_name_that_stands_for_ipv6_too_is_listened_at_where_that_is_off(
+def test_dual_stack_name_binds_ipv4_when_ipv6_is_disabled(
     listen: Listen, monkeypatch: pytest.MonkeyPatch, hosts: tuple[str, ...], off: int
 ) -> None:
     Resolver(monkeypatch, *hosts).off = off
@@ -69,7 +69,7 @@ def test_an_address_that_this_machine_lacks_is_an_error(
         listen("localhost:7001")
 
 
-def test_a_port_that_is_taken_at_one_address_is_an_error(
+def test_port_in_use_on_any_address_is_an_error(
     listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Resolver(monkeypatch, "127.0.0.1", "::1").off = errno.EADDRINUSE
@@ -81,7 +81,7 @@ def test_a_port_that_is_taken_at_one_address_is_an_error(
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-def test_everywhere_is_ipv4_too(listen: Listen) -> None:
+def test_ipv6_wildcard_also_accepts_ipv4(listen: Listen) -> None:
     port = free_base(1)
     assert listen(f"[::]:{port}") == ["::"]
     socket.create_connection(("127.0.0.1", port), 10).close()

@@ -1,4 +1,4 @@
-"""Decoding a topology inverts encoding it; what is no topology is an error."""
+"""Tests that a topology survives encoding and decoding, and that invalid messages are refused."""
 
 from __future__ import annotations
 
@@ -72,13 +72,13 @@ def altering() -> Topology:
     [topology(3), topology(1), topology(2), grown(), moving(), altering()],
     ids=["3", "1", "2", "grown", "moving", "altering"],
 )
-def test_what_is_decoded_is_what_was_encoded(value: Topology) -> None:
+def test_topology_round_trips(value: Topology) -> None:
     data = encode_topology(value).SerializeToString()
     assert decode_topology(kv_pb2.Topology.FromString(data)) == value
 
 
 MORE = b"\x9a\x06\x04more"
-"""A field of a newer version: its number is 99."""
+"""Field number 99, which stands for a field that a newer version adds."""
 
 
 def of_a_newer_version() -> kv_pb2.Topology:
@@ -88,14 +88,14 @@ def of_a_newer_version() -> kv_pb2.Topology:
     return message
 
 
-def test_what_only_a_newer_version_knows_is_handed_on() -> None:
+def test_unknown_fields_are_preserved() -> None:
     newer = of_a_newer_version()
     handed_on = encode_topology(decode_topology(newer))
     assert handed_on.SerializeToString(deterministic=True).count(MORE) == 3
     assert handed_on == newer
 
 
-def test_what_only_a_newer_version_knows_outlives_a_change_by_an_older_one() -> None:
+def test_unknown_fields_survive_a_topology_change() -> None:
     known = decode_topology(of_a_newer_version())
     first, second, third = known.members
     changed = known.with_members([first, replace(second, address="moved:1"), third])
@@ -118,7 +118,7 @@ def test_topologies_have_one_digest_if_and_only_if_they_name_the_same_owners() -
     assert digest_of_owners(topology(4)) != ours
 
 
-def test_a_number_that_was_given_out_once_is_not_given_out_again() -> None:
+def test_next_member_number_survives_encoding() -> None:
     assert decode_topology(encode_topology(grown())).next_number == 7
 
 
@@ -166,14 +166,14 @@ def spoil_epoch(message: kv_pb2.Topology) -> None:
     ],
     ids=lambda spoil: spoil.__name__,
 )  # fmt: skip
-def test_what_is_no_topology_is_refused(spoil: Callable[[kv_pb2.Topology], None]) -> None:
+def test_invalid_topology_is_refused(spoil: Callable[[kv_pb2.Topology], None]) -> None:
     message = encode_topology(topology())
     spoil(message)
     with pytest.raises((ValueError, AssertionError)):
         decode_topology(message)
 
 
-def test_an_empty_message_is_no_topology() -> None:
+def test_empty_message_is_refused() -> None:
     with pytest.raises(ValueError, match="preference lists do not match"):
         decode_topology(kv_pb2.Topology())
 

@@ -1,4 +1,6 @@
-"""Traced operations of a node: told to those who are asked for them, ended with their answer."""
+"""Tests of tracing on a node: trace context is propagated to replicas, and spans end with the
+response.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ HERE = Trace(b"t" * 16, b"caller--")
 
 
 class Spans:
-    """Somebody who collects them."""
+    """A fake span collector."""
 
     def __init__(self) -> None:
         self.ended: list[tuple[str, Trace, str]] = []
@@ -62,7 +64,7 @@ def tracing_of(asked: dict, spans=None) -> Tracing:
 
 
 def gets(**traced: Trace) -> kv_pb2.PipelineRequest:
-    """Return a frame of gets, by what they are called: g1, g2 and so on."""
+    """Return a frame of traced gets. The keywords g1, g2 and so on give the request ids."""
     frame = kv_pb2.PipelineRequest(trace=pack((int(n[1:]), t) for n, t in traced.items()))
     frame.gets.id.extend(int(name[1:]) for name in traced)
     return frame
@@ -83,7 +85,7 @@ def got(number: int) -> GetResult:
     return GetResult(number, b"v", b"", 0, 0, None)
 
 
-def test_owners_hear_under_which_trace_they_are_asked():
+def test_trace_context_is_propagated_to_replicas():
     traces = tracing_of({101: (5, 1), 102: (5, 2)})
     traces.on_client_frame(5, gets(g1=HERE))
     told = propagated(traces, read(101), read(102), read(103))
@@ -93,7 +95,7 @@ def test_owners_hear_under_which_trace_they_are_asked():
     assert propagated(traces, read(101)) == {}
 
 
-def test_where_spans_are_collected_what_follows_lies_within_them():
+def test_replica_requests_are_children_of_the_coordinators_span():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
     traces.on_client_frame(5, gets(g1=HERE))
@@ -102,7 +104,7 @@ def test_where_spans_are_collected_what_follows_lies_within_them():
     assert spans.ended == [("get", HERE, "timeout")]
 
 
-def test_an_owner_tells_of_its_part_and_answers_do_not_pass_for_questions():
+def test_replica_span_ends_with_its_reply_which_carries_no_trace():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
     frame = peer_pb2.PeerFrame(trace=pack([(101, HERE), (102, HERE)]))
@@ -154,7 +156,7 @@ def test_a_collector_that_hangs_does_not_keep_a_node_from_stopping(monkeypatch, 
     assert "spans_not_flushed" in caplog.text
 
 
-def test_what_nobody_waits_for_is_forgotten_and_what_is_kept_is_bounded(monkeypatch):
+def test_open_spans_are_bounded_and_end_when_their_session_closes(monkeypatch):
     monkeypatch.setattr(tracing, "OPEN_MAX", 2)
     spans = Spans()
     traces = tracing_of({}, spans)
@@ -166,8 +168,8 @@ def test_what_nobody_waits_for_is_forgotten_and_what_is_kept_is_bounded(monkeypa
     assert [error for *_, error in spans.ended] == ["gone"] * 2
 
 
-def test_a_call_that_is_answered_ends_all_that_is_traced_of_it():
-    """Increments of several callers leave as one write."""
+def test_completing_a_call_ends_all_its_spans():
+    """Increments from several callers can be combined into one write."""
     spans = Spans()
     traces = tracing_of({}, spans)
     for number in (1, 2):
@@ -177,7 +179,7 @@ def test_a_call_that_is_answered_ends_all_that_is_traced_of_it():
     assert spans.ended == [("put", HERE, "")] * 2
 
 
-def test_a_step_ends_as_its_work_does():
+def test_span_of_a_step_records_failure_and_cancellation():
     async def fail(result):
         return result
 
@@ -197,7 +199,7 @@ def test_a_step_ends_as_its_work_does():
     assert [error for *_, error in spans.ended] == ["timeout", "gone"]
 
 
-def test_without_a_collector_nothing_is_loaded(monkeypatch):
+def test_opentelemetry_is_not_imported_without_a_collector(monkeypatch):
     for name in span_export._ENDPOINT_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     before = set(sys.modules)
@@ -205,7 +207,7 @@ def test_without_a_collector_nothing_is_loaded(monkeypatch):
     assert not [name for name in set(sys.modules) - before if name.startswith("opentelemetry")]
 
 
-def test_without_the_packages_a_node_serves_and_says_what_is_missing(monkeypatch, caplog):
+def test_missing_opentelemetry_packages_are_logged_and_not_fatal(monkeypatch, caplog):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.resources", None)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)

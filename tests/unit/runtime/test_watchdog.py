@@ -1,4 +1,4 @@
-"""A process that was away is told apart from a loop that was busy."""
+"""Tests that the watchdog distinguishes a paused process from a busy event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode.runtime.watchdog import PERIOD_S, Watchdog
 
 
 class Times:
-    """Time that passes, and time that the process ran."""
+    """A watchdog with fake elapsed time and CPU time."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -31,32 +31,32 @@ class Times:
         self.watchdog.beat()
 
 
-def test_a_process_that_was_stopped_was_away() -> None:
+def test_stopped_process_is_reported_as_paused() -> None:
     times = Times()
     times.beat_after(5.0, busy=0.01)
     assert times.away == [pytest.approx(5.0)]
 
 
-def test_a_loop_that_was_busy_was_not_away() -> None:
+def test_busy_loop_is_not_reported_as_paused() -> None:
     times = Times()
     times.beat_after(5.0, busy=4.9)
     assert times.away == []
 
 
-def test_an_absence_as_long_as_silence_may_be_does_not_count() -> None:
+def test_pause_below_the_threshold_is_not_reported() -> None:
     times = Times()
     times.beat_after(0.99 + PERIOD_S, busy=0.0)
     assert times.away == []
 
 
-def test_absences_are_not_added_up() -> None:
+def test_short_pauses_do_not_accumulate() -> None:
     times = Times()
     for _ in range(20):
         times.beat_after(PERIOD_S, busy=0.0)
     assert times.away == []
 
 
-def test_a_pulse_that_has_not_beaten_for_long_is_not_alive() -> None:
+def test_watchdog_is_not_alive_after_a_long_time_without_a_beat() -> None:
     times = Times()
     seen = [times.watchdog.is_alive]
     times.now += 6.0
@@ -66,7 +66,7 @@ def test_a_pulse_that_has_not_beaten_for_long_is_not_alive() -> None:
     assert seen == [True, False, True]
 
 
-def test_it_beats_by_itself_until_it_is_stopped() -> None:
+def test_started_watchdog_detects_a_pause_by_itself() -> None:
     times = Times()
 
     async def live() -> None:
@@ -79,7 +79,7 @@ def test_it_beats_by_itself_until_it_is_stopped() -> None:
     assert times.away == [6.0]
 
 
-def test_what_passed_before_the_start_is_no_absence() -> None:
+def test_time_before_the_start_is_not_a_pause() -> None:
     times = Times()
 
     async def live() -> None:
