@@ -95,7 +95,7 @@ async def _much(_: bytes, __: Any) -> bytes:
 async def until(question: Callable[[], bool]) -> None:
     """Run the event loop until the condition holds."""
     async with asyncio.timeout(PATIENT_S):
-        # noqa: ASYNC110 (there is no event to wait for)
+        # There is no event to wait for, so this polls.
         while not question():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
