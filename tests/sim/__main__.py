@@ -35,21 +35,21 @@ _NODES = (3, 9)
 _RATES = (1, 100)
 _SHRINK_S = 120.0
 _ENOUGH = 100
-"""Violations: where each plan breaks at once no virtual time goes by."""
+"""Stop after this many violations: virtual time never advances if every plan fails at once."""
 
 
 class _Parser(argparse.ArgumentParser):
-    """Says in one line what is wrong."""
+    """An argument parser that reports a usage error in one line."""
 
     def error(self, message: str) -> NoReturn:
         self.exit(_USAGE, f"{self.prog}: {message} (--help lists all options)\n")
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Carry out a command; returns its exit code."""
+    """Run the command and return its exit code."""
     parser = _new_parser()
     asked = parser.parse_args(words)
-    before = signal.signal(signal.SIGTERM, _interrupt)  # the sum is told then, too
+    before = signal.signal(signal.SIGTERM, _interrupt)  # so that SIGTERM also prints the summary
     try:
         if asked.seed is None and asked.replay is None:
             if asked.shrink or asked.write is not None or asked.keep is not None:
@@ -168,7 +168,7 @@ def _command(asked: argparse.Namespace) -> str:
 
 
 def _line(verdict: Verdict) -> str:
-    """Return what came of a run in one line."""
+    """Return a one-line summary of a run."""
     outcomes: Counter[str] = Counter()
     for name, count in verdict.operations.items():
         outcomes[name.partition(" ")[2]] += count
@@ -201,18 +201,18 @@ def _run_many(asked: argparse.Namespace) -> int:
 
 
 def _for_minutes(minutes: float) -> Callable[[int], bool]:
-    """Say yes until the time is over."""
+    """Return a predicate that is true until `minutes` of real time have passed."""
     end = time.monotonic() + 60 * minutes
     return lambda _: time.monotonic() < end
 
 
 def _for_hours(hours: float, total: Sum) -> Callable[[int], bool]:
-    """Say yes until so much virtual time is over in those that have ended, or enough was found."""
+    """Return a predicate that is true until finished runs reach `hours` or too many have failed."""
     return lambda _: total.simulated_us < 3.6e9 * hours and len(total.violations) < _ENOUGH
 
 
 def _wishes(asked: argparse.Namespace) -> dict[str, Any]:
-    """Return what is not to be drawn, as arguments of `generate`."""
+    """Return the `generate` arguments that the command line fixes instead of the seed."""
     return {
         "nodes": asked.nodes,
         "rate": asked.rate,
@@ -259,7 +259,7 @@ def _seeds(text: str) -> range:
 
 
 def _number_of(what: str) -> Callable[[str], float]:
-    """Return what reads a number of minutes, say."""
+    """Return an argparse type that parses a positive number of the unit `what`."""
 
     def read(text: str) -> float:
         try:

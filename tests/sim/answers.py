@@ -1,24 +1,21 @@
-"""What must hold of each answer that a client gets, judged at once by what was known before.
+"""Invariants for the responses that clients receive, checked as each response is produced.
 
-What it decides: which answer is a violation.
-
-    1-ok-is-durable         w distinct owners (sloppy: or stand-ins for them) hold it synced
-    1-a-slot-counts-once    those named by an `ok` fill w slots (tests/sim/slots.py)
-    2-deleted-stays-deleted no read shows what an acknowledged delete had seen, or came after
-    5-read-was-written      what is read was written under that key
-    5-read-is-current       the read returns a write acknowledged before, or its heir or rival
-    5-read-covers           its context covers all that was acknowledged before
-    5-read-is-durable       what is shown is synced somewhere
-    5-session-reads-its-own a session is not given what its own later plain put replaced
-    5-expired-is-gone       nothing is read long after it has expired
-    6-not-applied-unseen    what was called not applied is never read
+- 1-ok-is-durable: w distinct replicas (in a sloppy keyspace, or their fallback nodes) have synced
+  an acknowledged write.
+- 1-a-slot-counts-once: the nodes named in an `ok` fill w slots (tests/sim/slots.py).
+- 2-deleted-stays-deleted: no read returns a value that an acknowledged delete had seen or followed.
+- 5-read-was-written: a value that is read was written under that key.
+- 5-read-is-current: a read returns an earlier acknowledged write, a successor of it, or a
+  concurrent write.
+- 5-read-covers: a read's context covers every write acknowledged before the read began.
+- 5-read-is-durable: a value that is read has been synced on some node.
+- 5-session-reads-its-own: a session never reads a value that its own later plain put replaced.
+- 5-expired-is-gone: no value is read long after it has expired.
+- 6-not-applied-unseen: a write reported as not applied is never read.
 
 The rules for reads are stated as for a keyspace with strict, overlapping quorums on healthy disks.
 Every deviation needs one of the excuses in tests/sim/excuses.py, whose conditions are here and in
-tests/sim/checks.py.
-
-Laws: a judgement never changes later, since it needs nothing that comes later.
-Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
+tests/sim/checks.py. A verdict depends only on earlier events, so it never changes later.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ if TYPE_CHECKING:
 
 
 class Answers:
-    """The rules for what clients are told."""
+    """Checks the responses that clients receive."""
 
     def __init__(self, cluster: Cluster, watch: Watch) -> None:
         self._cluster = cluster
@@ -51,13 +48,16 @@ class Answers:
         self._stores: Stores = watch.stores
         self._fates: Fates = watch.fates
 
-    # ---- as a node answers -----------------------------------------------------------------
+    # ---- when a node responds ------------------------------------------------------------------
 
     def on_put_result(
         self, node: NodeNumber, write: Write, write_id: bytes, w: int, result: PutResult
     ) -> None:
-        """A coordinator says ok: of each row of owners that it knows w have the write. Nobody takes
-        anything in by an older topology than its own, so none who has acknowledged knew a newer."""
+        """Check that an acknowledged write is on w replicas of each preference list.
+
+        The lists are those that the coordinator knows. A replica rejects requests from an older
+        topology than its own, so no acknowledging replica knew a newer one.
+        """
         key = write.key
         keyspace = self._cluster.keyspace_of(key)
         dots = list(self._fates.dots.get(write_id, ()))
@@ -69,7 +69,8 @@ class Answers:
         needs = self._cluster.needs(key, node, w)
         before = self._cluster.hosts[node].known_before
         if before is not None and any(filled(row) < most for row, most in needs):
-            needs = self._cluster.needs(key, node, w, before)  # it changed behind the answer
+            # the topology changed just after the response was decided
+            needs = self._cluster.needs(key, node, w, before)
         for row, w in needs:
             if filled(row) < w:
                 told = f"{brief_value(write.value)} is acknowledged with w={w} by {result.acked}"
@@ -81,7 +82,7 @@ class Answers:
             for row, w in needs
         )
         if not dots and self._watch.has_successor(write):
-            return  # another write of the turn has superseded it before anybody saw it
+            return  # another write in the same turn superseded it before it was ever visible
         dots += self._fates.ahead_of(key, WriteIdentity(write_id, write.is_explicit))
         for row, w in needs:
             slots = [owner for owner in row if self._has_slot(owner, key, dots)]
@@ -91,14 +92,16 @@ class Answers:
                 self._watch.fail("1-ok-is-durable", key, text)
 
     def on_told_ok(self, write: Write, write_id: bytes, result: PutResult) -> None:
-        """A client is told that its write is ok: as which version, if there are several."""
+        """Record the context of an acknowledged write, and which of its versions was
+        acknowledged.
+        """
         context = self._stores.context(write.key, result.context)
         acked = [dot for dot in self._fates.dots.get(write_id, ()) if covers(context, dot)]
         write.acked_context = context
         write.acked_dot = acked[0] if len(acked) == 1 else None
 
     def on_get_result(self, node: NodeNumber, read: Read, result: GetResult) -> None:
-        """A node answers a read, which began when it took the request."""
+        """Check a node's response to a read. The read began when the node received the request."""
         detail = result.detail
         siblings = detail.siblings if detail is not None else ()
         read.value = result.value
@@ -127,23 +130,23 @@ class Answers:
             is_sloppy = self._cluster.keyspace_of(key).sloppy
         if is_sloppy and self._stores.has_handed(owner, key, dots):
             return True
-        # What had left before it came there again, as a late attempt does, is stored no more.
+        # A version that arrives again after it was reaped, as in a late retry, is not stored.
         reaped = self._watch.steps.reaped.get(key, NOTHING_SEEN)
         return any(
             covers(reaped, dot) and self._watch.steps.could_have_reported(owner, key, one_dot(dot))
             for dot in dots
         )
 
-    # ---- as a client hears it ----------------------------------------------------------------
+    # ---- when a client receives a response -----------------------------------------------------
 
     def on_not_applied(self, write: Write) -> None:
-        """A client hears that a write is nowhere."""
+        """Check that a write reported as not applied has no version on any node."""
         for dot in self._watch.dots_of(write):
             told = f"{brief_value(write.value)} is called not applied, and was made as"
             self._watch.fail("6-not-applied-unseen", write.key, f"{told} {brief_dot(dot)}")
 
     def on_read(self, read: Read) -> None:
-        """A client has an answer."""
+        """Check the result of a read."""
         written = self._watch.of(read.key).of_value.get(read.value, ())
         if read.value is not None and not written:
             told = f"{brief_value(read.value)} is read, which nobody wrote"
@@ -176,7 +179,7 @@ class Answers:
     def _may_be_stale(self, history: KeyHistory, read: Read, granted: Granted) -> bool:
         """Return whether a read may miss any write, because of the nodes that answered it."""
         if Excuse.SMALL_QUORUMS in granted:
-            # By whichever numbers it was read and written while those were changed.
+            # Consider every n, r and w that the keyspace has had, since they may have changed.
             numbers = self._cluster.numbers_of(read.key)
             if any((read.r or r) + w <= n for n, r, w in numbers):
                 return True
@@ -262,7 +265,7 @@ class Answers:
     def _check_own(
         self, history: KeyHistory, read: Read, candidates: list[Write], granted: Granted
     ) -> Finding | None:
-        """A session is not given what it has replaced itself, by whichever attempt."""
+        """Check that a session does not read a value that any attempt of its own put replaced."""
         if read.client is None or read.value is None:
             return None
         if Excuse.SESSION_OVERFLOW in granted and read.has_overflowed:
@@ -311,7 +314,7 @@ class Answers:
     def _candidates(
         self, history: KeyHistory, read: Read, known_by_us: int, granted: Granted
     ) -> list[Write]:
-        """Return the writes whose value this may be, the newest first."""
+        """Return the writes that could have produced the read's result, newest first."""
         found = list(history.of_value.get(read.value, ()))
         if read.value is None:
             expiring = history.writes if history.touches else history.expiring

@@ -1,12 +1,13 @@
-"""The fault atlas: which disk may be damaged now, so that never every copy of a record is.
+"""Limits disk faults so that they never damage every copy of a record (the fault atlas).
 
-What it decides: whether a fault that takes data away may act. The disk of one node at a time: the
-next one only when all that the first had held is elsewhere again, and it is whole itself. That is
-judged for each partition apart: at some instant since the damage all its owners were up, proven and
-equal, and no hint waited anywhere. Until then what was acknowledged may be on one other disk alone.
-Laws: a plan that is not unsafe never loses an acknowledged write by damage alone (a write that one
-disk alone had to hold is not covered: such plans ask for w of two or more, or are unsafe).
-Its tests are tests/sim/test_faults.py. Left out: power, which takes nothing that was synced.
+Only one node's disk is damaged at a time. Another may be damaged only when the first is intact
+again and its data is fully replicated. That is decided per partition: at some instant since the
+damage, all replicas were up, proven and equal, and no hint was pending. Until then an acknowledged
+write may exist on only one other disk.
+
+As a result, damage alone never loses an acknowledged write unless the plan is unsafe. This does not
+hold for w = 1, so a plan either uses w >= 2 or is marked unsafe. Power loss is not limited here,
+because it never loses synced data.
 """
 
 from __future__ import annotations
@@ -20,26 +21,27 @@ Spot = tuple[Family, bytes]
 
 
 class Atlas:
-    """What is known of damage to the disks of one cluster."""
+    """Tracks the disk damage in one cluster that has not been repaired yet."""
 
     def __init__(self, world: Cluster, *, is_unsafe: bool) -> None:
         self.damaged: NodeNumber | None = None
-        """Whose disk may lack something that it had held."""
+        """The node whose disk may have lost data, if any."""
         self._world = world
         self._is_unsafe = is_unsafe
         self._behind: set[int] = set()
-        """Partitions of which that may still be so."""
+        """The partitions that may not have been repaired yet."""
         self._garbled: dict[NodeNumber, list[tuple[Spot, bytes]]] = {}
-        """Of each disk the values that were changed behind the checksums of blocks; mended ones,
-        too, since an old image may bring them back."""
+        """For each disk, the values that were corrupted without failing a block checksum. Repaired
+        ones stay listed, because restoring an old image may bring them back.
+        """
 
     def may_damage(self, node: NodeNumber) -> bool:
-        """Say whether the disk of a node may lose something now."""
+        """Return whether a fault may damage this node's disk now."""
         self.look()
         return self._is_unsafe or self.damaged in (None, node)
 
     def on_damage(self, node: NodeNumber, garbled: Spot | None = None) -> None:
-        """The disk of a node loses something now, or has something changed."""
+        """Record that a node's disk has just lost or corrupted data."""
         self.damaged = node
         self._world.watch.on_damage()
         self._behind = set(range(self._world.topology.partitions))
@@ -50,11 +52,11 @@ class Atlas:
 
     @property
     def is_whole(self) -> bool:
-        """Whether no disk has anything left that it could show to be damaged."""
+        """Whether no disk has latent damage that could still be discovered."""
         return self.damaged is None or self._is_whole(self.damaged)
 
     def look(self) -> None:
-        """See what has been mended since the last look. To be called now and then."""
+        """Check which partitions have been repaired since the last call. Call this periodically."""
         if self.damaged is None or not self._is_quiet() or not self._is_whole(self.damaged):
             return
         self._behind = {each for each in self._behind if not self._is_equal(Partition(each))}
@@ -62,14 +64,14 @@ class Atlas:
             self.damaged = None
 
     def _is_quiet(self) -> bool:
-        """Whether every node is up, and no hint waits anywhere."""
+        """Return whether every node is up and has no pending hints."""
         lives = [host.life for host in self._world.hosts.values()]
         return all(life is not None and not life.hints.pending for life in lives)
 
     def _is_whole(self, node: NodeNumber) -> bool:
-        """Whether nothing is left of the damage that the disk could show later."""
+        """Return whether a node's disk has no latent damage that could still be discovered."""
         if node not in self._world.hosts:
-            return True  # it has left with its disk
+            return True  # the node has left the cluster, and its disk with it
         disk = self._world.hosts[node].disk
         if disk.damaged_keys or disk.has_flipped_log:
             return False

@@ -1,11 +1,10 @@
-"""One operation of a simulated client: what its caller is told, and what the watch hears of that.
+"""Tracks each operation of a simulated client, and reports its result to the checker.
 
-What it decides: which answer breaks what its session was promised.
+Two invariants are checked here:
+- 5-session-goes-on: a read covers everything that its session had seen when the read began.
+- 5-direct-is-agreed: r replicas returned the same digest for a read that had no coordinator.
 
-    5-session-goes-on       a read covers what the session had seen as it asked
-    5-direct-is-agreed      what no node coordinated was told by r owners alike
-
-Its tests are tests/sim/test_client.py. Source: docs/client.md, Sessions.
+The session guarantees are described in docs/client.md.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Call:
-    """One operation of a client: keeps what its caller is told."""
+    """Receives the result of one client operation."""
 
     def __init__(self, client: Client, operation: Operation) -> None:
         self._client = client
@@ -38,7 +37,7 @@ class Call:
         return False
 
     def on_sent(self, node: NodeNumber, session: SessionId) -> None:
-        """An attempt leaves for a node."""
+        """Handle an attempt being sent to a node."""
 
     def _opened(self, context: bytes) -> Context:
         key = storage_key(self._operation.keyspace, self._operation.key)
@@ -46,7 +45,7 @@ class Call:
 
 
 class Putting(Call):
-    """A write on its way."""
+    """A write in flight."""
 
     def __init__(self, client: Client, operation: Operation, write: Write) -> None:
         super().__init__(client, operation)
@@ -61,7 +60,7 @@ class Putting(Call):
             self._client.cluster.watch.on_attempt(write)
 
     def on_acknowledged(self) -> None:
-        """An attempt was acknowledged, perhaps only to be stamped anew."""
+        """Handle an acknowledged attempt. The client may still repeat it with a new timestamp."""
         operation, write = self._operation, self._write
         if write.acked_us is None:
             write.acked_us = self._client.cluster.now_us
@@ -82,7 +81,7 @@ class Putting(Call):
 
 
 class Adding(Call):
-    """An increment on its way."""
+    """An increment in flight."""
 
     def __init__(
         self, client: Client, operation: Operation, tell: Callable[[str | None, bytes], None]
@@ -97,7 +96,7 @@ class Adding(Call):
 
 
 class Getting(Call):
-    """A read on its way."""
+    """A read in flight."""
 
     def __init__(
         self,
@@ -114,7 +113,7 @@ class Getting(Call):
     def set_result(self, result: Operation, /) -> None:
         self._end(result)
         if self._then is not None:
-            # Not at once: the engine is in the middle of a frame.
+            # Deferred, because the engine is in the middle of processing a frame.
             self._client.cluster.later(0, partial(self._then, self._read))
 
     def _end(self, result: Operation) -> None:
@@ -136,12 +135,14 @@ class Getting(Call):
         if result.detail is not None and result.detail.HasField("explain"):
             read.repaired = tuple(int(node[1:]) for node in result.detail.explain.repaired)
         client.learn(read.key, read.context)
-        if not is_counted(read.key):  # the rules for puts know no sums
+        if not is_counted(read.key):  # the rules for puts do not apply to counters
             client.cluster.watch.ended(read)
 
     def _told(self, result: Operation) -> Iterable[bytes | None]:
-        """Yield the values of all survivors that a read tells of: of what was left out since it is
-        large, what was written."""
+        """Yield the value of each sibling that a read returned.
+
+        A value that the response omitted because of its size is looked up by its write id.
+        """
         for each in () if result.detail is None else result.detail.siblings:
             if each.left_out:
                 yield self._client.cluster.watch.writes_by_id[each.write_id].value
@@ -149,7 +150,7 @@ class Getting(Call):
                 yield None if each.tombstone else each.value
 
     def _check_agreed(self, result: Operation) -> None:
-        """Assert that what no node coordinated was told by r owners alike."""
+        """Assert that r replicas returned the same digest for a direct read."""
         told = self._client.told.pop(result.id, {})
         if not result.digest:
             return
@@ -171,14 +172,14 @@ class Getting(Call):
         return Finding("5-session-goes-on", "a read is older than what its session has seen")
 
     def _goes_on(self, context: Context, watermark: bytes) -> bool:
-        """Say whether an answer covers what the session had seen as it asked."""
+        """Return whether a response covers what the session had seen when the read began."""
         cluster, key = self._client.cluster, self._read.key
-        # What it asked for beside a context the node has shown to be here, if only by its floors.
+        # The node has also verified the request's watermark, if only against its node clock.
         shown = join(context, Context(dict(open_watermark(watermark))))
         if covers_all(shown, self._seen):
             return True
-        # What was reaped is in no record any more, and in the floors of all owners that have not
-        # lost theirs: one that met damage has to hear the others first.
+        # A reaped dot is in no record, but it is in the node clock of every proven replica. A
+        # damaged replica has lost its node clock and must first catch up with the others.
         partition = cluster.partition_of(key)
         lives = [cluster.hosts[node].life for node in cluster.owners(key)]
         replicas = [life.replica for life in lives if life is not None]
@@ -189,7 +190,7 @@ class Getting(Call):
 
 
 def hidden_by(result: Operation) -> frozenset[Dot]:
-    """Return the siblings that a read tells of, and of which its value says nothing."""
+    """Return the dots of a read's siblings whose values differ from the returned value."""
     siblings = () if result.detail is None else result.detail.siblings
     values = {Dot(s.actor, s.counter): None if s.tombstone else s.value for s in siblings}
     return frozenset(dot for dot, value in values.items() if value != result.value)

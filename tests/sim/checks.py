@@ -1,11 +1,14 @@
-"""The watch over a simulated cluster: it is told of everything, and judges it at once.
+"""The checker, which observes every event of a simulated cluster and checks it immediately.
 
-What it decides: whom to ask. Rules for single changes of stores are in tests/sim/steps.py, for
-answers in tests/sim/answers.py, for whole clusters at the end of a phase in
-tests/sim/invariants.py. Values are unique, so a value names its write.
-Laws: a check never changes what happens; a violation is a `Broken` with the invariant's name, the
-seed and the key's story. Its tests are tests/sim/test_checks.py and tests/sim/test_mutants.py:
-what is never caught checks nothing.
+It dispatches to the rules for single storage writes (tests/sim/steps.py) and for responses
+(tests/sim/answers.py). The rules for a whole cluster at the end of a phase are in
+tests/sim/invariants.py. Written values are unique, so a value identifies its write.
+
+Invariants:
+- A check never affects the simulation.
+- A violation raises `Broken` with the invariant's name, the seed and the key's event log.
+
+tests/sim/test_checks.py and tests/sim/test_mutants.py show that the checks can fail.
 """
 
 from __future__ import annotations
@@ -72,22 +75,24 @@ KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.HINTS: lambda name: split_hint_key(name)[1],
     Family.CONFLICT_LOG: key_of,
 }
-"""How to tell which key an entry is about, in each family that names keys."""
+"""For each column family whose entries belong to a key, the function that extracts the key."""
 _Asked = tuple[ClientPut | ClientGet, Read | None]
 
 
 class Watch:
-    """Sees every write to a disk and every operation of a client."""
+    """The checker. It observes every disk write and every client operation."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.writes: list[Write] = []
         self.reads: list[Read] = []
         self.healed_us: int | None = None
-        """Since when no fault is left and nothing waits for its owner."""
+        """The time since which no fault is active and no hint is pending."""
         self.is_unsafe = False
-        """Every copy of a record may be damaged at a time: what is lost is no violation."""
+        """Whether all copies of a record may be damaged at once, so that data loss is no
+        violation.
+        """
         self.lead_ms = cluster.limits.max_skew_ms
-        """How far ahead of true time the cluster's clock may have been, at most."""
+        """An upper bound on how far the cluster's hybrid clock has been ahead of true time."""
         self.ahead_ms = self.lag_ms = 0
         """How far any node's physical clock has been ahead of true time, and how far behind."""
         self.started_us = self.damaged_us = -1
@@ -97,7 +102,7 @@ class Watch:
         self.excuses = Excuses()
         self.floors = FloorHistory(cluster)
         self.doubted_us: dict[int, int] = {}
-        """When an owner of a partition last spoke while it was in doubt there."""
+        """For each partition, when one of its replicas last sent a message while unproven."""
         self.stores = Stores()
         self.fates = Fates()
         self.writes_by_id: dict[bytes, Write] = {}
@@ -112,20 +117,20 @@ class Watch:
         self._asked: dict[tuple[NodeNumber, int, int], _Asked] = {}
         """Requests that a node has not answered, by (node, session, id)."""
         self._sent_on: dict[tuple[NodeNumber, int], ClientPut] = {}
-        """Writes that one node had another coordinate, by that one and the id there."""
+        """Forwarded writes, by the forwarding node and its request id."""
         self._judged: set[tuple[NodeNumber, PutResult]] = set()
-        """What came of them, without its id, and who was told."""
+        """The results of forwarded writes that were checked: (recipient, result without its id)."""
 
-    # ---- what nodes and the world tell -----------------------------------------------------
+    # ---- events from nodes and faults ----------------------------------------------------------
 
     def on_clock(self, ahead_ms: int) -> None:
-        """A physical clock is so far ahead from now on (behind: negative)."""
+        """Record a new offset of a physical clock from true time (negative if it is behind)."""
         self.lead_ms = max(self.lead_ms, ahead_ms + self._cluster.limits.max_skew_ms)
         self.ahead_ms = max(self.ahead_ms, ahead_ms)
         self.lag_ms = max(self.lag_ms, -ahead_ms)
 
     def on_start(self, node: NodeNumber) -> None:
-        """A life begins: what it has seen, it may have lost with its log."""
+        """Handle the start of a node, which may have lost data with the end of its log."""
         self.started_us = self._cluster.now_us
         self.steps.on_start(node)
         self.floors.on_start(node)
@@ -154,7 +159,7 @@ class Watch:
                 history.unsynced_lost.add(write)
 
     def on_gone(self, node: NodeNumber) -> None:
-        """A machine is lost for good, with its disk: who takes its place has yet to hear of all."""
+        """Handle the permanent loss of a machine and its disk. Its replacement starts empty."""
         self.steps.on_gone(node)
         for key in self.stores.kept_by(node):
             self._note_loss(key)
@@ -165,7 +170,7 @@ class Watch:
         self._note_single_copies()
 
     def _note_loss(self, key: StorageKey) -> None:
-        """A replica turns out to have lost what it held of a key."""
+        """Record that a replica has lost its data for a key."""
         self.of(key).losses_us.append(self._cluster.now_us)
         self._note_single_copies()
 
@@ -176,7 +181,7 @@ class Watch:
                 self._only_copy_failed_us[keyspace.stored] = self._cluster.now_us
 
     def _find_logged(self, node: NodeNumber) -> None:
-        """What a store has in its log as a life begins is durable."""
+        """Record the entries in a starting node's conflict log as durable."""
         try:
             pairs = scan_all(self._cluster.hosts[node].engine, Family.CONFLICT_LOG)
             places = [loser_of(*pair) for pair in pairs]
@@ -192,7 +197,8 @@ class Watch:
         last = {(family, name): data for family, name, data in batch.changes}
         floors = {name: data for (family, name), data in last.items() if family is Family.FLOORS}
         if floors:
-            self.steps.on_floors(node, floors, engine)  # before records that go in the same turn
+            # before the records removed in the same turn
+            self.steps.on_floors(node, floors, engine)
             synced = partial(self.floors.note_synced, node, floors)
             self.stores.when_durable(node, engine.written + 1, synced)
         for family, start, end in batch.ranges:
@@ -247,7 +253,7 @@ class Watch:
         self.stores.on_sync(node, self._cluster.hosts[node].engine.durable)
 
     def on_message(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """A node hears another one, or itself."""
+        """Observe a message that a node receives from a peer or from itself."""
         key = getattr(message, "key", None)
         if isinstance(message, ClientPut):
             self._cluster.passing.on_put(message)
@@ -265,14 +271,17 @@ class Watch:
     def on_sent(
         self, source: NodeNumber, target: NodeNumber, messages: Sequence[PeerMessage]
     ) -> None:
-        """A node tells another one, or itself. That a write is ok is judged as its coordinator says
-        so: when its client hears of it others may own the key, who fetch what was there before."""
+        """Observe the messages that a node sends to a peer or to itself.
+
+        A forwarded write's `ok` is checked here, when the coordinator sends it. By the time the
+        client receives it, the key may have new replicas that are still fetching their data.
+        """
         life = self._cluster.hosts[source].life
         if life is not None and not life.replica.is_proven:
             self._note_doubts(life)
         for message in messages:
             if type(message) is ReplicaWrite:
-                self.steps.note_versions(message)  # of all writes of a turn: stores see the last
+                self.steps.note_versions(message)  # a store sees only the last write of each turn
             if type(message) is ReplicaRead and message.is_stand_in:
                 self.of(message.key).fallback_read_us = self._cluster.now_us
             if type(message) is not PutResult:
@@ -290,7 +299,7 @@ class Watch:
                 self.doubted_us[partition] = now_us
 
     def on_request(self, node: NodeNumber, session: int, request: ClientPut | ClientGet) -> None:
-        """A node takes a client's request."""
+        """Observe a client request that a node receives."""
         read = None
         if isinstance(request, ClientPut):
             self._cluster.passing.on_request(request)
@@ -310,7 +319,7 @@ class Watch:
         self._asked[node, session, request.id] = (request, read)
 
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:
-        """A node answers a client."""
+        """Check a response that a node sends to a client."""
         request, read = self._asked.pop((node, session, result.id), (None, None))
         if request is None:
             return
@@ -328,11 +337,12 @@ class Watch:
         elif read is not None and isinstance(result, GetResult) and not result.digest:
             self.answers.on_get_result(node, read, result)
         elif read is not None and isinstance(result, GetResult) and result.value is not None:
-            self.answers._check_shown(node, read.key, result.value)  # it is no answer yet
+            # only one replica's part of a direct read
+            self.answers._check_shown(node, read.key, result.value)
         if isinstance(request, ClientPut):
             self._cluster.passing.on_put_result(request, result)
 
-    # ---- what clients tell -----------------------------------------------------------------
+    # ---- events from clients -------------------------------------------------------------------
 
     def began(self, operation: Write | Read) -> None:
         """A caller begins an operation."""
@@ -344,12 +354,12 @@ class Watch:
         self.on_attempt(operation)
 
     def on_attempt(self, write: Write) -> None:
-        """A write has got a write id and a stamp, or another one."""
+        """Register a write's ids after an attempt got a new write id and timestamp."""
         for write_id in write.write_ids:
             self.writes_by_id[write_id] = write
 
     def ended(self, operation: Write | Read) -> None:
-        """A caller has been told what came of an operation."""
+        """Check an operation whose result has been returned to its caller."""
         what = f"of client {operation.client}: {operation.outcome},"
         self._note(operation.key, "end", what, operation.value)
         if isinstance(operation, Read):
@@ -364,15 +374,15 @@ class Watch:
 
     @property
     def is_awaiting(self) -> bool:
-        """Whether a caller still waits to be told what came of an operation."""
+        """Whether any operation is still in flight."""
         return any(call.outcome is None for calls in (self.reads, self.writes) for call in calls)
 
     def check_read(self, read: Read) -> None:
-        """Say what is wrong about an answer."""
+        """Check a read if it succeeded."""
         if read.outcome == OK:
             self.answers.on_read(read)
 
-    # ---- what is known ---------------------------------------------------------------------
+    # ---- queries -------------------------------------------------------------------------------
 
     def of(self, key: StorageKey) -> KeyHistory:
         """Return the history of a key."""
@@ -390,11 +400,13 @@ class Watch:
         return [dot for name in write.write_ids for dot in self.fates.dots.get(name, ())]
 
     def last_dots_of(self, write: Write) -> list[Dot]:
-        """Return those of its last stamp."""
+        """Return the dots of the versions that have the write's latest timestamp."""
         return list(self.fates.dots.get(write.write_ids[-1], ())) if write.write_ids else []
 
     def dots_ahead_of(self, write: Write) -> list[Dot]:
-        """Return the versions that by their names have replaced a write: these stand for it."""
+        """Return the dots of the versions that supersede a write by write id, and so count for
+        it.
+        """
         return [
             dot
             for name in write.write_ids[-1:]
@@ -429,7 +441,7 @@ class Watch:
         return self._may_be_destroyed(write.key, write.began_us, granted, w=write.w)
 
     def may_be_lost_since(self, key: StorageKey, began_us: int, granted: Granted) -> bool:
-        """Return the same for an increment, whose versions the checker cannot name."""
+        """Like `may_be_lost`, but for an increment, whose versions the checker cannot identify."""
         is_periodic = self._cluster.keyspace_of(key).durability is Durability.PERIODIC
         if Excuse.PERIODIC_DURABILITY in granted and is_periodic and began_us <= self.started_us:
             return True
@@ -454,8 +466,10 @@ class Watch:
             self.fail(finding.invariant, key, finding.message)
 
     def note_mistimed(self, node: NodeNumber, version: Version, new: Record) -> None:
-        """A plain put supersedes what is stamped further ahead than its coordinator would allow, as
-        if it had seen that."""
+        """Treat a version whose timestamp exceeds the allowed clock skew as seen by a plain put.
+
+        A plain put supersedes such a version even though its own timestamp is lower.
+        """
         latest_ms = self._cluster.hosts[node].wall_ms + self._cluster.limits.max_skew_ms
         if version.timestamp < timestamp(latest_ms + 1):
             return
@@ -469,7 +483,7 @@ class Watch:
         return max((self._expiry.get(name, 0) for name in write.write_ids), default=0)
 
     def votes(self, key: StorageKey) -> set[Vote]:
-        """Return all votes that owners hold for a key."""
+        """Return all votes that a key's replicas store."""
         return {
             vote
             for node in self._cluster.owners(key)
@@ -478,7 +492,7 @@ class Watch:
         }
 
     def fail(self, name: str, key: StorageKey | None, message: str) -> NoReturn:
-        """Report a broken invariant with the seed and the key's story."""
+        """Report a broken invariant with the seed and the key's event log."""
         text = f"seed {self._cluster.seed}: {message}"
         if key is not None:
             story = self._cluster.stories.tell(key, self._cluster.owners(key))
@@ -488,7 +502,7 @@ class Watch:
     def _note(self, key: StorageKey, what: str, *facts: object) -> None:
         self._cluster.stories.note(key, self._cluster.now_us, what, facts)
 
-    # ---- entries of stores -----------------------------------------------------------------
+    # ---- storage entries -----------------------------------------------------------------------
 
     def _on_record(
         self, node: NodeNumber, key: StorageKey, data: bytes | None, engine: Engine
@@ -542,13 +556,13 @@ class Watch:
         self, node: NodeNumber, key: StorageKey, engine: Engine, act: Callable[[], None]
     ) -> None:
         if self._cluster.keyspace_of(key).durability is Durability.PERIODIC:
-            act()  # nobody waits for the log there
+            act()  # periodic durability does not wait for the sync
         else:
             self.stores.when_durable(node, engine.written + 1, act)
 
 
 def cores(cluster: Cluster, key: StorageKey) -> dict[NodeNumber, bytes]:
-    """Return what each owner holds, votes and values aside."""
+    """Return each replica's record metadata for a key, without votes and values."""
     found = {}
     for node in cluster.owners(key):
         (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [key])

@@ -1,10 +1,12 @@
-"""A client of the simulated cluster: the real client's engine, session and codec in virtual time.
+"""A simulated client: the real client's engine, session and codec, run in virtual time.
 
-What it decides: nothing of its own. Where to send, when to try again, when to stamp anew and what
-a session has seen are kvclient's. Laws: every operation ends by its deadline, once; no read is
-older than what its session has seen, unless its bounds made it forget (tests/sim/calls.py). Its
-tests are tests/sim/test_client.py, tests/sim/test_cluster.py.
-Left out: discovery, connections (tests/sim/client_stream.py).
+Routing, retries, new timestamps and session tracking are all kvclient's own code. Discovery is not
+simulated, and connections are in tests/sim/client_stream.py.
+
+Invariants:
+- Every operation completes exactly once, by its deadline.
+- No read is older than what its session has seen, unless the session's size limits made it forget
+  (tests/sim/calls.py).
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ _SECOND_US = 1_000_000
 
 
 class Client:
-    """One session."""
+    """A simulated client with one session."""
 
     def __init__(
         self,
@@ -68,27 +70,32 @@ class Client:
         self.number = number
         self.restamps = restamps
         self.restamps_retries = restamps_retries
-        """Also puts of which an earlier attempt may have been seen: unsound, to show that it is."""
+        """Whether retried puts also get a new timestamp. That is incorrect, as a test
+        demonstrates.
+        """
         self.prefers: NodeNumber | None = None
-        """Asked rather than others, whatever the topology says."""
+        """A node to send requests to, overriding the normal routing."""
         self.deaf_to: set[NodeNumber] = set()
-        """Nodes that are taken for silent as soon as they owe an answer for a while."""
+        """Nodes whose heartbeats are ignored, so that a slow response makes them suspect."""
         self.cut_from: set[NodeNumber] = set()
-        """Nodes to and from which nothing gets through until they are mended."""
+        """Nodes that the client cannot exchange frames with until `mend` is called."""
         self.seen: dict[StorageKey, Context] = {}
-        """What the session has been told, to hold its reads to it."""
+        """The contexts that the session has received. Its later reads are checked against them."""
         self.answered: Operation | None = None
-        """The get that succeeded last, as kvclient._calls.responses makes of it what callers are
-        given."""
+        """The latest successful get, from which kvclient._calls.responses builds a caller's
+        result.
+        """
         self.told: dict[int, dict[NodeNumber, int]] = {}
-        """Digests of what nodes hold, by the operation for which they were asked."""
+        """The digest that each node returned, by operation id."""
         self.lost_us: dict[StorageKey, int] = {}
-        """When the session gave up what it had seen of a key: there is less by now."""
+        """When the session was last reset for a key, because the cluster had lost data it had
+        seen.
+        """
         self.chance = random.Random(f"{cluster.seed} client {number}")
         self._hints_chance = random.Random(f"{cluster.seed} client {number} asks for hints")
         self._pinned: dict[int, NodeNumber] = {}
         self._batch: list[Operation] | None = None
-        """What waits to begin as one batch."""
+        """The operations that are waiting to be submitted as one batch."""
         self._alarm = 0
         self.engine = self._new_engine(lag_ms)
 
@@ -133,13 +140,15 @@ class Client:
 
     @property
     def epoch(self) -> int:
-        """Of the topology that requests are routed by."""
+        """The epoch of the topology that the client routes by."""
         topology = self.engine.router.topology
         assert topology is not None
         return topology.epoch
 
     def follow(self, epoch: int) -> None:
-        """A node has answered by the topology of an epoch, and sent that along if it is news."""
+        """Apply the topology of a response's epoch if it is newer, as if the node had attached
+        it.
+        """
         if epoch > self.epoch:
             self._install(topology_of(encode_topology(self.cluster.epochs[epoch])))
 
@@ -159,10 +168,12 @@ class Client:
         timeout_us: int = DEADLINE_US,
         wait: bool = True,
     ) -> Write:
-        """Write (None: delete).
+        """Write a value, or delete the key if `value` is None.
 
-        `at`: the node that is asked first; `context`: of a read, explicitly; `is_merged`: the value
-        is made of all that this read told of; `wait`: until it ends.
+        - `at`: The node that receives the first attempt.
+        - `context`: A read whose context makes this an explicit put.
+        - `is_merged`: Whether the value merges all siblings that the read returned.
+        - `wait`: Whether to run the simulation until the write completes.
         """
         keyspace = keyspace or self.cluster.keyspace.name
         name = storage_key(keyspace, key)
@@ -192,7 +203,7 @@ class Client:
         return write
 
     def delete(self, key: bytes, *, at: NodeNumber | None = None) -> Write:
-        """Delete what the session has seen, and what is older."""
+        """Delete a key: the versions that the session has seen, and all older ones."""
         return self.put(key, None, at=at)
 
     def get(
@@ -207,7 +218,7 @@ class Client:
         wait: bool = True,
         then: Callable[[Read], None] | None = None,
     ) -> Read:
-        """Read; `then` is called when it has ended."""
+        """Read a key, and call `then` when the read completes."""
         keyspace = keyspace or self.cluster.keyspace.name
         flags = GET_EXPLAIN if explain else 0
         operation = Operation(keyspace, name_of(key), is_put=False, quorum=r, flags=flags)
@@ -227,7 +238,7 @@ class Client:
         timeout_us: int = DEADLINE_US,
         then: Callable[[str, str, int, str | None, bytes], None],
     ) -> None:
-        """Add to a counter; `then` is told which, by how much, the outcome and the number."""
+        """Increment a counter, then call `then` with keyspace, key, amount, outcome and total."""
         keyspace = keyspace or self.cluster.keyspace.name
         operation = Operation(keyspace, name_of(key), is_put=True)
         operation.by = by
@@ -245,11 +256,11 @@ class Client:
             self._batch.append(operation)
             return
         if at is not None:
-            self._pinned[self.engine._next_id] = at  # the id that it is about to get
+            self._pinned[self.engine._next_id] = at  # the id that the operation is about to get
         self.engine.submit(operation, self.now_s)
 
     def together(self, ask: Callable[[], None]) -> None:
-        """Have all that `ask` asks for, gets or puts, begin as those of one batch do."""
+        """Submit all gets or puts that `ask` starts as one batch."""
         self._batch = batch = []
         ask()
         self._batch = None
@@ -260,7 +271,7 @@ class Client:
         assert call.outcome is not None
 
     def _choose(self, operation: Operation) -> NodeConnection | None:
-        """Return the lane that the test wants, if any; each wish holds for one attempt."""
+        """Return the connection that the test chose, if any. `at` applies to one attempt only."""
         node = self._pinned.pop(operation.id, None)
         if node is None:
             node = self.prefers
@@ -268,7 +279,7 @@ class Client:
             return None
         stream = self.streams.get(node)
         if stream is None:
-            return None  # it has left
+            return None  # the node has left the cluster
         stream.connect()
         connection = stream.connection
         return (
@@ -278,18 +289,18 @@ class Client:
         )
 
     def on_renounced(self, name: StorageKey, found: bytes) -> None:
-        """The session takes what was found of a key for all there is: no store may have more.
+        """Handle a session reset for a key, and check that no node still has the abandoned data.
 
-        Its reads are promised no more than that from now on (docs/client.md, Sessions).
+        From now on the session's reads only have to cover `found` (docs/client.md).
         """
         seen, there = self.seen.get(name, NOTHING_SEEN), self.opened(name, found)
         if covers_all(there, seen):
-            return  # its watermark asked for what it had seen of other keys
+            return  # the unmet part of the watermark belonged to other keys
         self.seen[name] = there
         self.lost_us[name] = self.cluster.now_us
         for (node, family, place), held in self.cluster.watch.stores.held.items():
             if node not in self.cluster.hosts:
-                continue  # its machine is lost, or it has left
+                continue  # the node was lost or has left the cluster
             key = split_hint_key(place)[1] if family is Family.HINTS else place
             if key == name and covers_all(held.record.context, seen):
                 told = f"a session gives up what node {node} has"
@@ -300,7 +311,7 @@ class Client:
             self.streams[connection.number].suspect()
 
     def _ask_for_hints(self) -> None:
-        """Have every node say whether it keeps hints, each at an instant of its own."""
+        """Query every node for pending hints, each after its own random delay."""
         answers: list[bool] = []
         hosts = [*self.cluster.hosts.values()]
 
@@ -318,11 +329,11 @@ class Client:
             self.cluster.later(self._hints_chance.randint(*_DELAY_US), partial(ask, host))
 
     def close(self) -> None:
-        """Go away: whatever is under way ends with what may be concluded now."""
+        """Close the client. Operations in flight complete with the outcome known so far."""
         self.engine.close()
 
     def opened(self, key: StorageKey, context: bytes) -> Context:
-        """Return what a context says that the cluster gave out."""
+        """Decode a context that the cluster issued."""
         return self.cluster.watch.stores.context(key, context)
 
     def learn(self, key: StorageKey, context: Context) -> None:
@@ -330,20 +341,20 @@ class Client:
         self.seen[key] = join(self.seen.get(key, NOTHING_SEEN), context)
 
     def note_told(self, node: NodeNumber, response: kv_pb2.PipelineResponse) -> None:
-        """A node tells digests, with values or alone."""
+        """Record the digests in a node's response, whether or not they came with values."""
         for told in (response.digests, response.gets):
             for number, digest in zip(told.id, told.digest, strict=False):
                 if digest:
                     self.told.setdefault(number, {})[node] = digest
 
-    # ---- the cut between this client and a node -------------------------------------------------
+    # ---- network partitions between this client and a node -------------------------------------
 
     def cut(self, node: NodeNumber) -> None:
-        """Have nothing get through to and from a node."""
+        """Block all traffic between this client and a node."""
         self.cut_from.add(node)
 
     def mend(self, node: NodeNumber) -> None:
-        """Let through again, also what has been stuck on the way, unless it was given up."""
+        """Unblock traffic with a node, and deliver the held frames unless the stream was closed."""
         self.cut_from.discard(node)
         if node in self.streams:
             self.streams[node].release()
@@ -363,7 +374,7 @@ class Client:
 
     def _on_alarm(self, number: int, when: float) -> None:
         if number != self._alarm:
-            return  # another one has taken its place
+            return  # a newer alarm has replaced this one
         now = max(self.now_s, when)
         for stream in self.streams.values():
             if (
@@ -376,8 +387,11 @@ class Client:
 
 
 class _Session(Session):
-    """Tells what it gives up. The real one counts only what it had surely seen of that very key,
-    and of one that it no longer tracks it knows no more than its partition's watermark."""
+    """A session that reports every reset to the simulated client.
+
+    The real session counts a reset only if it had certainly seen data of that very key. For a key
+    that it no longer tracks, it knows only the partition's watermark.
+    """
 
     def __init__(self, client: Client) -> None:
         super().__init__(bounds=client.bounds)
@@ -413,7 +427,7 @@ class _Session(Session):
     def renounce(
         self, keyspace: str, key: Name, partition: int, *, unmet: tuple[bytes, bytes], found: bytes
     ) -> bool:
-        """Have the client know if it was given up."""
+        """Reset the session for a key, and notify the client if that took effect."""
         is_given_up = self.recall(keyspace, key, partition) == unmet
         is_lost = super().renounce(keyspace, key, partition, unmet=unmet, found=found)
         if is_given_up:

@@ -1,9 +1,7 @@
-"""One client's connection to one node of the simulated cluster, as kvclient._transport.node_stream
-has it.
+"""A simulated connection from a client to a node, modelled on kvclient._transport.node_stream.
 
-What it decides: nothing of its own: connections are opened, break and stall, frames are written and
-read as they would be there. Law: of one direction no frame overtakes another.
-Its tests are tests/sim/test_client.py. Left out: bulk streams.
+Connections open, break and stall, and frames are written and read, as in the real transport. Frames
+in one direction are never reordered. Bulk streams are not simulated.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ if TYPE_CHECKING:
 _DELAY_US = (100, 1_000)
 _SECOND_US = 1_000_000
 _BEAT_S = 0.1
-"""How often a node that owes an answer says at least that it lives."""
+"""The heartbeat interval of a node that has outstanding requests from the client."""
 
 
 class Stream:
@@ -39,30 +37,30 @@ class Stream:
         self._bounds = client.bounds
         self._host = client.cluster.hosts[node]
         self.front: Front | None = None
-        """At the other end; None: there is no connection."""
+        """The node's end of the connection, or None while disconnected."""
         self._session = SessionId(0)
         self._is_due = False
         self._dial_at = 0.0
         self._wait_s = 0.0
         self.suspected_at: float | None = None
-        """Since when the node is taken for silent."""
+        """The time since which the node has been suspected."""
         self._stuck: list[Callable[[], None]] = []
-        """What is under way in a cut connection."""
+        """The frames that are held while the connection is cut."""
         self._last_us = [0, 0]
-        """When the latest frame of each direction arrives: none overtakes another."""
+        """The arrival time of the latest frame in each direction, which keeps frames in order."""
         self._chance = random.Random(f"{client.cluster.seed} client {client.number} to {node}")
         self.connection = NodeConnection(
             f"n{node}", number=node, wake=self._wake, dial=self.connect, bounds=self._bounds
         )
-        self.connection.has_bulk_stream = False  # large values go with the others
+        self.connection.has_bulk_stream = False  # large values share the ordinary stream
 
     @property
     def is_cut(self) -> bool:
-        """Whether nothing gets through."""
+        """Whether traffic on this connection is blocked."""
         return self._host.number in self._client.cut_from
 
     def connect(self) -> None:
-        """Open a stream, if there is none and somebody is there."""
+        """Open a stream if none is open and the node is reachable."""
         front = self._cluster.front(self._host.number)
         if (self.front is not None and self.front.has(self._session)) or front is None:
             return
@@ -75,7 +73,7 @@ class Stream:
         self._wake()
 
     def look(self, now: float) -> None:
-        """See what has become of the connection since the last look."""
+        """Poll the connection: detect a closed stream, reconnect, probe or deliver a heartbeat."""
         front = self.front
         if front is not None and not front.has(self._session):
             self.end("closed the stream")
@@ -93,17 +91,17 @@ class Stream:
             self._client.engine.on_frame(self.connection, now)
 
     def suspect(self) -> None:
-        """The node is silent: ask it now and then, and give the connection up in the end."""
+        """Mark the node as suspect. It is probed periodically, and eventually disconnected."""
         self.suspected_at = self._client.now_s
 
     def release(self) -> None:
-        """Let what was stuck go on."""
+        """Deliver the frames that were held while the connection was cut."""
         stuck, self._stuck = self._stuck, []
         for act in stuck:
             act()
 
     def send_back(self, session: SessionId, data: bytes) -> None:
-        """A frame of answers leaves the node."""
+        """Send a response frame from the node to the client."""
         self._carry(1, lambda: self._on_frame(session, data))
 
     def _is_heard(self) -> bool:
@@ -122,7 +120,7 @@ class Stream:
             self.end("pending")
 
     def end(self, reason: str) -> None:
-        """The stream has ended, and what was under way on it is lost."""
+        """Close the stream, dropping the frames in flight."""
         if self.front is None:
             return
         self.front.close(self._session)
@@ -156,7 +154,8 @@ class Stream:
                 return
             if operations := self.connection.take():
                 for operation in operations:
-                    if isinstance(call := operation.waiter, Call):  # else the engine's own
+                    # otherwise the engine started it itself
+                    if isinstance(call := operation.waiter, Call):
                         call.on_sent(self._host.number, self._session)
                 data = codec.encode_frame(
                     operations, epoch=self._client.epoch, now=now, connection=self.connection
@@ -172,9 +171,9 @@ class Stream:
         self._cluster.later(at_us - self._cluster.now_us, arrive)
 
     def _on_frame(self, session: SessionId, data: bytes) -> None:
-        """Take in answers, as kvclient._transport.node_stream does."""
+        """Process a response frame, as kvclient._transport.node_stream does."""
         if self.front is None or session != self._session or self.front.is_over:
-            return  # of a stream that has ended
+            return  # the frame belongs to a closed stream
         engine, connection, now = self._client.engine, self.connection, self._client.now_s
         response = kv_pb2.PipelineResponse.FromString(data)
         self._client.follow(response.epoch)
@@ -190,7 +189,7 @@ class Stream:
         if response.HasField("puts"):
             answered = codec.read_puts(response.puts, connection.unanswered)
             for operation in answered:
-                if isinstance(operation.waiter, Call):  # else it carries increments
+                if isinstance(operation.waiter, Call):  # otherwise the put carries increments
                     operation.waiter.on_acknowledged()
             engine.on_puts(answered, now)
         for failure in response.failures:

@@ -1,11 +1,14 @@
-"""A whole cluster in one thread: the real core and codecs, disks, virtual time, one seed.
+"""A whole cluster in one thread: the real core and codecs, with simulated disks and virtual time.
 
-What it decides: the order of everything that happens. The nodes decide all else; what a driver
-must do for them is done in tests/sim/host.py and tests/sim/links.py as the runtime does it.
-Laws: the same seed and the same calls give the same trace, in any process; time moves only in
-`run`; each purpose has a stream of chance of its own; every life has an actor of its own; nodes
-hear of one another by bytes alone.
-Its tests are tests/sim/test_world.py and tests/sim/test_cluster.py.
+This module orders all events, driven by one seed. tests/sim/host.py and tests/sim/links.py do for
+the nodes what the runtime does in production.
+
+Invariants:
+- The same seed and the same calls produce the same trace, in any process.
+- Time advances only in `run`.
+- Each purpose has its own random stream.
+- Every incarnation of a node has its own actor.
+- Nodes communicate only through encoded bytes.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ from tests.sim.votes import Votes
 
 PARTITIONS = 8
 GHOSTS = 100
-"""The first slot of machines that are no member's."""
+"""The first network slot for machines that run a copy of a member's data directory."""
 _HEAD = struct.Struct("<QHHI")
 _TOLD_BYTES = 1 << 16
 _WITHOUT_KEY = frozenset((ReplicaWriteReply, ReplicaReadReply, PutResult, Failure))
@@ -64,8 +67,10 @@ _PLAIN = frozenset((str, int, bool, bytes, type(None)))
 
 
 class Hosts(dict[NodeNumber, Host]):
-    """The members' machines, by number, in the newest topology that any node follows. Who has left
-    is found by its number, too: others may not have heard of that yet."""
+    """The members' machines by node number, according to the newest topology on any node.
+
+    Indexing also finds nodes that have left, because other nodes may not know of that yet.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -87,16 +92,16 @@ class Cluster:
         keyspaces: Sequence[Keyspace] = (),
         limits: Limits | None = None,
     ) -> None:
-        """Args: `keyspaces` for several; the first is what tests use that name none."""
+        """Create the cluster. The first of several `keyspaces` is the default for operations."""
         self.seed = seed
         self.now_us = 0
         self.limits = limits or Limits()
         self.keyspaces = tuple(keyspaces) or (keyspace or Keyspace(name="default", sloppy=False),)
         self.keyspace = self.keyspaces[0]
         self.born = self.topology = _topology(nodes, self.keyspaces)
-        """As the cluster was founded; and the newest that any node follows."""
+        """The initial topology, and the newest one that any node has applied."""
         self.epochs: dict[int, Topology] = {}
-        """What nodes have followed, by number."""
+        """Every topology that a node has applied, by epoch."""
         self._numbers: dict[str, dict[ReplicationSettings, None]] = {}
         self._keyspaces: dict[str, Keyspace] = {}
         """Every keyspace that has ever existed, by its stored name."""
@@ -107,35 +112,37 @@ class Cluster:
         self.stories = Stories()
         self._fronts: dict[NodeNumber, Front] = {}
         self.changes: list[tuple[int, NodeNumber, PeerStateChange]] = []
-        """When which node changed its mind about a peer."""
+        """Every change in a node's view of a peer: (time, node, change)."""
         self._trace = hashlib.blake2b(digest_size=16)
         self._told = bytearray()
-        """What the trace is to take in next."""
+        """Bytes that have not been added to the trace hash yet."""
         self._streams: dict[str, random.Random] = {}
         self._order = itertools.count()
         self._agenda: list[tuple[int, int, Callable[..., Any], tuple[object, ...]]] = []
         self.network = Network(self, nodes=nodes, seed=seed)
         self.turn_us = 0
-        """Nodes begin turns at multiples of this only, so that what comes meanwhile shares one."""
+        """Turns start only at multiples of this interval, so that events in between share a
+        turn.
+        """
         self.cold_us = 0
-        """How long reads of the disk may take; 0: every record is in memory."""
+        """The maximum latency of a disk read, or 0 if every record is cached."""
         self.tells_digests = False
-        """Whether clients read in one hop: nodes are of a version that tells them digests."""
+        """Whether nodes support digest requests, which clients need for direct reads."""
         self.on_settling: Callable[[StorageKey], None] = lambda _: None
-        """Called as an owner is told to log the losers of a key's conflict."""
+        """Called when a replica is asked to log the losing siblings of a key."""
         self.lives = 0
-        """How many have begun, of all nodes."""
+        """The number of incarnations started so far, over all nodes."""
         self.ghosts: list[Host] = []
-        """Second lives under identities that were copied."""
+        """Extra processes that run from a copy of a member's data directory."""
         self.strangers: dict[NodeNumber, Host] = {}
-        """Nodes that were only added to cluster.toml, by the numbers that they take for theirs."""
+        """Nodes that were added to cluster.toml without joining, by the number that they assume."""
         self.hosts = Hosts()
         for number in range(1, nodes + 1):
             self.hosts[number] = Host(self, number)
         for host in self.hosts.values():
             host.start()
 
-    # ---- time and chance -----------------------------------------------------------------
+    # ---- time and randomness -------------------------------------------------------------------
 
     @property
     def wall_ms(self) -> int:
@@ -143,28 +150,28 @@ class Cluster:
         return BIRTH_MS + self.now_us // 1_000
 
     def chance(self, purpose: str) -> random.Random:
-        """Return the stream of chance for one purpose."""
+        """Return the random stream for one purpose."""
         if purpose not in self._streams:
             self._streams[purpose] = random.Random(f"{self.seed} {purpose}")
         return self._streams[purpose]
 
     def new_actor(self, number: NodeNumber) -> int:
-        """Return a fresh 64-bit actor for a life."""
-        chance = self.chance(f"actor {number} {self.now_us}")  # of this beginning alone
+        """Return a fresh 64-bit actor for a new incarnation."""
+        chance = self.chance(f"actor {number} {self.now_us}")  # a separate stream for each start
         return new_actor(self.wall_ms, chance.getrandbits(64))
 
     def later(self, delay_us: int, act: Callable[[], None]) -> None:
-        """Put something on the agenda."""
+        """Schedule a callback."""
         self.after(delay_us, act)
 
     def after(self, delay_us: int, act: Callable[..., Any], *args: object) -> None:
-        """Put a call on the agenda. As on a real event loop, a negative delay counts as 0."""
+        """Schedule a call with arguments. As on a real event loop, a negative delay counts as 0."""
         assert type(delay_us) is int, f"a delay is whole microseconds, not {delay_us!r}"
         due_us = self.now_us + max(0, delay_us)
         heapq.heappush(self._agenda, (due_us, next(self._order), act, args))
 
     def run(self, for_us: int, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass, until `until` holds; returns whether it does."""
+        """Advance time by `for_us`, or until `until` holds. Return whether it holds."""
         end, agenda, pop = self.now_us + for_us, self._agenda, heapq.heappop
         while until is None or not until():
             if not agenda or agenda[0][0] > end:
@@ -189,13 +196,15 @@ class Cluster:
                 self.cut(node, other)
 
     def heal(self) -> None:
-        """Mend all links."""
+        """Restore all links."""
         self.tell("heal")
         for a, b in itertools.combinations(self.hosts, 2):
             self.mend(a, b)
 
     def mend(self, a: NodeNumber, b: NodeNumber) -> None:
-        """Mend a link, if it is cut either way; connections over it break, and are made anew."""
+        """Restore a link that is cut in either direction. Its connections break and are
+        reopened.
+        """
         there, back = self.network.links[a, b], self.network.links[b, a]
         if not (there.is_cut or back.is_cut):
             return
@@ -206,14 +215,14 @@ class Cluster:
                 links.reset(peer)
 
     def is_linked(self, a: NodeNumber, b: NodeNumber) -> bool:
-        """Say whether two nodes take one another to be up."""
+        """Return whether two nodes consider each other up."""
         here, there = self.hosts[a].links, self.hosts[b].links
         if here is None or there is None:
             return False
         return here.standing(b) is PeerState.UP and there.standing(a) is PeerState.UP
 
     def inject(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """Have a message reach a node, on no stream, though as bytes."""
+        """Encode a message and deliver it to a node directly, bypassing the streams."""
         here, there = self.hosts[source], self.hosts[target]
         if source == target:
             for event in as_events(source, [message]):
@@ -224,27 +233,27 @@ class Cluster:
             there.take(there.links, there.links.inject, source, data)
 
     def note_frame(self, source: NodeNumber, target: NodeNumber, data: bytes) -> None:
-        """A frame is heard: it goes into the trace."""
+        """Add a received frame to the trace."""
         self._told += _HEAD.pack(self.now_us, source, target, len(data))
         self._told += data
         if len(self._told) > _TOLD_BYTES:
             self._take_told()
 
     def note_beat(self, source: NodeNumber, target: NodeNumber, number: int) -> None:
-        """A heartbeat or its answer is heard."""
+        """Add a received heartbeat or heartbeat reply to the trace."""
         self._told += _HEAD.pack(self.now_us, source, target, number)
 
     def note_messages(
         self, source: NodeNumber, target: NodeNumber, messages: Iterable[PeerMessage]
     ) -> None:
-        """Messages are heard: they go into the stories of their keys."""
+        """Pass received messages to the checker, and add them to their keys' event logs."""
         for message in messages:
             if type(message) not in _WITHOUT_KEY:
                 self.watch.on_message(source, target, message)
             self.stories.note_message(self.now_us, source, target, message)
 
     def copy_identity(self, source: NodeNumber) -> Host:
-        """Copy a node's data folder to another machine, and start it there under its name."""
+        """Copy a node's data directory to another machine, and start it there with the same id."""
         self.tell_of((source,), "copy", source)
         ghost = Host(self, source, slot=GHOSTS + len(self.ghosts))
         self.ghosts.append(ghost)
@@ -256,7 +265,7 @@ class Cluster:
         return ghost
 
     def add_strangers(self, count: int) -> list[Host]:
-        """Add nodes to cluster.toml, and start them: the members have not read it since."""
+        """Add nodes to cluster.toml and start them. The existing members do not reread the file."""
         first = max(self.topology.next_number, *(each + 1 for each in (0, *self.strangers)))
         numbers = range(first, first + count)
         self.tell("strangers", count)
@@ -274,7 +283,7 @@ class Cluster:
     def change(
         self, node: NodeNumber, change_id: bytes, *changes: TopologyChange
     ) -> list[ProposalOutcome]:
-        """Ask one node for a change of the topology; returns where its outcome will be."""
+        """Propose a topology change at one node. Return the list that will receive the outcome."""
         host, outcomes = self.hosts[node], list[ProposalOutcome]()
         self.tell("change", node, *(type(change).__name__ for change in changes))
         if host.life is not None:
@@ -284,7 +293,9 @@ class Cluster:
         return outcomes
 
     def note_topology(self, node: NodeNumber, topology: Topology) -> None:
-        """A node follows a topology: there is one under each number, for ever."""
+        """Record that a node applied a topology, and check that each epoch has only one
+        topology.
+        """
         self.tell("follows", node, topology.epoch)
         if self.epochs.setdefault(topology.epoch, topology) != topology:
             text = f"seed {self.seed}: node {node} follows another epoch {topology.epoch}"
@@ -299,13 +310,13 @@ class Cluster:
                 self.hosts.left[number] = self.hosts.pop(number)
 
     def host_at(self, number: NodeNumber) -> Host:
-        """Return who lives at the address of a member, or of a node that was added."""
+        """Return the host at the address of a member, or of a node only added to cluster.toml."""
         return self.strangers[number] if number in self.strangers else self.hosts[number]
 
     def follow(self, node: NodeNumber, topology: Topology) -> None:
-        """Have one node hear of a newer topology; the others will hear of it in its frames.
+        """Install a newer topology on one node. The others learn of it from that node's frames.
 
-        A node whose disk takes nothing at present does not follow.
+        Nothing happens if the node's disk currently rejects writes.
         """
         self.tell("topology", node, topology.epoch)
         host = self.hosts[node]
@@ -317,10 +328,12 @@ class Cluster:
         except StorageFenced as exc:
             host.fail(exc)
 
-    # ---- clients and the story -------------------------------------------------------------
+    # ---- clients and event logs ----------------------------------------------------------------
 
     def front(self, node: NodeNumber) -> Front | None:
-        """Return the service for clients of a node's present life; None if it is dead."""
+        """Return the client service of a node's current incarnation, or None if the node is
+        down.
+        """
         host = self.hosts[node]
         if host.life is None:
             return None
@@ -336,14 +349,14 @@ class Cluster:
             front.answer(session, results)
 
     def are_owners_equal(self) -> bool:
-        """Say whether all nodes live, are proven, and hold the same as the other owners."""
+        """Return whether all nodes are up and proven, and all replicas hold the same data."""
         lives = [host.life for host in self.hosts.values()]
         if not all(life is not None and life.replica.is_proven for life in lives):
             return False
         return all(self.is_equal(Partition(each)) for each in range(self.topology.partitions))
 
     def is_equal(self, partition: Partition, among: Sequence[NodeNumber] = ()) -> bool:
-        """Say whether all owners of a partition live and hold the same: or those of some nodes."""
+        """Return whether a partition's replicas (or those in `among`) are up and equal."""
         row = self.topology.owner_numbers[partition]
         first: Node | None = None
         for place, number in enumerate(row, start=1):
@@ -353,7 +366,7 @@ class Cluster:
             if life is None:
                 return False
             first = first or life
-            # The owner in this place holds the keyspaces whose n is at least so much.
+            # The replica at this position stores the keyspaces with n >= place.
             here, there = life.replica.trees, first.replica.trees
             if not (here.is_known(partition) and there.is_known(partition)):
                 return False
@@ -362,15 +375,18 @@ class Cluster:
         return True
 
     def owners(self, key: StorageKey) -> tuple[NodeNumber, ...]:
-        """Return the numbers of a key's owners: of those that reads ask."""
+        """Return the node numbers of a key's current replicas, which serve its reads."""
         return self.topology.row(self.partition_of(key), self.keyspace_of(key).n)
 
     def needs(
         self, key: StorageKey, node: NodeNumber, w: int, known: Topology | None = None
     ) -> list[tuple[tuple[NodeNumber, ...], int]]:
-        """Return the rows of a key's owners, as a node knows them, and how many of each must have a
-        write that asked for w: two rows while its copies move, and two numbers of copies while its
-        keyspace gets others. Who asked when it had others yet may have meant those."""
+        """Return the quorums that a write needs, as (replicas, count), in one node's topology.
+
+        There are two preference lists while the partition moves, and two replication factors while
+        the keyspace's n changes. If the keyspace has had other settings, the request's `w` may
+        refer to those, so it is capped at the current w.
+        """
         topology, partition = known or self._known_to(node), self.partition_of(key)
         keyspace, transfer = self._keyspace_in(topology, key), topology.transfer(partition)
         sets = [*([keyspace.other] if keyspace.other else [])]
@@ -385,11 +401,11 @@ class Cluster:
         ]
 
     def rows(self, key: StorageKey, node: NodeNumber) -> list[tuple[NodeNumber, ...]]:
-        """Return the rows of a key's owners, as a node knows them; first that which is read."""
+        """Return a key's preference lists as a node knows them, first the one that serves reads."""
         return [row for row, _ in self.needs(key, node, 1)]
 
     def holders(self, key: StorageKey, node: NodeNumber) -> tuple[NodeNumber, ...]:
-        """Return whoever is in one of these rows, once."""
+        """Return a key's current and pending replicas as a node knows them, without duplicates."""
         return tuple(dict.fromkeys(owner for row in self.rows(key, node) for owner in row))
 
     def _known_to(self, node: NodeNumber) -> Topology:
@@ -397,7 +413,7 @@ class Cluster:
         return self.topology if life is None else life.topology
 
     def numbers_of(self, key: StorageKey) -> Collection[ReplicationSettings]:
-        """Return each n, r and w that a key's keyspace ever had, or was to have."""
+        """Return every (n, r, w) that a key's keyspace has had, including pending ones."""
         return self._numbers[keyspace_of(key)]
 
     def _note_numbers(self, topology: Topology) -> None:
@@ -427,7 +443,7 @@ class Cluster:
         return is_counted(key) or self.is_dropped(key)
 
     def tell(self, what: str, *facts: object) -> None:
-        """Add to the trace, and to the story of the key that it is about."""
+        """Add an event to the trace, and to the event log of the key that it concerns."""
         told = f"{self.now_us} {what}"
         for fact in facts:
             if type(fact) in _PLAIN:
@@ -437,12 +453,12 @@ class Cluster:
         self._told += told.encode()
 
     def tell_of(self, nodes: Collection[NodeNumber], what: str, *facts: object) -> None:
-        """Add to the trace, and to the story of each key that concerns these nodes."""
+        """Add an event to the trace, and to the event log of every key on these nodes."""
         self.tell(what, *facts)
         self.stories.note_machines(nodes, self.now_us, what, facts)
 
     def digest(self) -> str:
-        """Return the hash of all that happened."""
+        """Return the hash of the trace so far."""
         self._take_told()
         return self._trace.hexdigest()
 
@@ -451,7 +467,7 @@ class Cluster:
         self._told.clear()
 
     def fail(self, key: StorageKey, claim: str, *, name: str = "assertion") -> NoReturn:
-        """Report a broken invariant, with its name, the seed and the key's story."""
+        """Report a broken invariant, with its name, the seed and the key's event log."""
         self.watch.fail(name, key, claim)
 
 

@@ -1,15 +1,14 @@
-"""Counters in the simulated world: what clients add, and whether each increment counts once.
+"""Checks that each increment of a simulated counter is applied exactly once.
 
-What it decides: which number is a violation. Each increment of a key adds another power of four, so
-the digits of its number, base four, tell how often each one counts.
+Each increment of a key adds a different power of four, so the base-4 digits of the total show how
+often each was applied.
 
-    1-counted-once      a healed cluster counts every acknowledged increment, and none twice
-    5-counts-are-whole  no answer counts an increment twice, and each answer includes the
-                        increments that were acknowledged before it began
+- 1-counted-once: a healed cluster counts every acknowledged increment, and none twice.
+- 5-counts-are-whole: no response counts an increment twice, and each response includes the
+  increments that were acknowledged before it began.
 
-Laws: nothing here is known to the rules for ordinary keys: a counter's versions
-are superseded by what they say (kvnode.core.versions.counter_read), not by dots and stamps. Its
-tests are tests/sim/test_counters.py.
+The rules for ordinary keys skip counters, because a counter's versions supersede each other by
+their state (kvnode.core.versions.counter_read), not by dots and timestamps.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 _MOST = 28
-"""Increments of one key: its total has 63 bits."""
+"""The maximum number of increments per key, so that the total fits in 63 bits."""
 _BASE = 4
 
 
@@ -44,13 +43,13 @@ class Added:
 
 @dataclass(slots=True)
 class Counters:
-    """All counters of one world."""
+    """All counters of one simulated cluster."""
 
     world: Cluster
     added: dict[tuple[str, str], list[Added]] = field(default_factory=dict)
 
     def add(self, client: Client, keyspace: str, key: str, *, timeout_us: int) -> Added:
-        """Have a client count; not more often than can be told apart."""
+        """Increment a counter through a client, unless the key has reached `_MOST` increments."""
         known = self.added.setdefault((keyspace, key), [])
         now_us = self.world.now_us
         one = Added(_BASE ** len(known), now_us)
@@ -94,7 +93,7 @@ class Counters:
         )
 
     def check(self, reader: Client) -> None:
-        """Assert that each increment counts as its caller was told."""
+        """Assert that each counter's total agrees with the outcomes that callers received."""
         for (keyspace, key), known in sorted(self.added.items()):
             name = storage_key(keyspace, key.encode())
             read = reader.get(key.encode(), keyspace=keyspace)

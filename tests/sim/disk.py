@@ -1,20 +1,23 @@
-"""One node's disk: an engine with a page cache, a log and tables, and what can become of them.
+"""A simulated disk: a storage engine with a page cache, a write-ahead log, tables and faults.
 
-What it decides: what is left after power was lost, after bits flipped, after a sync failed. Writes
-go to the log, and are visible at once; a flush makes them durable; from time to time, and at each
-opening, what the log says is in the tables. Power takes pages of what was not synced, by chance,
-and tears the last one that it leaves: what counts then is what precedes the first gap, and if
-something follows the gap, that is damage, as an opening of the real store would tell. It takes them
-of each log for itself: where a new one had been begun, that can be whole though the older has lost
-its end. The store then opens around the hole, and kvnode.storage.wal_tail says whether there is
-one.
-A bit that flips in the log's synced part is found at the next opening, which keeps what precedes
-it; one in the tables makes a block of keys unreadable; one behind the checksums of blocks (in
-memory, say) gives a record other bytes.
+A write goes to the log and is visible at once, and a flush makes it durable. The log moves into the
+tables periodically and whenever the store opens.
 
-Laws (tests/sim/test_disk.py): a crash keeps all that was synced, and a prefix of the writes unless
-it is told as damage; a key that cannot be read is a failure, never an absence; nothing here draws
-chance but what it is handed. Left out: bytes of the log itself (lengths are enough), compactions.
+Power loss drops random unsynced pages and may tear a page. The writes before the first gap survive.
+If any page follows the gap, the store reports damage, as the real one would. Each log file loses
+pages independently, so a newer log can be intact although the older one has lost its end. The store
+then opens with a hole, which kvnode.storage.wal_tail must detect.
+
+A bit flip in the synced log is found at the next open, which keeps the writes before it. A flip in
+the tables makes a block of keys unreadable. A flip that block checksums miss (in memory, for
+example) changes a record's bytes.
+
+Invariants:
+- A crash keeps every synced write. The surviving writes are a prefix, or damage is reported.
+- An unreadable key is reported as a failure, never as absent.
+- All randomness comes from the generator that the caller passes in.
+
+Compactions and the log's actual bytes are not simulated; entry lengths are enough.
 """
 
 from __future__ import annotations
@@ -36,21 +39,21 @@ from tests.support.fake_engine import FakeEngine
 from tests.support.spaces import Space, Spaces
 
 PAGE_BYTES = 512
-"""What a disk writes or loses as a whole."""
+"""The unit that a disk writes or loses."""
 _LOG_BYTES = 32_768
-"""What the log holds before its writes are in the tables."""
+"""The log size at which its writes move into the tables."""
 _ENTRY_BYTES = 24
-"""Of a log's record, beyond keys and values."""
+"""The overhead of a log entry, in addition to keys and values."""
 _CHANGE_BYTES = 8
 _BLOCK_KEYS = 4
-"""Keys of one block, at most: they become unreadable together."""
+"""The maximum number of keys in a block, which become unreadable together."""
 _KEEP_SHARES = (0.0, 0.3, 0.7, 0.95, 1.0)
 _NEWER_LOG = 0.3
-"""How often a new log had been begun behind what is lost."""
+"""The probability that a new log file was started after the writes that a crash loses."""
 
 
 class Image(NamedTuple):
-    """All that a disk holds at one instant."""
+    """A snapshot of a disk's contents."""
 
     families: tuple[Space, ...]
     damage: tuple[str, ...]
@@ -59,7 +62,7 @@ class Image(NamedTuple):
 
 
 class _Logged(NamedTuple):
-    """A write that is in the log alone."""
+    """A write that is in the log but not yet in the tables."""
 
     size: int
     changes: list[Change]
@@ -68,17 +71,17 @@ class _Logged(NamedTuple):
 
 
 class Disk(FakeEngine):
-    """An engine (kvnode.storage.port) that outlives the lives of its node."""
+    """A storage engine (kvnode.storage.port) whose contents survive restarts of its node."""
 
     def __init__(self) -> None:
-        """Begin empty."""
+        """Create an empty disk."""
         super().__init__()
         self.sync_us = 3_000
         """How long a flush takes."""
         self.noise_us = 0
-        """By how much longer a flush may take, by chance."""
+        """The maximum random delay that is added to a flush."""
         self.on_synced: Callable[[], None] = lambda: None
-        """Called whenever a flush has made more of the log durable, whoever asked for it."""
+        """Called after every flush, regardless of what requested it."""
         self.fails_next_sync = False
         self.is_full = False
         """Free space is below the watermark: puts are refused by the node."""
@@ -87,26 +90,30 @@ class Disk(FakeEngine):
         self.is_stalled = False
         """Writes raise `StorageStalled`."""
         self.is_clean = False
-        """The folder's marker of a clean stop."""
+        """The data directory's clean-shutdown marker."""
         self.rebuild_asked = ""
-        """Why the next opening is to rebuild it."""
+        """The reason why the next open must rebuild the store, or "" if it need not."""
         self.has_hole = False
-        """Later writes are there than some that are gone, whether an opening tells of it or not."""
+        """Whether writes survive that are newer than lost ones, even if opening does not report
+        it.
+        """
         self.lives: tuple[int, ...] = ()
-        """Who has written here; or is known to have written elsewhere under this name."""
+        """The incarnations that wrote to this disk, or are known to have run elsewhere as this
+        node.
+        """
         self._log: list[_Logged] = []
         self._synced = 0
-        """How many of these a flush has made durable."""
+        """The number of entries in `_log` that are durable."""
         self._log_bytes = 0
         self._flipped: int | None = None
-        """The first of these that is not what was written."""
+        """The index of the first corrupted entry in `_log`, if any."""
 
-    # ---- the port ------------------------------------------------------------------------
+    # ---- the storage port ----------------------------------------------------------------------
 
     def scan_readable(
         self, family: Family, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
-        """Return the pairs up to the first that cannot be read, and why it cannot."""
+        """Return the pairs before the first unreadable one, and the error for that one."""
         return self.spaces.scan(family, start, end, limit)
 
     def write(self, batch: WriteBatch) -> Position:
@@ -130,7 +137,7 @@ class Disk(FakeEngine):
         return self.sync(self.written)
 
     def sync(self, position: int) -> Position:
-        """End a flush that began when `position` was the newest write."""
+        """Complete a flush that began when `position` was the newest write."""
         if self.fails_next_sync:
             self.fails_next_sync = False
             self.fenced = self.fenced or "IO error: injected"
@@ -143,13 +150,13 @@ class Disk(FakeEngine):
         return self.durable
 
     def forget_damage(self) -> None:
-        """Forget what was lost; see the port."""
+        """Clear the damage report; see the port."""
         self.damage, self.has_hole = (), False
 
-    # ---- between two lives ---------------------------------------------------------------
+    # ---- while the node is down ----------------------------------------------------------------
 
     def open(self) -> None:
-        """Be opened by a new life: what the log says is in the tables, as far as it can be read."""
+        """Open the store for a new incarnation, moving the readable log into the tables."""
         if self._flipped is not None and self._flipped < len(self._log):
             kept = self._flipped
             what = f"log: {len(self._log) - kept} writes behind a flipped bit were dropped"
@@ -159,13 +166,15 @@ class Disk(FakeEngine):
         self._open()
 
     def take_clean_stop(self) -> bool:
-        """Return whether the last stop was clean, and forget it."""
+        """Return whether the last shutdown was clean, and clear the marker."""
         was_clean, self.is_clean = self.is_clean, False
         return was_clean
 
     def crash(self, chance: random.Random, *, keeps: bool = True) -> int:
-        """Lose power: chance says which pages of the unsynced part are left, if any, and whether it
-        was in two logs. Returns how many unsynced writes are left."""
+        """Simulate power loss, and return the number of unsynced writes that survive.
+
+        `chance` decides which unsynced pages survive, and whether they span two log files.
+        """
         left, has_gap = self._left_of_log(chance) if keeps else (0, False)
         dropped = self.unsynced - left
         if has_gap and dropped and self._flipped is None:
@@ -176,12 +185,14 @@ class Disk(FakeEngine):
 
     @property
     def unsynced(self) -> int:
-        """How many writes no flush has made durable."""
+        """The number of writes that are not durable yet."""
         return len(self._log) - self._synced
 
     def cut(self, left: int, first: int, end: int) -> None:
-        """Lose the unsynced writes but for the first `left`, and for those from `first` to before
-        `end`, which are in a log that was begun later."""
+        """Drop the unsynced writes, except the first `left` and those in `[first, end)`.
+
+        The second range is in a newer log file.
+        """
         self.has_hole = left < first < end
         runs = (
             SequenceRange("older log", 1, left + 1),
@@ -197,18 +208,18 @@ class Disk(FakeEngine):
         self._synced = len(self._log)
 
     def image(self) -> Image:
-        """Return a copy of all that is there now (what a backup of a running node would have)."""
+        """Return a copy of the current contents, like a backup of a running node."""
         families = tuple(family.copy() for family in self.spaces.families)
         return Image(families, self.damage, self.is_clean, self.lives)
 
     def restore(self, image: Image) -> None:
-        """Hold what an image says, and nothing else. Nobody has it open."""
+        """Replace the contents with an image. The store must be closed."""
         self.wipe()
         self.spaces = Spaces(family.copy() for family in image.families)
         self.damage, self.is_clean, self.lives = image[1:]
 
     def wipe(self) -> None:
-        """Hold nothing. Nobody has it open."""
+        """Erase the disk. The store must be closed."""
         self.spaces = Spaces()
         self._log, self._synced, self._log_bytes, self._flipped = [], 0, 0, None
         self.damage, self.is_clean, self.rebuild_asked, self.lives = (), False, "", ()
@@ -217,25 +228,25 @@ class Disk(FakeEngine):
     # ---- damage --------------------------------------------------------------------------
 
     def unreadable(self, family: Family, key: bytes, why: str = "Corruption: injected") -> None:
-        """Have a key fail to read, alone and in scans, until it is written again."""
+        """Make gets and scans of a key fail until it is written again."""
         self.spaces.unreadable[family, key] = why
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
-        """Hold another value, as if it had been written long ago."""
+        """Store a value directly in the tables, bypassing the log."""
         self.spaces.families[family][key] = value
 
     def garble(self, family: Family, key: bytes, at: int = -1) -> None:
-        """Flip a bit of a value where no checksum of a block sees it."""
+        """Flip a bit of a value without failing a block checksum."""
         value = self.spaces.families[family][key]
         at %= len(value)
         flipped = value[:at] + bytes([value[at] ^ 1]) + value[at + 1 :]
         self.put(family, key, flipped)
 
     def flip(self, chance: random.Random) -> tuple[Family, bytes] | None:
-        """Flip a bit anywhere in what is durable.
+        """Flip a random bit of the durable data.
 
-        Returns a key that is damaged by it, or None: it is in the log (found at the next opening)
-        or the disk is empty.
+        Returns a damaged key, or None if the disk is empty or the bit is in the log, where the next
+        open finds it.
         """
         synced = sum(logged.size for logged in self._log[: self._synced])
         families = self.spaces.families
@@ -268,7 +279,7 @@ class Disk(FakeEngine):
         return self._flipped is not None
 
     def rebuild(self, why: str, salvage: Callable[[Disk, Disk], None]) -> None:
-        """Be replaced by what `salvage` copies of it to an empty disk. Nobody has it open."""
+        """Replace the contents with what `salvage` copies to an empty disk, while closed."""
         old, damage, lives = Disk(), self.damage, self.lives
         old.spaces = self.spaces
         self.wipe()
@@ -278,18 +289,19 @@ class Disk(FakeEngine):
         self.rebuild_asked, self.lives = "", lives
 
     def take(self, batch: WriteBatch) -> None:
-        """Hold what a batch puts, as if it had been written long ago."""
+        """Store a batch's puts directly in the tables, bypassing the log."""
         assert not batch.ranges
         check_changes(batch.changes)
         for family, key, value in batch.changes:
             assert value is not None
             self.put(family, key, value)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------------
 
     def _left_of_log(self, chance: random.Random) -> tuple[int, bool]:
-        """Return how many unsynced writes precede the first page that is lost, and whether any page
-        follows."""
+        """Return how many unsynced writes precede the first lost page, and if later pages
+        survive.
+        """
         sizes = [logged.size for logged in self._log[self._synced :]]
         total, share = sum(sizes), chance.choice(_KEEP_SHARES)
         pages = [chance.random() < share for _ in range(0, total, PAGE_BYTES)]
@@ -303,7 +315,9 @@ class Disk(FakeEngine):
         return left, any(pages[gap:])
 
     def _left_of_newer(self, chance: random.Random, left: int) -> tuple[int, int]:
-        """Return which unsynced writes are left in a newer log where the older has `left` more."""
+        """Return the range of unsynced writes that survive in a newer log, after the first
+        `left`.
+        """
         count = self.unsynced
         if count - left < 2 or chance.random() >= _NEWER_LOG:
             return left, left
@@ -318,7 +332,7 @@ class Disk(FakeEngine):
         self._synced = min(self._synced, kept)
 
     def _checkpoint(self) -> None:
-        """Put what is synced into the tables."""
+        """Move the synced writes into the tables."""
         del self._log[: self._synced]
         self._synced, self._log_bytes = 0, sum(logged.size for logged in self._log)
 

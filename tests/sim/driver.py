@@ -1,11 +1,14 @@
-"""What drives one life of a simulated node, as kvnode.runtime.pump does on a real one.
+"""Runs the turns of a simulated node, as kvnode.runtime.pump does for a real one.
 
-What it decides: nothing of its own: records are fetched for a turn, its batch is written, what is
-held leaves when a flush that covers it has ended, and one timer is kept at the core's next instant.
-Laws: turns run one after another in the order of their events; a turn that finds no room waits, and
-all behind it; a record that cannot be read is a failure once, and the end of the life; nothing
-happens to a paused process until it is resumed, then everything that waited, in order; what an
-ended life had asked for never happens. Its tests are tests/sim/test_world.py.
+The driver fetches a turn's records, writes its batch, releases held messages when a flush covers
+them, and keeps one timer set to the core's next wake-up time.
+
+Invariants:
+- Turns run one at a time, in the order of their events.
+- A turn whose batch cannot be written waits, and so do all later turns.
+- An unreadable record is reported as a failure once, and then ends the process.
+- A paused process does nothing. When it resumes, it handles the queued events in order.
+- Callbacks that an ended incarnation had scheduled never run.
 """
 
 from __future__ import annotations
@@ -58,19 +61,21 @@ if TYPE_CHECKING:
 Key = TypeVar("Key", bound=bytes)
 
 BIRTH_MS = 1_700_000_000_000
-"""True time when a world begins, ms since 1970."""
+"""True time at the start of a simulation, in ms since 1970."""
 _COLD_SHARE = 0.3
-"""Of the records that a turn wants, where reads of the disk take long at all."""
+"""The fraction of a turn's records that miss the cache, if slow disk reads are simulated."""
 _STALL_RETRY_US = 20_000
 _FULL_TURN_US = 1_000
-"""What a turn takes that had no room for everything: others happen meanwhile."""
+"""The delay after a turn that left a backlog, so that other events can happen in between."""
 _ALARMS = 20
 _WAKES = 20
-"""Turns at one instant that nothing but the timer asks for."""
+"""The maximum number of timer-driven turns at one instant."""
 
 
 class Driver:
-    """The part of a process that runs turns; `life` and `links` are its present life's."""
+    """The part of a process that runs turns. `life` and `links` belong to its current
+    incarnation.
+    """
 
     def __init__(self, world: Cluster, number: NodeNumber, slot: Slot) -> None:
         self.number = number
@@ -82,59 +87,61 @@ class Driver:
         self.life: Node | None = None
         self.links: Links | None = None
         self.alarms: list[str] = []
-        """What people should have heard of it, over all lives; the latest."""
+        """The latest alarms that the node has raised for operators, over all incarnations."""
         self.on_decided: Callable[[bytes], None] = lambda _: None
-        """Puts in force what members have agreed on."""
+        """Called to apply a topology that the members have agreed on."""
         self.restored: list[tuple[int, bool]] = []
-        """Which conflicts of a backup are there, and whether there was room."""
+        """The responses to restoring conflicts from a backup: (id, whether there was space)."""
         self._world = world
         self._lives = 0
         self._frozen: list[tuple[Callable[..., None], tuple[object, ...]]] | None = None
-        """What waits until a paused process is resumed."""
+        """The callbacks that wait until a paused process is resumed."""
         self._forget()
 
     def fail(self, exc: BaseException) -> None:
-        """Something ends the life: a refusal, or its store."""
+        """End the incarnation because of a refusal or a storage error."""
         raise NotImplementedError
 
     def turn_away(self) -> None:
-        """Have whoever waits for this node ask others."""
+        """Close the node's streams, so that waiting clients and peers use other nodes."""
         raise NotImplementedError
 
     def _forget(self) -> None:
-        """What one life had under way is over."""
+        """Reset all state that belongs to one incarnation."""
         self._inbox: list[Event] = []
         self._backlog: Backlog | None = None
         self._held: deque[tuple[int, Outbox]] = deque()
-        """By the position in the log that they wait for."""
+        """Outboxes that wait for a sync, each with the log position that it needs."""
         self._unsynced: deque[tuple[int, int]] = deque()
-        """Position and turn of writes that no flush has covered."""
+        """The log position and turn number of each write that has not been flushed."""
         self._synced_turn = 0
         self._unreadable: set[bytes] = set()
-        """What could not be read in this turn."""
+        """The keys that could not be read in this turn."""
         self._is_damaged = False
-        """Something could not be read, and ends the life."""
+        """Whether a read has failed, which ends the incarnation."""
         self._stalled: Turn | None = None
-        """A turn whose batch found no room: no other turn may run before it."""
+        """A turn whose batch could not be written. No other turn may run before it."""
         self._stalled_at: int | None = None
         self.is_blocked = False
-        """Nothing could be stored for long: its streams are ended, and none is let in."""
+        """Whether writes have stalled for so long that the node closes and refuses all streams."""
         self.known_before: Topology | None = None
-        """By which topology the turn began that answers now; None: by that in force."""
+        """The topology before the turn that is responding now, or None for the current one."""
         self._gone_by: Topology | None = None
-        """That at the end of the latest turn: a newer one is in force before any turn hears it."""
+        """The topology at the end of the last turn. A newer one applies before a turn sees it."""
         self._is_due = False
         self._is_flushing = False
         self._sync_at: int | None = None
-        """When a flush is to begin."""
+        """When the next flush is due."""
         self._timer_at: int | None = None
         self._woken_us = self._wakes = 0
-        """When the timer last led to a turn, and how often before at that instant."""
+        """When the timer last started a turn, and how many it had already started at that
+        instant.
+        """
         self._frozen = None
 
     @property
     def wall_ms(self) -> int:
-        """What its clock says, ms since 1970."""
+        """The node's wall clock, in ms since 1970."""
         return BIRTH_MS + self._world.now_us // 1_000 + self.ahead_ms
 
     @property
@@ -144,26 +151,26 @@ class Driver:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a turn that was decided waits for room: the store is behind the node's memory."""
+        """Whether a turn's batch is waiting to be written, so that the store lags behind memory."""
         return self._stalled is not None
 
     @property
     def _is_member(self) -> bool:
-        """Whether it lives where its identity belongs: the watch follows no copies."""
+        """Whether this is the member's own machine. The checker ignores copied nodes."""
         return self._world.hosts.get(self.number) is self
 
     def _crash_chance(self) -> random.Random:
-        """Return the stream of a loss of power that happens now: others draw nothing from it."""
+        """Return a separate random stream for a power loss at this instant."""
         return self._world.chance(f"crash {self.slot} {self._world.now_us}")
 
     def _tell(self, what: str, *facts: object) -> None:
-        """Add to the story of this machine."""
+        """Add an event to this machine's event log."""
         self._world.tell_of((self.number,), what, self.slot, *facts)
 
     # ---- turns ---------------------------------------------------------------------------
 
     def hear(self, event: Event) -> None:
-        """Take note of an event; the turn comes as soon as whatever happens now is over."""
+        """Queue an event. Its turn runs after the current simulation step."""
         if self.life is None or (type(event) is PeerReplies and self._hear_at_once(event)):
             return
         self._inbox.append(event)
@@ -180,7 +187,7 @@ class Driver:
         return True
 
     def _have_turn_soon(self) -> None:
-        # What comes while the process is busy with other things makes one turn.
+        # Events that arrive while the process is busy share one turn.
         turn_us = self._world.turn_us
         self._have_turn(-self._world.now_us % turn_us if turn_us else 0)
 
@@ -190,24 +197,24 @@ class Driver:
             self._world.after(delay_us, self._fire, self._lives, self._run)
 
     def wake(self) -> None:
-        """Have a turn that no event calls for: an operator wants something."""
+        """Run a turn without an event, to process an operator's request."""
         if self.life is not None:
             self._have_turn(0)
 
     def submit(self, event: Event) -> None:
-        """Hear (kvnode.runtime.peers.identity)."""
+        """Queue an event. kvnode.runtime.peers.identity calls `hear` by this name."""
         self.hear(event)
 
     def later(self, delay_us: int, act: Callable[[], None]) -> None:
-        """Do something later, unless this life has ended by then."""
+        """Schedule a callback, which is dropped if this incarnation ends first."""
         self._world.after(delay_us, self._fire, self._lives, act)
 
     def soon(self, act: Callable[[], None]) -> None:
-        """Do something now, or once the process is resumed."""
+        """Run a callback now, or when the process is resumed if it is paused."""
         self._fire(self._lives, act)
 
     def take(self, links: Links, hear: Callable[..., None], *args: object) -> None:
-        """Something has come on a stream of one life."""
+        """Handle input from a stream, unless the stream belongs to an earlier incarnation."""
         if links is not self.links:
             return
         if self._frozen is not None:
@@ -219,7 +226,7 @@ class Driver:
             self.fail(exc)
 
     def is_life(self, number: int) -> bool:
-        """Say whether this is still that life."""
+        """Return whether the incarnation with this number is still running."""
         return self.life is not None and self._lives == number
 
     def _fire(self, life: int, act: Callable[[], None]) -> None:
@@ -289,12 +296,12 @@ class Driver:
             self.fail(StorageDamaged("a record cannot be read"))
 
     def _cold(self, keys: list[StorageKey]) -> frozenset[bytes]:
-        """Draw which records have to come from the disk."""
+        """Randomly choose the records that miss the cache."""
         chance = self._world.chance(f"cold {self.slot}")
         return frozenset(key for key in keys if chance.random() < _COLD_SHARE)
 
     def _put_aside(self, events: list[Event], cold: frozenset[bytes]) -> list[Event]:
-        """Have what needs them heard again later; return the others."""
+        """Defer the events that need uncached records, and return the others."""
         life, world = self.life, self._world
         assert life is not None
         now, later = part(events, lambda event: not cold.isdisjoint(life.plan([event]).records))
@@ -312,7 +319,7 @@ class Driver:
         self._have_turn(0)
 
     def _check_honest(self, events: list[Event], turn: Turn) -> None:
-        """Assert that no answer counts that is of a partition in doubt."""
+        """Assert that the node gives no authoritative response for an unproven partition."""
         assert self.life is not None
         asked = {
             (event.sender, read.id): read.key
@@ -385,7 +392,7 @@ class Driver:
         records: dict[Key, bytes | None] = {}
         for key, found in zip(keys, self.disk.multi_get(family, keys), strict=True):
             if self._is_failure(found):
-                # Once, abstaining, the turn goes on.
+                # This turn still runs and abstains for the key; then the node exits.
                 self._unreadable.add(key)
                 self._is_damaged = True
             records[key] = found if isinstance(found, bytes) else None
@@ -408,7 +415,7 @@ class Driver:
 
     @staticmethod
     def _is_failure(found: bytes | ReadFailure | None) -> bool:
-        """Read failures are told from absences here and nowhere else (a mutant confuses them)."""
+        """Distinguish a read failure from an absent key."""
         return isinstance(found, ReadFailure)
 
     # ---- the log -------------------------------------------------------------------------
@@ -421,7 +428,7 @@ class Driver:
         self._sync_within(1_000 * self._world.limits.periodic_sync_ms)
 
     def _sync_within(self, delay_us: int) -> None:
-        """Have a flush begin by then, if none is under way: the next one begins when it ends."""
+        """Schedule a flush within the delay, or after the flush in progress if that ends later."""
         at = self._world.now_us + delay_us
         if self._sync_at is None or at < self._sync_at:
             self._sync_at = at
@@ -443,20 +450,21 @@ class Driver:
         try:
             self.disk.sync(mark)
         except StorageFenced as fenced:
-            # What the kernel had not written it may write yet, or not.
+            # The kernel may or may not still write the unsynced pages.
             self.disk.crash(self._crash_chance())
             self.fail(fenced)
             return
         if self._sync_at is not None:
             self.later(max(0, self._sync_at - self._world.now_us), self._begin_flush)
         while self._unsynced and self._unsynced[0][0] <= mark:
-            # No turn of its own: the next one begins with it.
+            # This starts no turn; the next turn receives it as its first event.
             self._synced_turn = self._unsynced.popleft()[1]
         while self._held and self._held[0][0] <= mark:
             self._let_go(self._held.popleft()[1])
 
     def _on_synced(self) -> None:
-        # Also where a topology is kept: that syncs all of the log, and what is held leaves then.
+        # Also called when a topology is stored, which syncs the whole log and releases held
+        # messages.
         if self.life is not None and self._is_member:
             self._world.watch.on_sync(self.number)
 
@@ -478,7 +486,7 @@ class Driver:
         self.restored += out.held_restored
 
     def _deliver(self, boxes: dict[NodeNumber, list[PeerMessage]]) -> None:
-        """Carry messages away: requests on our own streams, replies on the peers'."""
+        """Send messages: requests on this node's streams, replies on the peers' streams."""
         assert self.links is not None
         self.links.note_ballots(boxes)
         for target, messages in boxes.items():
@@ -501,7 +509,7 @@ class Driver:
             self.hear(event)
 
     def _wake(self) -> None:
-        """Keep one timer at the core's next instant."""
+        """Keep one timer set to the core's next wake-up time."""
         assert self.life is not None
         due = self.life.next_wake()
         if due is not None and (self._timer_at is None or due < self._timer_at):
@@ -511,16 +519,16 @@ class Driver:
 
     def _on_timer(self, life: int, due: int) -> None:
         if self._lives != life or self.life is None or self._timer_at != due:
-            return  # over, or an earlier one has taken its place
+            return  # the incarnation has ended, or an earlier timer replaced this one
         if self._frozen is not None:
             self._frozen.append((self._on_timer, (life, due)))
             return
         self._timer_at = None
         if self._is_due or self._stalled is not None:
-            return  # a turn comes anyway
+            return  # a turn will run anyway
         now, wake_at = self._world.now_us, self.life.next_wake()
         if wake_at is None or wake_at > now:
-            self._wake()  # what it was set for is over: a turn would do nothing
+            self._wake()  # the timer is no longer needed now, so a turn would do nothing
             return
         self._wakes = self._wakes + 1 if self._woken_us == now else 0
         self._woken_us = now

@@ -1,15 +1,16 @@
-"""What can go wrong in a simulated cluster: each kind of fault, how it begins and how it ends.
+"""The kinds of fault in a simulated cluster, and how each begins and ends.
 
-What it decides: what a fault of a plan does to the world. Faults overlap: what holds at an instant
-is the union of those that act then, so that one which ends takes back what it did and no more.
-    network   shake clog cut split ring swizzle flap client_cut
-    process   crash (power) kill stop pause wipe restore duplicate
-    members   epoch move strangers
-    disk      slow_disk fail_sync full stall flip garble unreadable
-    clock     clock strobe
-Laws: whether data may be damaged now is the atlas's to say (tests/sim/atlas.py); what a fault draws
-comes from a stream of its own name. Its tests are tests/sim/test_faults.py.
-Left out: when faults come, and to whom (tests/sim/generate.py).
+Faults can overlap. The state at any instant is the union of the active faults, so ending one undoes
+only its own effects.
+
+- Network: shake, clog, cut, split, ring, swizzle, flap, client_cut.
+- Process: crash (power loss), kill, stop, pause, wipe, restore, duplicate.
+- Topology: epoch, move, strangers.
+- Disk: slow_disk, noisy_disks, fail_sync, full, stall, flip, garble, unreadable.
+- Clock: clock, strobe.
+
+tests/sim/atlas.py decides whether data may be damaged at the moment. Each fault has its own random
+stream. tests/sim/generate.py chooses the times and targets of faults.
 """
 
 from __future__ import annotations
@@ -36,22 +37,24 @@ from tests.sim.story import Broken
 
 Pair = tuple[int, int]
 _TURNS, _TURN_US, _USES = 3, 2_000_000, 12
-"""How often a keyspace comes or goes, how soon after the last time, and how often it is used."""
+"""For an `epoch` fault: the number of creates and drops, their interval, and operations for
+each.
+"""
 _EXTRA_N_MAX = 4
 _HELD = "last ran at"
-"""What a node says that finds its name in use."""
+"""Part of the error with which a node exits when another process has used its identity."""
 _OPERATOR_US = 2_000_000
-"""How often somebody looks for nodes that have died by themselves, and starts them."""
+"""The interval at which the simulated operator restarts nodes that have exited."""
 _CHANGES = 4
-"""What goes there and back over and over does so twice at least."""
+"""The minimum number of state changes of an oscillating fault (two full cycles)."""
 _COPY_LOOKS = 3
-"""At so many looks in a row a copy may be seen beside its original."""
+"""The number of consecutive checks in which a copied node may run alongside its original."""
 _NAMING = frozenset(("node", "nodes", "pairs", "groups", "bridge", "order", "mend_order"))
-"""What of a fault's arguments names nodes."""
+"""The fault arguments that contain node numbers."""
 
 
 class Faults:
-    """All faults of one run that act at present."""
+    """Injects the faults of one run, and tracks those that are active."""
 
     def __init__(
         self, world: Cluster, clients: Sequence[Client], *, seed: int, is_unsafe: bool
@@ -61,7 +64,7 @@ class Faults:
         self._clients = clients
         self._seed = seed
         self._active: dict[str, Fault] = {}
-        # By the name of the fault: what it wants to be so while it acts.
+        # The state that each active fault requires, by fault id.
         self._cuts: dict[str, set[Pair]] = {}
         self._client_cuts: dict[str, set[Pair]] = {}
         self._shakes: dict[str, dict[str, Any]] = {}
@@ -71,23 +74,25 @@ class Faults:
         self._disks: dict[str, tuple[list[NodeNumber], str, int]] = {}
         self._images: dict[str, Image] = {}
         self.acted: Counter[str] = Counter()
-        """How many faults did something, by kind."""
+        """The number of faults that had an effect, by kind."""
         self._beside: Counter[int] = Counter()
-        """For how many looks a copy (by its machine) has been alive beside its original."""
+        """For each copied node, by slot, the consecutive checks that found its original running
+        too.
+        """
         self._usual: dict[Pair, tuple[tuple[int, int], float, float, float]] = {}
-        """What links are like if nothing shakes them."""
+        """The settings of each link when no `shake` fault affects it."""
         self.operator = Operator(world, self.atlas, self._start_dead)
         self._starts: Callable[[NodeNumber], bool] = lambda _: True
         world.later(_OPERATOR_US, self._look_after)
 
     def begin(self, fault: Fault) -> bool:
-        """Begin a fault; returns whether it acts."""
+        """Begin a fault, and return whether it had an effect."""
         args = {k: self._present(v) if k in _NAMING else v for k, v in fault.args.items()}
         fault = replace(fault, args=args)
         self._active[fault.id] = fault
         chance = random.Random(f"{self._seed} {fault.id}")
         acts = KINDS[fault.kind](self, fault, fault.args, chance) is not False
-        if acts and fault.id not in self._images:  # what is put back later counts then
+        if acts and fault.id not in self._images:  # a restore is counted when it ends
             self.acted[fault.kind] += 1
         if not acts or not fault.for_us:
             self._active.pop(fault.id)
@@ -96,14 +101,14 @@ class Faults:
         return True
 
     def _present(self, named: Any) -> Any:
-        """Return the nodes that an argument names; for who is no member, one that is."""
+        """Resolve the node numbers in an argument, replacing each non-member with a member."""
         if isinstance(named, list):
             return [self._present(each) for each in named]
         hosts = self._world.hosts
         return named if named in hosts else [*hosts][named % len(hosts)]
 
     def end(self, name: str) -> None:
-        """End a fault, if it acts."""
+        """End a fault if it is active."""
         fault = self._active.pop(name, None)
         if fault is None:
             return
@@ -120,7 +125,7 @@ class Faults:
         self._settle()
 
     def end_all(self) -> None:
-        """End all faults; every node is up."""
+        """End all faults, and start every node that is down."""
         self._starts = lambda _: True
         self._end_active()
         self._settle()
@@ -134,7 +139,9 @@ class Faults:
         self._world.network.unclog_all()
 
     def leave_only(self, core: Iterable[NodeNumber], *, is_cut: bool) -> None:
-        """End all faults; nodes outside the core are down, or cut off from it and from clients."""
+        """End all faults, then stop the nodes outside `core` or cut them off from it and
+        clients.
+        """
         nodes = frozenset(core)
         others = set(self._world.hosts) - nodes
         self._starts = lambda node: node in nodes or is_cut
@@ -157,7 +164,7 @@ class Faults:
         self.end_all()
         self.operator.resume()
 
-    # ---- what is to be so ------------------------------------------------------------------
+    # ---- applying the active faults ------------------------------------------------------------
 
     def _settle(self) -> None:
         self._settle_cuts()
@@ -251,23 +258,24 @@ class Faults:
                 host.start(is_restored=is_held)
 
     def _end_copies(self, node: NodeNumber) -> None:
-        """A copy was let in in a node's place: before somebody says that it is over, it is."""
+        """Stop a node's copies before the node is restarted with the claim that they are gone."""
         for ghost in self._world.ghosts:
             if ghost.number == node:
                 self._end_duplicate(ghost)
 
     def _look_after(self) -> None:
-        """Somebody starts nodes that have died by themselves."""
+        """Run the periodic checks, and restart nodes that have exited by themselves."""
         self.atlas.look()
         self._check_copies()
         self._check_strangers()
-        self._settle_cuts()  # who has joined since may have been cut off until then
+        self._settle_cuts()  # a node that has joined since the last call may still be cut off
         self._start_dead()
         self._world.later(_OPERATOR_US, self._look_after)
 
     def _check_copies(self) -> None:
-        """Assert that no copy goes on beside the node that it was made of, if a third one has
-        reached both for some time."""
+        """Assert that a copied node and its original do not both keep running for long while a
+        third node can reach both.
+        """
         for ghost in self._world.ghosts:
             beside = self._beside[ghost.slot] + 1 if self._is_beside(ghost) else 0
             self._beside[ghost.slot] = beside
@@ -290,23 +298,25 @@ class Faults:
     # ---- network ---------------------------------------------------------------------------
 
     def _shake(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Links (of `nodes`, of `pairs`, all) lose, double, delay or reorder messages."""
+        """Make links (of `nodes`, of `pairs`, or all) drop, duplicate, delay or reorder
+        messages.
+        """
         self._shakes[fault.id] = args
         self._settle_links()
 
     def _clog(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Links hold everything for a while, and deliver it then."""
+        """Make links hold all messages for a while, then deliver them."""
         for a, b in args["pairs"]:
             self._world.network.clog(a, b, fault.for_us)
 
     def _cut(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Links are cut: both ways, or only from the first to the second of each pair."""
+        """Cut links in both directions, or only from the first to the second node of each pair."""
         pairs = [(a, b) for a, b in args["pairs"]]
         self._cuts[fault.id] = set(pairs) if args.get("one_way") else _both_ways(pairs)
         self._settle_cuts()
 
     def _split(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Groups of nodes that cannot reach one another, but for a `bridge` that reaches all."""
+        """Partition the network into groups. An optional `bridge` node still reaches all nodes."""
         bridge = args.get("bridge")
         groups = [[node for node in group if node != bridge] for group in args["groups"]]
         apart = itertools.combinations(groups, 2)
@@ -315,7 +325,7 @@ class Faults:
         self._settle_cuts()
 
     def _ring(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """Every node reaches its two neighbours in `order` alone: of three that is all."""
+        """Let each node reach only its two neighbours in `order`. No effect on three nodes."""
         order = args["order"]
         count = len(order)
         far = [
@@ -328,7 +338,7 @@ class Faults:
         return bool(far)
 
     def _swizzle(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """A node's links are cut one by one, and mended in another order."""
+        """Cut a node's links one by one, then restore them in a different order."""
         node = args["node"]
         others = [each for each in args["order"] if each != node]
         gap_us = _period_us(fault, args["gap_us"], least=2 * len(others))
@@ -340,7 +350,7 @@ class Faults:
             self._step(fault, at_us, cuts.difference_update, _both_ways([(node, other)]))
 
     def _flap(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """A link is cut and mended over and over."""
+        """Cut and restore links repeatedly."""
         pairs = [(a, b) for a, b in args["pairs"]]
         cut = set(pairs) if args.get("one_way") else _both_ways(pairs)
         cuts: set[Pair] = self._cuts.setdefault(fault.id, set())
@@ -350,7 +360,7 @@ class Faults:
             self._step(fault, period_us * number, change, cut)
 
     def _step(self, fault: Fault, after_us: int, change: Any, pairs: set[Pair]) -> None:
-        """Change what a fault cuts, some time after its beginning, if it still acts then."""
+        """Schedule a change to the links that a fault cuts, if the fault is still active then."""
 
         def act() -> None:
             if fault.id in self._active:
@@ -360,7 +370,7 @@ class Faults:
         self._world.later(after_us, act)
 
     def _client_cut(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Some clients cannot reach some nodes; what is under way is stuck."""
+        """Cut some clients off from some nodes. Frames in flight are held."""
         pairs = itertools.product(args["clients"], args["nodes"])
         self._client_cuts[fault.id] = {(c, n) for c, n in pairs if c < len(self._clients)}
         self._settle_clients()
@@ -368,7 +378,7 @@ class Faults:
     # ---- processes -------------------------------------------------------------------------
 
     def _crash(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Nodes lose power at one instant, and are started when it is back."""
+        """Cut the power of several nodes at once, and restart them when the fault ends."""
         for node in args["nodes"]:
             if self._world.hosts[node].life is not None:
                 self._world.hosts[node].kill(keeps=args.get("keeps", True))
@@ -397,12 +407,12 @@ class Faults:
             self._start_dead()
 
     def _pause(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Processes stand still."""
+        """Pause processes, as SIGSTOP does."""
         self._paused[fault.id] = set(args["nodes"])
         self._settle_nodes()
 
     def _wipe(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """A node loses its disk, and begins anew under its name."""
+        """Wipe a node's disk, and restart the node empty with the same id."""
         host = self._world.hosts[args["node"]]
         if not self.atlas.may_damage(host.number):
             return False
@@ -414,9 +424,10 @@ class Faults:
         return True
 
     def _restore(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """What is on a node's disk now is put back there when the fault ends.
+        """Snapshot a node's disk now, and restore the snapshot when the fault ends.
 
-        A life begins in between: that of one and the same life could not be told from a crash.
+        The node restarts in between, because a rollback within one incarnation cannot be
+        distinguished from a crash.
         """
         host = self._world.hosts[args["node"]]
         self._images[fault.id] = host.disk.image()
@@ -436,12 +447,16 @@ class Faults:
         return True
 
     def _duplicate(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """A copy of a node's folder is started elsewhere: whoever comes later must go. With `stays`
-        nobody else ends the copy."""
+        """Start a copy of a node's data directory on another machine.
+
+        The process that started later must exit. With `stays`, the simulator does not kill the copy
+        when the fault ends.
+        """
         host = self._world.hosts[args["node"]]
         if not self.atlas.may_damage(host.number):
             return False
-        self.atlas.on_damage(host.number)  # it may be let in, and take what it was sent with it
+        # peers may accept the copy, and writes sent to it are lost when it exits
+        self.atlas.on_damage(host.number)
         ghost = self._world.copy_identity(host.number)
         if not args.get("stays"):
             self._world.later(max(fault.for_us, 1), lambda: self._end_duplicate(ghost))
@@ -452,7 +467,7 @@ class Faults:
             ghost.kill()
 
     def _strangers(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """Nodes that were only added to cluster.toml are started, and hear the members or not."""
+        """Start nodes that were only added to cluster.toml, optionally cut off from the members."""
         world = self._world
         if world.strangers:
             return False
@@ -463,15 +478,17 @@ class Faults:
         return True
 
     def _check_strangers(self) -> None:
-        """Assert that no node serves that the cluster does not know."""
+        """Assert that no node serves clients without being a member."""
         for stranger in self._world.strangers.values():
             if stranger.identity is not None and not stranger.identity.topology.is_planned:
                 text = f"seed {self._seed}: node {stranger.number} serves, and is no member"
                 raise Broken("one-cluster", text)
 
     def _epoch(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """One node is asked to change the topology, a few times: a keyspace comes, or goes. Half
-        the time it is to get another n in between, which may be under way as it goes."""
+        """Alternately create and drop a keyspace through one node, a few times.
+
+        Half of the time its n is changed in between, which may still be in progress at the drop.
+        """
         node = args["node"]
         for at in range(_TURNS):
             change_id = b"%b %d" % (fault.id.encode(), at)
@@ -480,12 +497,12 @@ class Faults:
                 self._world.after(at * _TURN_US + chance.randrange(_TURN_US), self._alter, chance)
 
     def _alter(self, chance: random.Random) -> None:
-        """Have the keyspace that comes and goes get another n, unless the cluster is to heal."""
+        """Change the temporary keyspace's n, unless the cluster is in the healing phase."""
         if not self.operator.goes_on:
             self.operator.ask(chance, AlterKeyspace(EXTRA, {"n": chance.randint(1, _EXTRA_N_MAX)}))
 
     def _turn_over(self, node: NodeNumber, change_id: bytes) -> None:
-        """Have a keyspace come that is not there, else go; and have it used."""
+        """Create the temporary keyspace, or drop it if it exists, and schedule operations on it."""
         identity = self._world.hosts[node].identity
         is_there = identity is not None and identity.topology.keyspace(EXTRA) is not None
         settings = {"sloppy": self._world.chance("new keyspaces").random() < 0.5}
@@ -494,7 +511,7 @@ class Faults:
         self._world.passing.use(_USES)
 
     def _move(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """An operator changes the members; what is paused goes on when the fault ends."""
+        """Change the membership as an operator would. A paused move resumes when the fault ends."""
         return self.operator.begin(args["what"], args, chance)
 
     # ---- disks -----------------------------------------------------------------------------
@@ -505,27 +522,27 @@ class Faults:
         self._settle_disks()
 
     def _noisy_disks(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """Several nodes share a disk with others: each flush takes its own time."""
+        """Add a random delay to each flush on several nodes, as on a shared disk."""
         self._disks[fault.id] = args["nodes"], "noise_us", args["noise_us"]
         self._settle_disks()
 
     def _full(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """A disk is full: to the watermark, or to the last byte."""
+        """Fill a disk, either up to the watermark or completely."""
         name = "is_exhausted" if args.get("is_exhausted") else "is_full"
         self._disks[fault.id] = [args["node"]], name, 1
         self._settle_disks()
 
     def _stall(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """An engine is behind with its work, and takes no writes."""
+        """Simulate a write stall in the storage engine."""
         self._disks[fault.id] = [args["node"]], "is_stalled", 1
         self._settle_disks()
 
     def _fail_sync(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """The next flush meets an error: the node ends, and is started some time later."""
+        """Make the next flush fail. The node exits, and is restarted later."""
         self._world.hosts[args["node"]].disk.fails_next_sync = True
 
     def _flip(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """Bits flip in what is durable on one disk; with `restarts` the node is started anew."""
+        """Flip bits in one disk's durable data. With `restarts`, also restart the node."""
         host = self._world.hosts[args["node"]]
         if not self.atlas.may_damage(host.number):
             return False
@@ -537,7 +554,7 @@ class Faults:
         return True
 
     def _garble(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """A bit of a record flips on one disk where no checksum of a block sees it."""
+        """Flip a bit of one record without failing a block checksum."""
         host = self._world.hosts[args["node"]]
         names = self._records_to_damage(host)
         if names:
@@ -548,7 +565,7 @@ class Faults:
         return bool(names)
 
     def _unreadable(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
-        """Records of one disk cannot be read any more."""
+        """Make some records on one disk unreadable."""
         host = self._world.hosts[args["node"]]
         names = self._records_to_damage(host)
         if names:
@@ -558,8 +575,10 @@ class Faults:
         return bool(names)
 
     def _records_to_damage(self, host: Host) -> list[bytes]:
-        """Return the records of a disk; none while it must not be damaged, nor while a turn that
-        has read them waits to be written."""
+        """Return the keys of the records that a fault may damage on a disk.
+
+        There are none if the atlas forbids damage, or while a turn that has read them is stalled.
+        """
         if not self.atlas.may_damage(host.number) or host.is_stalled:
             return []
         return list(host.disk.spaces.families[Family.RECORDS])
@@ -572,7 +591,7 @@ class Faults:
         self._settle_clocks()
 
     def _strobe(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """A node's clock jumps there and back, over and over."""
+        """Make a node's clock jump back and forth repeatedly."""
         node, period_us = args["node"], _period_us(fault, args["period_us"])
 
         def jump(ahead_ms: int) -> None:
@@ -586,7 +605,7 @@ class Faults:
 
 
 def _period_us(fault: Fault, wanted_us: int, *, least: int = _CHANGES) -> int:
-    """Return the time between two changes of a fault that has at least so many while it lasts."""
+    """Return a period short enough for the fault to change state at least `least` times."""
     return max(1, min(wanted_us, fault.for_us // least))
 
 

@@ -1,10 +1,14 @@
-"""What clients meet at a simulated node: the real validator, gate and codecs, without gRPC.
+"""The client service of a simulated node: the real validator, admission gate and codecs, no gRPC.
 
-What it decides: nothing of its own; it follows kvnode.runtime.clients.service for one life of a
-node. Every frame is bytes, either way. Laws: every operation taken is answered once, or its stream
-ends; a node that was away ends all streams before it reads what came meanwhile. Its tests are
-tests/sim/test_client.py. Left out: frames that wait for company, beats (tests/sim/client.py looks
-whether a node could have sent one), bulk streams, draining.
+It mirrors kvnode.runtime.clients.service for one incarnation. Frames are encoded in both
+directions.
+
+Invariants:
+- Every accepted operation gets exactly one response, unless its stream ends.
+- After a long pause, a node closes all streams before it reads the frames that arrived meanwhile.
+
+Not simulated: frame coalescing, bulk streams, draining and heartbeats (the simulated client checks
+whether the node could have sent one).
 """
 
 from __future__ import annotations
@@ -39,17 +43,17 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 _HURRY_MS = 20
-"""A frame that was under way for so much longer than usual has less time left than it says."""
+"""A frame that was delayed by more than this has its deadlines shortened by the delay."""
 
 _PAGE_MS = 5_000
 _Asked = tuple[ClientList, int, Callable[[bytes | None], None]]
-"""A page that a client waits for, since when, and who hears of it."""
+"""A pending scan page: its request, its start time and the callback for the response."""
 
 OpT = TypeVar("OpT", ClientGet, ClientPut)
 
 
 class Front:
-    """The service for clients of one life of a node."""
+    """The client service of one incarnation of a node."""
 
     def __init__(self, world: Cluster, host: Host) -> None:
         self.node: NodeNumber = host.number
@@ -68,18 +72,19 @@ class Front:
 
     @property
     def is_over(self) -> bool:
-        """Whether this life has ended."""
+        """Whether this incarnation has ended."""
         return self._host.life is not self._life
 
     @property
     def is_silent(self) -> bool:
-        """Whether nothing comes from here: the process is stopped, or dead."""
+        """Whether the process is paused or dead, and therefore sends nothing."""
         return self.is_over or self._host.is_paused
 
     @property
     def is_closed(self) -> bool:
-        """Whether nobody is let in: nothing can be stored here, or this node is of no cluster, or
-        has not heard yet whether others hold anything."""
+        """Whether the node refuses clients: its writes have stalled, it belongs to no cluster, or
+        it does not know yet whether its peers hold data.
+        """
         identity = self._host.identity
         return self._host.is_blocked or identity is None or bool(identity.why_isolated)
 
@@ -89,11 +94,12 @@ class Front:
         session = SessionId(self._last_session)
         self._streams[session] = stream
         if self._world.tells_digests:
-            self._host.soon(lambda: self._push(session, []))  # says who speaks
+            # an empty frame that identifies the node
+            self._host.soon(lambda: self._push(session, []))
         return session
 
     def has(self, session: SessionId) -> bool:
-        """Say whether a stream is still open at this end."""
+        """Return whether a stream is still open on the node's side."""
         return not self.is_over and session in self._streams
 
     def close(self, session: SessionId) -> None:
@@ -102,13 +108,13 @@ class Front:
             self._gate.leave(session)
 
     def arrive(self, session: SessionId, data: bytes) -> None:
-        """A frame has come as far as this machine; its process takes it, if it can."""
+        """Deliver a frame to this machine. The process handles it as soon as it runs."""
         at = self._world.now_us
         self._host.soon(lambda: self._take(session, data, at))
 
     def _take(self, session: SessionId, data: bytes, arrived_us: int) -> None:
         if self._world.now_us - arrived_us > 1_000 * self._world.limits.silence_ms:
-            self.end_streams()  # the process was away
+            self.end_streams()  # the process was paused
         if not self.has(session):
             return
         request = kv_pb2.PipelineRequest.FromString(data)
@@ -134,7 +140,7 @@ class Front:
             self._push(session, [*failures, *more])
 
     def check_gate(self) -> None:
-        """Invariant 9: no more operations run and wait than may."""
+        """Check 9-within-bounds: running and queued operations stay within their limits."""
         limits, small = self._world.limits, self._gate._small
         running, waiting = limits.operations_running, limits.operations_waiting
         if small.running > running or small.waiting > waiting:
@@ -170,7 +176,7 @@ class Front:
         stream.send_back(session, serialized(frame, results))
 
     def list_page(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
-        """A client asks for a page; `then` is given the answer, None if that is a failure."""
+        """Request a scan page. `then` receives the encoded response, or None on failure."""
         self._host.soon(lambda: self._list(data, then))
 
     def _list(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
@@ -183,7 +189,7 @@ class Front:
         self._host.hear(ClientLists(session, (asked,)))
 
     def on_page(self, session: SessionId, page: ListResult | Failure) -> None:
-        """The core has made a page."""
+        """Check a page that the core has produced, and pass it to the waiting callback."""
         asked, began_us, then = self._pages.pop(session)
         if isinstance(page, Failure):
             then(None)
@@ -192,7 +198,7 @@ class Front:
         then(encode_page(self._validator, asked, page).SerializeToString())
 
     def end_streams(self) -> None:
-        """End every stream: its client asks elsewhere."""
+        """Close every stream, so that clients retry on other nodes."""
         for session in list(self._streams):
             self.close(session)
 

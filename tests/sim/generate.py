@@ -1,11 +1,13 @@
-"""Draw a plan from a seed.
+"""Generates a random plan (workload, faults and settings) from a seed.
 
-What it decides: which workloads, faults and settings come together, how often, and when. Each plan
-has a few kinds of faults out of all (a run with everything finds less than runs with a little of
-this and much of that), and its operations gather around the instants at which faults begin or end.
-Laws: the same seed gives the same plan; each item is drawn from a stream of its own name, so that
-what one draws disturbs no other.
-Its tests are tests/sim/test_plans.py. Left out: what items do (tests/sim/workloads.py, faults.py).
+Most plans use only a few kinds of fault, because a run with a skewed mix finds more bugs than a run
+with everything. Operations cluster around the instants at which faults begin or end.
+
+Invariants:
+- The same seed produces the same plan.
+- Each item has its own random stream, so generating one item does not affect another.
+
+tests/sim/workloads.py and tests/sim/faults.py execute the items.
 """
 
 from __future__ import annotations
@@ -22,22 +24,23 @@ from tests.sim.plan import ClientPlan, Fault, Operation, Plan
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
-"""Most plans are short: many of them find more than a few long ones, in the same time."""
+"""Lengths of the safety phase. Many short plans find more bugs per second than a few long ones."""
 _MOST = 200
-"""Operations while faults act, if nobody asks for a rate: what a plan costs goes by its operations,
-and of two short plans one more often meets what matters than one that is twice as long."""
+"""The default maximum of operations in the safety phase. A plan's cost grows with its operations,
+and two short plans find more bugs than one that is twice as long.
+"""
 _MOST_ASKED = 600
 _LATE_RATE = 5
-"""Operations a second in the liveness phase."""
+"""Operations per second in the liveness phase."""
 _LONG_SHARE = 0.5
-"""Of the plans, in which a setting is unusual that would else be longer than a run."""
+"""The minimum probability that a plan overrides each setting in `knobs.LONG`."""
 _LARGEST = (1 << 20) - 16
-"""Bytes of a value beside its name, as many as a node takes."""
+"""The most padding that a value can have after its id and still be accepted by a node."""
 _LARGES = (0.03, 0.03, 0.03, 0.3)
 _PERIODIC_SHARE = 0.08
-"""Of the keyspaces, in which nobody waits for the log: what lost power takes there is no bug."""
+"""The fraction of keyspaces with periodic durability, in which power loss may lose writes."""
 _DRAINS = 0.2
-"""The share of plans at whose end copies move once more."""
+"""The fraction of plans that drain a node at the end."""
 _QUORUMS = {
     (3, 2, 2): 56, (3, 1, 3): 7, (3, 3, 2): 5, (3, 1, 2): 6, (3, 2, 3): 6, (2, 1, 2): 6,
     (2, 2, 2): 4, (4, 2, 3): 5, (4, 3, 2): 5,
@@ -52,25 +55,27 @@ _MIXES: dict[str, dict[str, int]] = {
 }
 
 _RESOLVES = {"set": (Resolve.SIBLINGS,), "rivals": (Resolve.MAJORITY, Resolve.NEWEST)}
-"""Sets are merged by clients; of rivals it is to be seen that losers go to the log. Else any."""
+"""Workloads that need particular `resolve` modes: clients merge sets themselves, and `rivals`
+checks that losing siblings reach the conflict log.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Space:
-    """What is done in one keyspace."""
+    """The workload of one keyspace."""
 
     keyspace: Keyspace
     mix: dict[str, int]
     keys: tuple[str, ...]
     hot: float
-    """The share of operations that the first key gets."""
+    """The fraction of operations that go to the first (hot) key."""
     ttl_share: float
     weight: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Setting:
-    """What all items of a plan have in common."""
+    """The parameters that all operations of a plan share."""
 
     seed: int
     nodes: int
@@ -79,17 +84,17 @@ class _Setting:
     end_us: int
     spaces: tuple[_Space, ...]
     instants: tuple[int, ...]
-    """When something happens."""
+    """The times at which faults begin or end."""
     gathers: float
-    """The share of operations that begin close to one of them."""
+    """The fraction of operations that begin close to one of `instants`."""
     asks_any: float
-    """The share of operations that any node may be asked for."""
+    """The fraction of operations that are sent to a random node first."""
     hurries: float
-    """The share of operations with a short time-out."""
+    """The fraction of operations with a short timeout."""
     asks_more: float
-    """The share of writes that ask for more owners than their keyspace does."""
+    """The fraction of writes that request their own w, at least the keyspace's."""
     larges: float
-    """The share of values that may have any size, each order of magnitude as often as others."""
+    """The fraction of values whose size is drawn from a log-uniform distribution."""
 
 
 def generate(
@@ -100,14 +105,14 @@ def generate(
     is_usual: bool = False,
     is_unsafe: bool = False,
 ) -> Plan:
-    """Return the plan of a seed.
+    """Return the plan for a seed.
 
     Args:
-        seed: decides all that is drawn.
-        nodes: how many; drawn if None.
-        rate: operations a second while faults act; drawn if None.
-        is_usual: no setting is unusual.
-        is_unsafe: faults may damage every copy of a record.
+        seed: Determines every random choice.
+        nodes: The number of nodes; random if None.
+        rate: Operations per second in the safety phase; random if None.
+        is_usual: Keep all settings at their defaults.
+        is_unsafe: Allow faults to damage every copy of a record.
     """
     chance = random.Random(f"{seed} plan")
     nodes_drawn = chance.choice((3, 4, 4, 5, 5, 5, 5, 6, 7))
@@ -164,7 +169,7 @@ def _setting(
 def _operations(
     setting: _Setting, chance: random.Random, liveness_us: int, rate: int | None
 ) -> Iterator[Operation]:
-    """Draw what clients do: while faults act, and then a little more of the same."""
+    """Generate the client operations of the safety phase, and fewer for the liveness phase."""
     safety_us, drawn = setting.end_us, chance.choice((5, 20, 20, 20, 50))
     most = _MOST if rate is None else _MOST_ASKED
     count = min(most, (rate or drawn) * safety_us // _SECOND_US)
@@ -179,12 +184,12 @@ def _operations(
 
 
 def _called(key: str, number: int) -> str:
-    """Return what a key is called: every third is in a collection (tests/sim/keys.py)."""
+    """Return a key's name. Every third key is in a collection (tests/sim/keys.py)."""
     return f"room/{key}" if number % 3 == 1 else key
 
 
 def _knobs(seed: int) -> tuple[dict[str, float], dict[str, float]]:
-    """Draw which settings are unusual, each from a stream of its own."""
+    """Choose the settings that differ from their defaults, each from its own random stream."""
     share = random.Random(f"{seed} knobs").choice((0.0, 0.1, 0.2, 0.4))
     limits = _some(seed, knobs.LIMITS, share)
     if limits.get("silence_ms", 1_000) < 3 * limits.get("heartbeat_ms", 200):
@@ -209,7 +214,7 @@ def _clients(seed: int) -> tuple[ClientPlan, ...]:
 
 
 def _core(seed: int, nodes: int) -> tuple[tuple[int, ...], bool]:
-    """Draw who is well in the liveness phase: at least a majority."""
+    """Choose the nodes that are healthy in the liveness phase: at least a majority."""
     chance = random.Random(f"{seed} core")
     size = chance.randint(nodes // 2 + 1, max(nodes // 2 + 1, nodes - 1))
     core = sorted(chance.sample(range(1, nodes + 1), size))
@@ -254,7 +259,7 @@ def _space(seed: int, number: int, nodes: int) -> _Space:
 
 
 def _listings(setting: _Setting) -> Iterator[Operation]:
-    """Draw who lists everything while faults act, from a stream of its own."""
+    """Generate the scans of the safety phase, from their own random stream."""
     chance = random.Random(f"{setting.seed} listings")
     for number in range(chance.choice((0, 1, 2, 4))):
         at_us = setting.begin_us + chance.randrange(setting.end_us - setting.begin_us)
@@ -273,7 +278,7 @@ def _listings(setting: _Setting) -> Iterator[Operation]:
 
 
 def _increments(setting: _Setting) -> Iterator[Operation]:
-    """Draw who counts while faults act, likewise; not where counters expire."""
+    """Generate the increments of the safety phase, in a keyspace without a default TTL."""
     chance = random.Random(f"{setting.seed} increments")
     lasting = [space.keyspace.name for space in setting.spaces if space.keyspace.ttl_s is None]
     for number in range(chance.choice((0, 8, 24)) if lasting else 0):
@@ -292,7 +297,7 @@ def _increments(setting: _Setting) -> Iterator[Operation]:
 
 
 def _touches(setting: _Setting) -> Iterator[Operation]:
-    """Draw who touches what while faults act, likewise; not sets: these are to stay."""
+    """Generate the touches of the safety phase. Sets are excluded, because they must not expire."""
     chance = random.Random(f"{setting.seed} touches")
     spaces = [space for space in setting.spaces if "add" not in space.mix]
     for number in range(chance.choice((0, 0, 10, 30)) if spaces else 0):
@@ -314,8 +319,10 @@ def _touches(setting: _Setting) -> Iterator[Operation]:
 
 
 def _batches(setting: _Setting) -> Iterator[Operation]:
-    """Draw who puts or gets several keys in one call while faults act, likewise. What is in one
-    collection has the same owners, and is written together; sets are only read."""
+    """Generate the multi-key puts and gets of the safety phase.
+
+    Keys of one collection share their replicas and are written as one batch. Sets are only read.
+    """
     chance = random.Random(f"{setting.seed} batches")
     for number in range(chance.choice((0, 0, 4, 12))):
         at_us = setting.begin_us + chance.randrange(setting.end_us - setting.begin_us)

@@ -1,12 +1,12 @@
-"""Copies that move while nobody writes.
+"""Checks that rebalancing without concurrent writes does not change any read's result.
 
-What it decides: whose copies move at the end of a plan, and whether a transfer is a violation.
+At the end of some plans a node is drained, to check one invariant:
 
-    7-a-transfer-decides-nothing  a full read of each key answers the same before and after
+- 7-a-transfer-decides-nothing: a read of each key from all replicas returns the same value before
+  and after.
 
-Law: nothing is written while copies move. Source: docs/internals/testing.md. Its tests are
-tests/sim/test_broken_moves.py. Left out: settling, which may leave fewer siblings; keys of which
-something is yet to expire, which changes answers by itself.
+Sibling lists are not compared, because conflict resolution may shorten them. Keys with a TTL are
+skipped, because expiry changes their result anyway.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _CONTESTED = b"contested"
 _WRITE_US = 300_000
 
 Named = tuple[str, bytes]
-"""A key, behind its keyspace."""
+"""A keyspace and a key."""
 
 
 def drain_a_voter(world: Cluster, keys: Collection[Named]) -> None:
-    """Leave a conflict in a healed cluster, and drain one of its owners, if one can be spared."""
+    """Create a conflict in a healed cluster, and drain one of its replicas if a node is spare."""
     topology, chance = world.topology, world.chance("drained")
     if sum(member.owns for member in topology.members) <= topology.replicas:
         return
@@ -46,8 +46,10 @@ def drain_a_voter(world: Cluster, keys: Collection[Named]) -> None:
 
 
 def _contest(world: Cluster, key: Named, first: NodeNumber, apart: NodeNumber) -> None:
-    """Have all owners of a key but one take a value, and that one a newer one: the older one wins,
-    by as few votes as can be."""
+    """Write one value to all replicas but `apart`, and a newer one to `apart`.
+
+    The older value then wins by the narrowest possible majority.
+    """
     keyspace, name = key
     writers = {node: Client(world, _READER + at) for at, node in enumerate((first, apart), 1)}
     nothing = read_from_all(world, writers[first], *key)
@@ -62,7 +64,7 @@ def _contest(world: Cluster, key: Named, first: NodeNumber, apart: NodeNumber) -
 
 
 def check_drain(world: Cluster, leaving: NodeNumber, keys: Collection[Named]) -> None:
-    """Have all copies of a node go elsewhere, in a cluster that is well."""
+    """Drain a node of a healthy cluster, and check that no key's value changes."""
     reader = Client(world, _READER)
     lasting = [key for key in keys if not _may_expire(world, storage_key(*key))]
     before = {key: _value(world, reader, key) for key in lasting}

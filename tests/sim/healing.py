@@ -1,10 +1,8 @@
-"""The end of a history: all is well again, and the cluster must become as good as new.
+"""The final phase of a simulation: with all faults ended, the cluster must converge.
 
-What it decides: how long to wait, and for what. Hints leave, owners become equal, tombstones go,
-every key is read in full twice, and then every invariant is checked.
-Laws: nothing is broken here any more: whatever is still amiss after that time stays amiss.
-Its tests are tests/sim/test_healing.py, and all that end with it. Left out: healing what plans and
-tests have broken, which they do themselves.
+This module waits until hints are delivered, replicas are equal and tombstones are reaped. It then
+reads every key twice from all replicas, and checks every invariant. Anything that is still wrong
+after the timeout counts as a violation. The caller must end its own faults first.
 """
 
 from __future__ import annotations
@@ -31,30 +29,30 @@ from tests.sim.keys import storage_key
 
 _SECOND_US = 1_000_000
 _STEP_US = 200_000
-"""Between two looks whether what is waited for has come."""
+"""The polling interval."""
 _LATEST_US = 12 * _SECOND_US
-"""After which all that was under way when the faults ended has ended."""
+"""The time by which everything that was in flight when the faults ended has completed."""
 _WAIT_US = 120 * _SECOND_US
-"""Within which healed nodes hand over their hints, become equal, and reap."""
+"""The time within which healed nodes must deliver hints, converge and reap."""
 _REAP_US = 25 * _SECOND_US
 _EXPIRY_US = 200 * _SECOND_US
-"""After which everything that plans let expire has expired and is dropped."""
+"""The time by which every value that a plan gave a TTL has expired and been reaped."""
 READERS = 90
-"""Numbers of those who read everything in the end."""
+"""The first number of the clients that perform the final reads."""
 
 
 def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
-    """Wait until a healed cluster has mended itself, read all keys, and check everything.
+    """Wait until a healed cluster converges, read all keys, and check every invariant.
 
-    Args: `keys`, with their keyspaces. Returns one that has read all of them.
+    `keys` are (keyspace, key) pairs. Returns a client that has read all of them.
     """
-    # With usual bounds: they remember all that they read.
+    # These clients have the default bounds, so their sessions remember every read.
     readers = [Client(world, READERS + number) for number in range(2)]
     let_end(world, lambda: not world.watch.is_awaiting and not busy(world))
     wait_until(world, lambda: _told_hints(world), "8-nothing-waits")
     wait_until(world, lambda: misplaced(world), "10-only-owners-hold")
     world.watch.healed_us = world.now_us
-    for _ in range(2):  # owners reap each for itself, in their own time
+    for _ in range(2):  # replicas reap independently, at different times
         wait_until(world, lambda: told_differences(world, world.hosts), "8-owners-equal")
         if not _graves(world) or 1_000 * world.limits.max_skew_ms > _REAP_US:
             break
@@ -65,14 +63,14 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
     wait_until(world, lambda: miscounts(world), "9-counts-are-true")
     wait_until(world, lambda: busy(world), "8-nothing-waits")
     wait_until(world, lambda: remains(world), "10-only-owners-hold")
-    # What has expired since is reaped by one owner sooner than by another.
+    # Values may have expired meanwhile, and replicas reap them at different times.
     wait_until(world, lambda: told_differences(world, world.hosts), "8-owners-equal")
     check_full(world)
     return readers[0]
 
 
 def let_end(world: Cluster, is_over: Callable[[], bool]) -> None:
-    """Let what was under way when the faults ended come to its end, and late frames arrive."""
+    """Run until the operations in flight have completed and delayed frames have arrived."""
     end_us = world.now_us + _LATEST_US
     while world.now_us < end_us and not is_over():
         world.run(_STEP_US)
@@ -82,8 +80,10 @@ def let_end(world: Cluster, is_over: Callable[[], bool]) -> None:
 def wait_until(
     world: Cluster, tell: Callable[[], str], name: str, among: Collection[int] = ()
 ) -> None:
-    """Let time pass until nothing is told any more; it is an invariant that this comes. If it does
-    not, the story is that of the first key in which owners differ, `among` these or all."""
+    """Run until `tell` returns an empty string, or report a violation of invariant `name`.
+
+    The report has the event log of the first key that differs `among` these nodes (default: all).
+    """
     end_us = world.now_us + _WAIT_US + 5 * 1_000 * world.limits.exchange_interval_ms
     while told := tell():
         if world.now_us >= end_us:
@@ -93,19 +93,19 @@ def wait_until(
 
 
 def told_differences(world: Cluster, nodes: Collection[int]) -> str:
-    """Return what keeps nodes from being equal; empty if nothing does."""
+    """Describe the first difference between these nodes, or return "" if they are equal."""
     return next(differences(world, nodes), "")
 
 
 def read_in_full(world: Cluster, readers: list[Client], keyspace: str, key: bytes) -> None:
-    """Read a key in full twice: the answers agree, and nothing is left to be mended."""
+    """Read a key twice from all replicas; the results must agree and the second repair nothing."""
     name = storage_key(keyspace, key)
     is_open = any(h.life and h.life.replica.conflicts.open for h in world.hosts.values())
     repaired = _read_twice(world, readers, keyspace, key)
-    if repaired and is_open:  # losers may have left one owner after another, in between
+    if repaired and is_open:  # replicas may have pruned losing siblings between the reads
         repaired = _read_twice(world, readers, keyspace, key)
     if repaired and _graves(world):
-        # Each owner drops what has expired in its own time: in between they differ, and none lacks.
+        # Replicas reap expired values at different times, so they can differ with no data missing.
         _let_graves_go(world, _EXPIRY_US)
         repaired = _read_twice(world, readers, keyspace, key)
     if repaired:
@@ -116,7 +116,7 @@ def read_in_full(world: Cluster, readers: list[Client], keyspace: str, key: byte
 def _read_twice(
     world: Cluster, readers: list[Client], keyspace: str, key: bytes
 ) -> tuple[NodeNumber, ...]:
-    """Return who was mended by the second of two full reads."""
+    """Read a key twice from all replicas, and return the nodes that the second read repaired."""
     name, began_ms = storage_key(keyspace, key), world.wall_ms
     first, second = (read_from_all(world, reader, keyspace, key) for reader in readers)
     if first.outcome != OK or second.outcome != OK:
@@ -128,7 +128,7 @@ def _read_twice(
 
 
 def _has_expired(world: Cluster, name: StorageKey, since_ms: int) -> bool:
-    """Say whether something that owners hold of a key has expired since then."""
+    """Return whether any stored version of a key has expired since `since_ms`."""
     held = [world.watch.stores.held.get((node, Family.RECORDS, name)) for node in world.hosts]
     versions = [version for each in held if each is not None for version in each.record.versions]
     lead_ms = world.limits.max_skew_ms
@@ -136,8 +136,10 @@ def _has_expired(world: Cluster, name: StorageKey, since_ms: int) -> bool:
 
 
 def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> Read:
-    """Read from all owners. If one knows that its record is damaged, or finds that by this, nobody
-    can be told what all of them hold until it has the others' back."""
+    """Read a key with r = n.
+
+    That fails while a replica's record is damaged, so in that case wait for the repair and retry.
+    """
     n = world.keyspace_of(storage_key(keyspace, key)).n
     recovered = sum(each.recovered for each in _recoveries(world))
     read = reader.get(key, keyspace=keyspace, r=n, explain=True)
@@ -149,20 +151,20 @@ def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> 
 
 
 def _recoveries(world: Cluster) -> list[RecordRecovery]:
-    """Return what brings back the damaged records that the present lives have found."""
+    """Return each running node's component that recovers damaged records."""
     lives = [host.life for host in world.hosts.values()]
     return [life.integrity.recovery for life in lives if life is not None]
 
 
 def _told_damage(world: Cluster) -> str:
-    """Return who has damaged records to bring back; empty if nobody does."""
+    """Describe the nodes that have damaged records to recover, or return "" if none has."""
     lives = {number: host.life for number, host in world.hosts.items()}
     damaged = {n: life.integrity.recovery.damaged for n, life in lives.items() if life is not None}
     return ", ".join(f"node {n} lacks {count} records" for n, count in damaged.items() if count)
 
 
 def _told_hints(world: Cluster) -> str:
-    """Return who keeps hints; empty if nobody does."""
+    """Describe the nodes that have pending hints, or return "" if none has."""
     lives = {number: host.life for number, host in world.hosts.items()}
     waiting = {n: life.hints.pending for n, life in lives.items() if life is not None}
     return ", ".join(f"node {n} keeps {count} hints" for n, count in waiting.items() if count)

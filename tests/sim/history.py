@@ -1,9 +1,7 @@
-"""What clients asked and were told: of each key its writes in order, and what each must mean to
-readers.
+"""The history of client operations: each key's writes in order, and what they require of reads.
 
-What it decides: which write supersedes which, as far as clients can know. A value names its write.
-Laws: nothing here looks into a store, but for the dots that a write was given, which it is told of.
-Its tests are tests/sim/test_checks.py.
+This module determines which write supersedes which, as far as clients can know. A value identifies
+its write. It never inspects a store; the checker passes in the dots that a write was given.
 """
 
 from __future__ import annotations
@@ -28,30 +26,30 @@ class Write:
 
     key: StorageKey
     value: bytes | None
-    """None: a delete."""
+    """None for a delete."""
     is_explicit: bool
     seen: Context
     began_us: int
     write_ids: list[bytes] = field(default_factory=list)
-    """A new one each time it is stamped anew."""
+    """The write's ids. It gets a new one with each new timestamp."""
     stamps: list[int] = field(default_factory=list)
     attempts: int = 0
-    """Requests that reached a node."""
+    """The number of requests that reached a node."""
     ended_us: int | None = None
     outcome: str | None = None
     acked_us: int | None = None
-    """When it was first acknowledged, perhaps to be stamped anew after that."""
+    """When it was first acknowledged. It may have been repeated with a new timestamp afterwards."""
     may_lose: bool = False
-    """Acknowledged beside a newer rival, and not stamped anew."""
+    """Whether it was acknowledged despite a newer concurrent version, and kept its timestamp."""
     w: int = 0
-    """Owners that were to hold it; 0: as many as the keyspace says."""
+    """The requested write quorum, or 0 for the keyspace's."""
     acked_dot: Dot | None = None
-    """Of its versions the one that was acknowledged, if that is certain."""
+    """The dot of the version that was acknowledged, if that is unambiguous."""
     acked_context: Context = NOTHING_SEEN
     """The context in its acknowledgement: versions that it is known to have replaced."""
     client: int | None = None
     unseen: frozenset[Dot] = frozenset()
-    """Siblings that the read on which it is based had hidden from its caller."""
+    """The siblings that the read on which this write is based did not return to its caller."""
     used_fallback: bool = False
     """An attempt reached its quorum only with the help of a fallback node."""
     is_weak: bool = False
@@ -73,19 +71,19 @@ class Read:
     outcome: str | None = None
     value: bytes | None = None
     context: Context = NOTHING_SEEN
-    """Of all that it heard of."""
+    """The merged context of all replica responses."""
     values: frozenset[bytes | None] = frozenset()
-    """All survivors that it told of."""
+    """The values of all siblings in the response."""
     repaired: tuple[NodeNumber, ...] = ()
     r: int = 0
-    """Owners that were to answer; 0: as many as the keyspace says."""
+    """The requested read quorum, or 0 for the keyspace's."""
     ended_us: int | None = None
     client: int | None = None
-    """None: not as a client sees it, but the node that answers."""
+    """The client's number, or None if the read was observed at the responding node."""
     shown: Context = NOTHING_SEEN
-    """Of what it showed: what who puts it back replaces."""
+    """The context of the returned versions, which a put with this read's context replaces."""
     hidden: frozenset[Dot] = frozenset()
-    """Siblings of other values, unless they are left to the caller."""
+    """The siblings with other values. Empty if the keyspace returns siblings to the caller."""
     has_overflowed: bool = False
     """Its session has exceeded its bounds and may have dropped what it knew of this key."""
     reset_us: int = -1
@@ -98,24 +96,27 @@ class Touch:
 
     began_us: int
     stamp: int = 0
-    """Of its latest attempt."""
+    """The timestamp of the latest attempt."""
     expires_ms: int = 0
     outcome: str | None = None
-    """ABSENT: there was nothing to touch, when the last attempt looked."""
+    """The outcome. ABSENT means that the last attempt found no value to touch."""
     ended_us: int | None = None
     attempts: int = 0
     ended_ms: int = 0
-    """What the cluster's clock showed by then, at most."""
+    """An upper bound on the cluster's clock when the touch completed."""
     earlier: list[tuple[int, int]] = field(default_factory=list)
     """The timestamp and expiry of each attempt before the latest. Any of them may have applied."""
 
     @property
     def has_met_nothing(self) -> bool:
-        """Whether it changed no expiry: an earlier attempt may have met what has expired since."""
+        """Whether it certainly changed no expiry.
+
+        After a retry, ABSENT does not prove that: an earlier attempt may have touched the value.
+        """
         return self.outcome == NOT_APPLIED or (self.outcome == ABSENT and self.attempts < 2)
 
     def is_surely_of(self, write: Write, before_us: int) -> bool:
-        """Say whether it must have met a write, if that lived, and was over by then."""
+        """Return whether it began after a write was acknowledged, and succeeded by `before_us`."""
         is_over = self.outcome == write.outcome == OK and (self.ended_us or 0) < before_us
         return is_over and (write.ended_us or 0) < self.began_us
 
@@ -146,32 +147,32 @@ class KeyHistory:
 
     def __init__(self) -> None:
         self.writes: list[Write] = []
-        """In the order in which they began."""
+        """All writes, in the order in which they began."""
         self.of_value: dict[bytes | None, list[Write]] = {}
         self.expiring: dict[Write, None] = {}
-        """Those that may be expired one day."""
+        """The writes that have an expiry time."""
         self.touches: list[Touch] = []
         self.unsynced_lost: set[Write] = set()
         """Writes that a replica lost in a crash, in a keyspace with periodic durability."""
         self.losses_us: list[int] = []
-        """When an owner was seen to have lost what it had held durably."""
+        """The times at which a replica was found to have lost durable data of this key."""
         self.fallback_read_us = -1
         """When a coordinator last sent a read of this key to a fallback node."""
         self.acknowledged: list[Write] = []
-        """All writes that ended well, in the order in which they did."""
+        """The acknowledged writes, in the order of their acknowledgement."""
         self.unsettled: list[Write] = []
-        """Acknowledged, and without a successor when last looked at."""
+        """The acknowledged writes that had no successor at the last check."""
         self._ended_us: list[int] = []
         self._required = [Acknowledged()]
         """The requirements of the first zero, one, two ... acknowledged writes."""
 
     def add(self, write: Write) -> None:
-        """A write begins."""
+        """Record a write that has begun."""
         self.writes.append(write)
         self.of_value.setdefault(write.value, []).append(write)
 
     def on_acknowledged(self, write: Write) -> None:
-        """A write has ended well."""
+        """Record a write that was acknowledged."""
         assert write.ended_us is not None
         self.acknowledged.append(write)
         self._ended_us.append(write.ended_us)
@@ -181,10 +182,13 @@ class KeyHistory:
     def expiries(
         self, write: Write, own_ms: int, *, known_by_us: int = 0, may_miss: bool = True
     ) -> set[int]:
-        """Return when a write may expire, ms since 1970 (0: never), as whoever reads it finds.
+        """Return the expiry times that a reader may see for a write, in ms since 1970 (0: never).
 
-        `own_ms`: as it was written; `known_by_us`: what was over by then is known to the reader;
-        `may_miss`: a touch may have renewed only a sibling, because this write had expired.
+        Args:
+            write: The write.
+            own_ms: The expiry that it was written with.
+            known_by_us: The reader must see the touches that completed before this time.
+            may_miss: Whether a touch may have renewed only a sibling, as this write had expired.
         """
         later = [
             touch
@@ -202,7 +206,7 @@ class KeyHistory:
         return {at_ms for _, at_ms in found}
 
     def _has_rival(self, write: Write, touch: Touch) -> bool:
-        """Say whether a touch may have found another value beside this write."""
+        """Return whether a touch may have found a sibling of this write."""
         is_plain = not (
             write.is_explicit or write.may_lose or write.used_fallback or self.losses_us
         )

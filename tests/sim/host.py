@@ -1,9 +1,11 @@
-"""One simulated node: its process and its clock, on a disk that outlives its lives.
+"""One simulated node: its process, its clock, and a disk that survives restarts.
 
-What it decides: how lives begin and end: by the code that begins real ones
-(kvnode.runtime.lifecycle.startup), and by what is done to it. Between the two, tests/sim/driver.py.
-Laws: a life that ends leaves its disk as a process or a machine would that dies so; one that met
-damage begins anew, rebuilt. Its tests are tests/sim/test_world.py.
+This module starts incarnations with the real startup code (kvnode.runtime.lifecycle.startup), and
+ends them as faults dictate. tests/sim/driver.py runs them in between.
+
+Invariants:
+- An incarnation leaves its disk as a real process or machine would that died in the same way.
+- A node that finds damage restarts and rebuilds its store.
 """
 
 from __future__ import annotations
@@ -37,15 +39,15 @@ if TYPE_CHECKING:
 
 CLUSTER_KEY = b"simulated cluster key, 32 bytes."
 _RESTART_US = 500_000
-"""Until a node whose store was found damaged has begun anew and rebuilt it."""
+"""The time that a node needs to restart and rebuild its store after it has found damage."""
 _PULSE_US = 200_000
-"""How exactly a process knows how long it was away."""
+"""The precision with which a process can measure how long it was paused."""
 _REMOVED_US, _REMOVED_LOOK_US = 30_000_000, 50_000
-"""Until a node that was removed ends at the latest, and how often it looks whether it may."""
+"""The longest that a removed node keeps running, and how often it checks whether it may exit."""
 
 
 class Host(Driver):
-    """One node: its disk and its clock outlive its lives."""
+    """One node. Its disk and clock survive restarts."""
 
     def __init__(
         self,
@@ -55,14 +57,17 @@ class Host(Driver):
         slot: Slot = 0,
         filed: Topology | None = None,
     ) -> None:
-        """Args: `slot`: of the machine, if it is not the member's. `filed`: what its cluster.toml
-        says, if nodes were added to that."""
+        """Create a node that is not running yet.
+
+        `slot` is the machine's network slot, if it is not the member's own machine. `filed` is the
+        topology in its cluster.toml, if nodes were added to that file.
+        """
         super().__init__(world, number, slot or number)
         self._filed = filed or world.topology
         self.identity: NodeIdentity | None = None
         self.wire: Wire | None = None
         self.why_ended = ""
-        """Why its latest life ended."""
+        """Why the latest incarnation ended."""
         self._paused_us = 0
         self._boots = 1
 
@@ -74,9 +79,9 @@ class Host(Driver):
     # ---- the process ---------------------------------------------------------------------
 
     def start(self, *, is_restored: bool = False) -> None:
-        """Begin a new life on what the store holds, rebuilt if it is damaged.
+        """Start a new incarnation, rebuilding the store first if it is damaged.
 
-        With `is_restored` its operator vouches that a life at another place is over.
+        With `is_restored`, the operator asserts that an incarnation on another machine has ended.
         """
         world = self._world
         assert self.life is None
@@ -121,8 +126,10 @@ class Host(Driver):
             self.later(0, lambda: self._end_removed(self._world.now_us))
 
     def _end_removed(self, since_us: int) -> None:
-        """Its cluster has given this node up: end, once most others know, as
-        kvnode.runtime.lifecycle.termination does."""
+        """Stop a removed node once most other nodes know of its removal.
+
+        This mirrors kvnode.runtime.lifecycle.termination.
+        """
         assert self.identity is not None
         world, epoch = self._world, self.identity.topology.epoch
         others = [host.identity for host in world.hosts.values()]
@@ -133,7 +140,7 @@ class Host(Driver):
             self.later(_REMOVED_LOOK_US, lambda: self._end_removed(since_us))
 
     def _open(self, *, is_restored: bool) -> StartedNode:
-        """Begin, on a rebuilt store if this one is damaged. Raises: StorageError."""
+        """Start the node, rebuilding the store if it is damaged. May raise StorageError."""
         if self.disk.rebuild_asked:
             self._rebuild(self.disk.rebuild_asked)
         try:
@@ -158,7 +165,7 @@ class Host(Driver):
             meant=tuple(member.id for member in world.born.members),
         )
         damage = self.disk.damage or ("a hole in its logs",) * self.disk.has_hole
-        # The cluster is founded as the world begins; whoever is new later must hear of that.
+        # The cluster is bootstrapped at time 0. A node that starts empty later must learn of it.
         is_founded = world.now_us == 0
         begun = start_incarnation(
             self.disk,
@@ -179,7 +186,7 @@ class Host(Driver):
         self.disk.rebuild(why, lambda old, new: copy_readable(old, new.take, Salvage()))
 
     def kill(self, *, keeps: bool = True) -> None:
-        """Power is lost here: chance says how much of the unsynced log is left, if any."""
+        """Cut the power. A random part of the unsynced log survives, or none if not `keeps`."""
         assert self.life is not None
         self._boots += 1
         keep = self.disk.crash(self._crash_chance(), keeps=keeps)
@@ -187,19 +194,19 @@ class Host(Driver):
         self._end("killed")
 
     def down(self) -> None:
-        """Be dead, and stay so until `start`, also if a rebuild is under way."""
+        """Kill the node and keep it down until `start`, even if a rebuild is in progress."""
         if self.life is not None:
             self.kill()
         self._lives += 1
 
     def end(self, why: str = "ended") -> None:
-        """The process is killed, and the machine goes on: the page cache keeps what was written."""
+        """Kill the process but not the machine, so that the page cache keeps all writes."""
         assert self.life is not None
         self._tell("end", why)
         self._end(why)
 
     def stop(self) -> None:
-        """Stop cleanly: everything is made durable, and marked so; what is in flight is lost."""
+        """Stop cleanly: sync the store and mark it clean. Requests in flight are lost."""
         assert self.life is not None
         self._tell("stop")
         try:
@@ -212,15 +219,17 @@ class Host(Driver):
         self._end("stopped")
 
     def pause(self) -> None:
-        """Stop the process where it is: nothing happens in it until it is resumed."""
+        """Pause the process. It does nothing until it is resumed."""
         if self._frozen is None and self.life is not None:
             self._frozen = []
             self._paused_us = self._world.now_us
             self._tell("pause")
 
     def resume(self) -> None:
-        """Continue a paused process: what has come meanwhile is taken now, in order; but nothing
-        from streams if it was away for long."""
+        """Resume a paused process, which then handles the queued events in order.
+
+        After a long pause it first closes its accepted streams, and drops their frames.
+        """
         if self._frozen is None:
             return
         world = self._world
@@ -233,19 +242,19 @@ class Host(Driver):
             world.after(0, act, *args)
 
     def wipe(self) -> None:
-        """Lose the disk (of a node that is not running)."""
+        """Erase the disk. The node must not be running."""
         assert self.life is None
         self.disk.wipe()
         self._tell("wipe")
 
     def restore(self, image: Image) -> None:
-        """Put an older image on the disk (of a node that is not running)."""
+        """Restore an older disk image. The node must not be running."""
         assert self.life is None
         self.disk.restore(image)
         self._tell("restore")
 
     def doubt(self) -> None:
-        """Have the store (of a node that is not running) say that it may lack something."""
+        """Mark the store as unproven. The node must not be running."""
         assert self.life is None
         self.disk.open()
         batch = WriteBatch()
@@ -254,13 +263,13 @@ class Host(Driver):
         self.disk.flush()
 
     def set_clock(self, ahead_ms: int) -> None:
-        """Make its physical clock wrong; it and its peers see that from their next heartbeats."""
+        """Offset the node's physical clock. It and its peers notice with the next heartbeats."""
         self.ahead_ms = ahead_ms
         self._tell("clock", ahead_ms)
         self._world.watch.on_clock(ahead_ms)
 
     def fail(self, exc: BaseException) -> None:
-        """Something ends the node: a refusal, or its store."""
+        """End the node because of a refusal or a storage error."""
         if self.life is None:
             return
         self._tell("fails", type(exc).__name__)
@@ -271,7 +280,7 @@ class Host(Driver):
             self._world.after(_RESTART_US, self._begin_anew, self._lives)
 
     def turn_away(self) -> None:
-        """Have whoever waits for this node ask others."""
+        """Close the node's streams, so that waiting clients and peers use other nodes."""
         self._tell("blocked")
         assert self.links is not None
         self.links.on_away()
@@ -292,17 +301,17 @@ class Host(Driver):
         if links is not None:
             links.close()
 
-    # ---- looking at it from outside --------------------------------------------------------
+    # ---- inspection ----------------------------------------------------------------------------
 
     def _all(self, family: Family) -> list[tuple[bytes, bytes]]:
         return [*scan_all(self.disk, family)]
 
     def read_records(self) -> None:
-        """Read all of them. Raises: StorageDamaged."""
+        """Read every record, raising StorageDamaged if one is unreadable."""
         self._all(Family.RECORDS)
 
     def conflict_log(self) -> ConflictLog:
-        """Return a fresh count of conflicts and of the log."""
+        """Recount the open conflicts and the conflict log from the store."""
         log = ConflictLog(bytes_max=self._world.limits.conflict_log_bytes)
         log.load(len(self._all(Family.CONFLICTS)), self._all(Family.CONFLICT_LOG))
         return log
@@ -312,8 +321,10 @@ class Host(Driver):
         return [decode_entry(*pair) for pair in self._all(Family.CONFLICT_LOG)]
 
     def check_trees(self) -> None:
-        """Assert that the trees are those of the records that the store holds. Of what was damaged
-        since it was written they tell as it was, until somebody reads it."""
+        """Assert that the hash trees match the stored records.
+
+        A record that was damaged on disk keeps its old hash in the tree until it is read.
+        """
         assert self.life is not None
         trees = self.life.replica.trees
         trees.check()

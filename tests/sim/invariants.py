@@ -1,17 +1,13 @@
-"""What must hold of a whole cluster at the end of a phase.
+"""Invariants of a whole cluster, checked at the end of each phase.
 
-What it decides: which state is a violation.
+- After any phase: 7-order-of-repair, 4-floor-is-honest, 9-within-bounds.
+- For the healthy core, after the liveness phase: 8-core-is-equal.
+- After healing: 1-acknowledged-kept, 2-deleted-stays-deleted, 8-owners-equal, 8-trees-are-true,
+  8-nothing-waits, 9-counts-are-true, 10-only-owners-hold.
 
-    after any phase       7-order-of-repair, 4-floor-is-honest, 9-within-bounds
-    of the healed core    8-core-is-equal
-    once all is healed    1-acknowledged-kept, 2-deleted-stays-deleted, 8-owners-equal,
-                          8-trees-are-true, 8-nothing-waits, 9-counts-are-true,
-                          10-only-owners-hold
-
-That a second full read of each key answers the same and mends nothing (7, 8) is asked by reading,
-which changes things: tests/sim/run.py does that, and then `check_full`.
-Laws: nothing here changes what happens. Source: docs/internals/testing.md.
-Its tests are tests/sim/test_checks.py.
+These checks do not affect the simulation. Checking that a second read of each key returns the same
+result and repairs nothing does affect it, so tests/sim/healing.py does that before it calls
+`check_full`.
 """
 
 from __future__ import annotations
@@ -51,13 +47,13 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 _ORDERS = 24
-"""Orders of repair that are tried for one key: all of them for up to four owners."""
+"""The number of repair orders tried per key, which covers all orders of up to four replicas."""
 _AT = Instant(0)
-"""When those repairs come, in time."""
+"""The time passed to these trial repairs."""
 
 
 def check_phase(cluster: Cluster) -> None:
-    """Check what holds at every instant, in full."""
+    """Check the invariants that hold at every instant, for all keys."""
     check_bounds(cluster)
     for key in cluster.watch.all_keys():
         states = [state for _, state in states_of(cluster, key)]
@@ -67,13 +63,13 @@ def check_phase(cluster: Cluster) -> None:
 
 
 def check_core(cluster: Cluster, nodes: Collection[NodeNumber]) -> None:
-    """Check that those of these nodes that own a partition hold the same in it, if proven."""
+    """Check that the replicas among these nodes hold the same data in every partition."""
     for told in differences(cluster, nodes):
         cluster.watch.fail("8-core-is-equal", first_unequal(cluster, nodes), told)
 
 
 def check_full(cluster: Cluster) -> None:
-    """Check everything, of a cluster in which all nodes are well and have been for long enough."""
+    """Check all invariants of a cluster whose nodes have been healthy long enough to converge."""
     for told in differences(cluster, cluster.hosts):
         cluster.watch.fail("8-owners-equal", first_unequal(cluster, cluster.hosts), told)
     check_phase(cluster)
@@ -90,7 +86,7 @@ def check_full(cluster: Cluster) -> None:
 
 
 def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str]:
-    """Yield what keeps these nodes from being equal: doubts, and partitions that differ."""
+    """Yield a description of each differing partition and each dead or unproven node."""
     for partition, row in enumerate(cluster.topology.owner_numbers):
         place = Partition(partition)
         for (at, a), (beside, b) in combinations(enumerate(row), 2):
@@ -111,8 +107,7 @@ def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str
 
 
 def first_unequal(cluster: Cluster, nodes: Collection[NodeNumber]) -> StorageKey | None:
-    """Return the first key of which these nodes, as its owners, hold different states; None if
-    their stores agree."""
+    """Return the first key whose replicas among these nodes differ, or None."""
     for key in filterfalse(cluster.is_dropped, cluster.watch.stores.keys):
         held = {core for node, core in cores(cluster, key).items() if node in nodes}
         if len(held) > 1:
@@ -121,8 +116,11 @@ def first_unequal(cluster: Cluster, nodes: Collection[NodeNumber]) -> StorageKey
 
 
 def miscounts(cluster: Cluster) -> str:
-    """Return which node counts conflicts wrongly; empty if none does. Where a damaged record was
-    replaced nobody can tell whether it was open: settling counts anew now and then."""
+    """Describe a node whose conflict counts are wrong, or return "" if there is none.
+
+    When a damaged record is replaced, the node cannot know whether it had an open conflict. The
+    count may then be wrong until conflict resolution's periodic recount.
+    """
     for host in cluster.hosts.values():
         if host.life is None:
             continue
@@ -130,7 +128,7 @@ def miscounts(cluster: Cluster) -> str:
         try:
             host.read_records()
             fresh = host.conflict_log()
-        except StorageDamaged as exc:  # whoever reads it finds that, and has the store rebuilt
+        except StorageDamaged as exc:  # any reader would find this and trigger a rebuild
             host.fail(exc)
             return f"node {host.number} is rebuilt"
         here = (counted.open, counted.entries, counted.bytes)
@@ -142,7 +140,7 @@ def miscounts(cluster: Cluster) -> str:
 
 
 def remains(cluster: Cluster) -> str:
-    """Return which store holds something of a keyspace that is no more; empty: none does."""
+    """Describe a node that still stores data of a dropped keyspace, or return ""."""
     newest = cluster.epochs[max(cluster.epochs)] if cluster.epochs else cluster.topology
     gone = {each.stored for each in newest.dropped if newest.stored(each.stored) is None}
     for host in cluster.hosts.values() if gone else ():
@@ -154,8 +152,11 @@ def remains(cluster: Cluster) -> str:
 
 
 def misplaced(cluster: Cluster) -> str:
-    """Return which copies still move or are yet to be made, who has yet to leave, or which store
-    holds what its node does not own; empty: none does."""
+    """Describe unfinished rebalancing, or return "" if there is none.
+
+    That includes missing replicas, transfers in progress, members that have yet to leave, and data
+    on a node that does not replicate it.
+    """
     topology = cluster.topology
     if lacking := unmade(topology):
         return f"partitions {lacking} lack copies"
@@ -178,7 +179,7 @@ def misplaced(cluster: Cluster) -> str:
 
 
 def unmade(topology: Topology) -> list[int]:
-    """Return the partitions with an open place that a member could take, while nothing moves."""
+    """Return the under-replicated partitions that a member could take, if no transfer is active."""
     if topology.transfers or topology.goals or topology.altering:
         return []
     owning = {member.number for member in topology.members if member.owns}
@@ -187,7 +188,7 @@ def unmade(topology: Topology) -> list[int]:
 
 
 def check_bounds(cluster: Cluster) -> None:
-    """Invariant 9: every queue keeps within its bound."""
+    """Check that every queue is within its limit (9-within-bounds)."""
     for host in cluster.hosts.values():
         if host.life is None:
             continue
@@ -200,7 +201,7 @@ def check_bounds(cluster: Cluster) -> None:
 
 
 def states_of(cluster: Cluster, key: StorageKey) -> list[tuple[NodeNumber, Record]]:
-    """Return what each owner's store holds of a key, as far as it can be read."""
+    """Return each replica's record of a key, skipping unreadable ones."""
     found = []
     for node in cluster.owners(key):
         (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [key])
@@ -215,12 +216,15 @@ def states_of(cluster: Cluster, key: StorageKey) -> list[tuple[NodeNumber, Recor
 
 
 def _check_orders(cluster: Cluster, key: StorageKey, states: list[Record]) -> None:
-    """Invariant 7: whoever is mended first, the same is left once those have met that were mended
-    in different orders, and the same wins. Before, a duplicate of what was superseded may be left:
-    only who met both that duplicate and the one that was seen to be superseded knows."""
+    """Check that the order of repairs does not affect the result (7-order-of-repair).
+
+    Replicas that were repaired in different orders must end with the same record and winner after
+    they have merged with each other. Before that, a duplicate of a superseded write may remain:
+    only a replica that has met both the duplicate and the superseded version knows to remove it.
+    """
     first: Record | None = None
     keyspace, owners = cluster.keyspace_of(key), cluster.owners(key)
-    stored = [_stored(key, state) for state in states]  # of equal owners any may come first
+    stored = [_stored(key, state) for state in states]  # equal replicas yield the same order
     for order in islice(dict.fromkeys(permutations(stored)), _ORDERS):
         mended = _mended(cluster, key, order)
         if first is None:
@@ -240,13 +244,12 @@ def _check_orders(cluster: Cluster, key: StorageKey, states: list[Record]) -> No
 
 
 def _stored(key: StorageKey, state: Record) -> Encoded | None:
-    """Return what a store has where an owner holds this state."""
+    """Return a record as a store would hold it, or None if it has no versions."""
     return encode(key, state) if state.versions else None
 
 
 def _mended(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None]) -> Record:
-    """Return what an owner that holds the first of these is left with once the others were brought
-    to it in turn, by repairs."""
+    """Return the record that results from repairing the first state with the others, in order."""
     clock = HybridClock(max_skew_ms=cluster.limits.max_skew_ms)
     owner = Replica(cluster.owners(key)[0], 1, cluster.topology, clock, NodeClock())
     mine, *others = stored
@@ -257,7 +260,7 @@ def _mended(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None])
 
 
 def _check_floors(cluster: Cluster, key: StorageKey) -> None:
-    """Invariant 4: what a floor passes for superseded, and is alive elsewhere, was superseded."""
+    """Check that no node clock implies that a live version was superseded (4-floor-is-honest)."""
     watch = cluster.watch
     alive: dict[Dot, bytes] = {}
     states = dict(states_of(cluster, key))
@@ -278,7 +281,7 @@ def _check_floors(cluster: Cluster, key: StorageKey) -> None:
 
 
 def check_kept(cluster: Cluster, key: StorageKey) -> None:
-    """Invariants 1, 2 and 8, for owners that are all equal."""
+    """Check that a key's replicas are equal, keep acknowledged writes and revive no old ones."""
     watch, states = cluster.watch, states_of(cluster, key)
     joined = states[0][1] if states else EMPTY
     for node, state in states:
@@ -308,11 +311,11 @@ def _check_write(
 def _check_known(
     cluster: Cluster, write: Write, joined: Record, granted: Granted
 ) -> Finding | None:
-    """All owners have seen it: by the record's context, or by their floors."""
+    """Check that every replica has seen a write, according to the record or its node clock."""
     watch, key = cluster.watch, write.key
     dots = watch.dots_of(write)
     if not dots and watch.has_successor(write):
-        return None  # another write of its turn superseded it before anybody saw it
+        return None  # another write in its turn superseded it before it was visible
     for dot in (*dots, *watch.dots_ahead_of(write)):
         if covers(joined.context, dot):
             return None
@@ -343,14 +346,16 @@ def _may_lack_floor(
 
 
 def _check_left(cluster: Cluster, write: Write, live: set[bytes]) -> Finding | None:
-    """It is gone for a reason, and what superseded it is there, or is gone for a reason."""
+    """Check that a missing write was reaped, logged, or superseded by a write that is accounted
+    for.
+    """
     watch = cluster.watch
     heirs = [heir for name in write.write_ids for heir in watch.fates.heirs(name)]
     if live.intersection(heirs) or Fates.REAPED in heirs or Fates.SETTLED in heirs:
         return None
     ends = [each for each in (*write.write_ids, *heirs) if not watch.fates.is_gone(each)]
     if any(_may_be_superseded(cluster, end) for end in ends):
-        return None  # nobody saw it leave: within a turn, or where a hint came that was superseded
+        return None  # superseded unobserved: within a turn, or on arrival as a hint
     told = f"{brief_value(write.value)} was acknowledged, and is gone"
     if not heirs:
         return Finding("1-acknowledged-kept", f"{told}: nothing superseded it")
@@ -365,7 +370,7 @@ def _may_be_superseded(cluster: Cluster, write_id: bytes) -> bool:
 
 
 def _check_alive(cluster: Cluster, version: Version, granted: Granted) -> Finding | None:
-    """Nothing lives that an acknowledged write is known to have superseded."""
+    """Check that no acknowledged write is known to have superseded this live version."""
     watch = cluster.watch
     write = watch.writes_by_id.get(version.write_id)
     if write is None:
@@ -386,13 +391,15 @@ def _check_alive(cluster: Cluster, version: Version, granted: Granted) -> Findin
 
 
 def busy(cluster: Cluster) -> str:
-    """Invariants 8 and 9: what a node holds for operations goes back to nothing, again and again.
-    Return which one holds something now; empty if none does."""
+    """Describe a node that is dead or still has work in flight, or return "" if all are idle.
+
+    Per-operation state must keep returning to zero (8-nothing-waits).
+    """
     for number, host in cluster.hosts.items():
         life, links = host.life, host.links
         if life is None or links is None:
             return f"node {number} is dead"
-        # Where the log has no room, open conflicts are looked at, and asked about, for good.
+        # If the conflict log is full, open conflicts cause checks and requests indefinitely.
         for what, count in (
             ("operations", life.coordinator.in_flight),
             ("requests", links.unanswered() if not life.replica.conflicts.open else 0),

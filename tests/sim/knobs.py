@@ -1,10 +1,14 @@
-"""Settings that differ from run to run, so that rare paths become common.
+"""Settings that vary from run to run, so that rare code paths become common.
 
-What it decides: between which values a setting is drawn (tests/sim/generate.py draws), and how
-those that are no fields of `Limits` are put in force. Names: a field of `Limits`; "core X", a
-constant of the core that no format depends on; "client X", a field of kvclient's bounds; "world X",
-of the simulated world.
-Laws: `tuned` leaves everything as it found it. Its tests are tests/sim/test_plans.py.
+This module lists the values that tests/sim/generate.py chooses from, and applies the settings that
+are not fields of `Limits`. A knob's name has one of four forms:
+
+- A field of `Limits`.
+- "core X": a constant of the core that no format depends on.
+- "client X": a field of kvclient's `Bounds`.
+- "world X": a setting of the simulator.
+
+`tuned` restores every constant when its context ends.
 """
 
 from __future__ import annotations
@@ -82,9 +86,13 @@ OTHERS: dict[str, Choices] = {
     "world digests": (1,),
     "world rivals": (1,),
 }
-"""`world delay_us`: the longest delay of a message; `core tree_bits`: leaves of a tree, as bits;
-`core runs`: how few keys make a page of an exchange, and a large collection; `world rivals`:
-somebody writes while conflicts are settled."""
+"""The knobs other than `Limits`. Some names need explaining:
+
+- `world delay_us`: the maximum message delay.
+- `core tree_bits`: the base-2 logarithm of the number of leaves in a hash tree.
+- `core runs`: the number of keys in a page of an exchange, and in a large collection.
+- `world rivals`: clients write while conflicts are being resolved.
+"""
 
 LONG = frozenset(
     {
@@ -92,22 +100,27 @@ LONG = frozenset(
         "world rivals",
     }
 )  # fmt: skip
-"""What is usually longer than a run lasts, so that what it rules would hardly ever happen; and that
-clients read in one hop, and write while conflicts are settled, as half of all plans are to have."""
+"""The knobs that at least half of all plans set.
+
+These are the timeouts whose defaults exceed a run, so that they would hardly ever fire, plus direct
+reads and writes during conflict resolution.
+"""
 
 _MODULES = ("kvnode.core.", "tests.support.spaces", "tests.sim.")
 
 
 def check(knobs: Mapping[str, float]) -> None:
-    """Raises: ValueError, naming the first that is none. Kept plans may turn constants of the core
-    that are drawn no more."""
+    """Raise ValueError for the first unknown knob.
+
+    Saved plans may set constants of the core that new plans no longer choose.
+    """
     for name in knobs:
         if name not in OTHERS and not _places(_constants(name.removeprefix("core "), 1)):
             raise ValueError(f"no knob {name!r}")
 
 
 def client_bounds(knobs: Mapping[str, float]) -> Bounds:
-    """Return the bounds of every client."""
+    """Return the `Bounds` that all clients of a plan use."""
     fields = {field.name: field.type for field in dataclasses.fields(Bounds)}
     named = {name.removeprefix("client "): value for name, value in knobs.items()}
     wanted: dict[str, Any] = {
@@ -120,10 +133,10 @@ def client_bounds(knobs: Mapping[str, float]) -> Bounds:
 
 @contextlib.contextmanager
 def tuned(knobs: Mapping[str, float]) -> Iterator[None]:
-    """Have the core's constants be as a plan wants them, for as long as the context lasts.
+    """Set the core's constants as a plan specifies, for the duration of the context.
 
     Raises:
-        ValueError: there is no such knob, or the core has no such constant any more.
+        ValueError: A knob is unknown, or the core no longer has its constant.
     """
     check(knobs)
     constants: dict[str, Any] = {}
@@ -143,7 +156,7 @@ def tuned(knobs: Mapping[str, float]) -> Iterator[None]:
 
 
 def _places(constants: Mapping[str, Any]) -> list[tuple[ModuleType, str, Any]]:
-    """Return the modules that know these constants, by which name, and what they are there."""
+    """Return (module, name, current value) for every module that has one of these constants."""
     modules = [module for name, module in sys.modules.items() if name.startswith(_MODULES)]
     return [
         (module, name, vars(module)[name])

@@ -1,15 +1,20 @@
-"""One simulated life's links to all peers: streams that are dialled, accepted, lost and made anew.
+"""A simulated node's links to its peers: streams that are dialled, accepted, lost and reopened.
 
-What it decides: when to dial, and who goes (tests/sim/wire.py has the bytes). It follows
-kvnode.runtime.peers.links and kvnode.runtime.peers.service: a node sends requests and heartbeats on
-the streams that it dialled, and replies and echoes on those that it accepted; hellos are exchanged
-first, with all that they say of lives; the detector that the runtime drives judges who is up. Laws:
-what is sent without a stream is dropped; a broken stream loses what is under way on it; one that is
-not open is dialled again and again; the same seed gives the same changes. Its tests are
-tests/sim/test_liveness.py and tests/sim/test_world.py. Left out: what is unsent in a stream that
-nobody reads is not bounded; heartbeats go alone. There are a hundred of them a second, which all
-say the same few numbers: they are bytes as all else is at first on each stream, and wherever a link
-does anything to frames or a topology is news; else `_round_trips` does what would become of them.
+This mirrors kvnode.runtime.peers.links and kvnode.runtime.peers.service; tests/sim/wire.py does the
+encoding. A node sends requests and heartbeats on the streams that it dialled, and replies on those
+that it accepted. Each stream starts with an exchange of hellos, which carry incarnations. The real
+failure detector decides which peers are up.
+
+Invariants:
+- A message sent without an open stream is dropped.
+- A broken stream loses its frames in flight.
+- A stream that is not open is redialled until it opens.
+- The same seed produces the same changes of peer state.
+
+Two things differ from the runtime: the backlog of an unread stream is unbounded, and heartbeats
+never share a frame with other messages. There are a hundred nearly identical heartbeats per second,
+so for speed they are encoded only at the start of a stream, on a faulty link, or when a topology
+must be announced. Otherwise `_round_trips` applies their effect directly.
 """
 
 from __future__ import annotations
@@ -43,11 +48,11 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
 
 RESET_US = 500
-"""Until the other side notices that a connection broke."""
+"""The delay until the other side notices that a connection has broken."""
 
 
 class Stream:
-    """One connection, and what each of its ends knows of it."""
+    """One connection, with the state of both its ends."""
 
     __slots__ = (
         "accepted_by",
@@ -70,23 +75,27 @@ class Stream:
         way: Way,
     ) -> None:
         self.source = source
-        """The number of who dialled."""
+        """The number of the node that dialled."""
         self.target = target
         self.dialled_by = dialled_by
         self.accepted_by = accepted_by
         self.way = way
         self.is_open = False
-        """Whether its dialler has heard a hello on it."""
+        """Whether the dialling node has received the reply to its hello."""
         self.has_echoed = False
-        """A heartbeat's answer has come on it, as bytes."""
+        """Whether an encoded heartbeat reply has arrived on this stream."""
         self.latest_us = [0, 0, 0, 0]
-        """When the latest frame arrives of each lane: there, back, and the same of bulk."""
+        """The arrival time of the latest frame in each lane: request, reply, bulk request, bulk
+        reply.
+        """
         self.told = [0, 0, 0, 0]
-        """The latest epoch that was told in each lane, or that the other end is known to follow."""
+        """For each lane, the latest epoch that was sent on it or that the other end is known to
+        have.
+        """
 
 
 class Peer:
-    """Another node, as this one is linked with it by the streams that it dials."""
+    """The state of this node's outgoing link to a peer."""
 
     __slots__ = (
         "clock", "dialled_us", "id", "in_flight", "is_behind", "is_waiting", "life", "number",
@@ -99,9 +108,9 @@ class Peer:
         self.stream: Stream | None = None
         self.dialled_us = 0
         self.is_behind = False
-        """It answered our last hello by an older topology."""
+        """Whether the peer replied to the last hello with an older epoch."""
         self.is_waiting = False
-        """Whether it is to be seen again whether it must be dialled."""
+        """Whether a redial check is already scheduled."""
         self.life = 0
         self.in_flight = InFlight()
         self.clock = PeerClockReport(number)
@@ -124,7 +133,7 @@ class Accepted:
 
 
 class Links:
-    """Links between one life of a node and all others."""
+    """The links between one incarnation of a node and all its peers."""
 
     def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
         self.incarnation = identity.incarnation
@@ -139,7 +148,7 @@ class Links:
         self.accepted: dict[NodeNumber, Accepted] = {}
 
     def begin(self) -> None:
-        """Dial all peers, and look after them from here on."""
+        """Dial all peers and start the failure detector."""
         for member in self._identity.topology.members:
             if member.number != self._identity.number:
                 self.peers[member.number] = Peer(member.number, member.id)
@@ -149,11 +158,11 @@ class Links:
         self._look()
 
     def standing(self, peer: NodeNumber) -> PeerState:
-        """Return what a peer is good for."""
+        """Return a peer's state according to the failure detector."""
         return self.detector.standing(peer)
 
     def close(self) -> None:
-        """This life ends: the other ends of its streams notice, if anything gets through."""
+        """Close all streams as the incarnation ends. Peers notice unless the link is cut."""
         self.is_over = True
         for peer in self.peers.values():
             if peer.stream is not None:
@@ -162,14 +171,14 @@ class Links:
             self._hang_up(accepted.stream, accepted.stream.dialled_by)
 
     def inject(self, number: NodeNumber, data: bytes) -> None:
-        """Take a frame that comes on no stream: it was under way when an earlier one broke."""
+        """Handle a frame outside any stream, as if it had been in flight when a stream broke."""
         frame = parse_frame(data)
         self.take_requests(number, frame)
         if (peer := self.peers.get(number)) is not None:
             self.take_replies(peer, frame)
 
     def on_away(self) -> None:
-        """The process was stopped for long: what waits in its streams is of unknown age."""
+        """Close the accepted streams after a long pause, since their frames may be stale."""
         for number, accepted in list(self.accepted.items()):
             del self.accepted[number]
             self._hang_up(accepted.stream, accepted.stream.dialled_by)
@@ -177,7 +186,9 @@ class Links:
     # ---- dialling ------------------------------------------------------------------------
 
     def dial(self, number: NodeNumber) -> None:
-        """Say hello now, if no stream is open: the peer has just been started."""
+        """Send a hello now unless a stream is open, for example because the peer has just
+        started.
+        """
         peer = self.peers.get(number)
         if peer is None or peer.is_open:
             return
@@ -191,12 +202,12 @@ class Links:
         self._carry(peer.stream, 0, there.on_hello, peer.stream, hello)
 
     def reset(self, number: NodeNumber) -> None:
-        """The dialled connection breaks, and is made anew."""
+        """Break the outgoing connection and reopen it."""
         self.lose(number)
         self._dial_until_open(number)
 
     def lose(self, number: NodeNumber) -> None:
-        """The dialled connection breaks."""
+        """Break the outgoing connection."""
         peer = self.peers.get(number)
         if peer is None or peer.stream is None:
             return
@@ -206,7 +217,7 @@ class Links:
         self._hang_up(stream, stream.accepted_by)
 
     def on_broken(self, stream: Stream) -> None:
-        """The other end of a stream has gone."""
+        """Handle a stream that its other end has closed."""
         if self._peer_of(stream) is not None:
             self.reset(stream.target)
         elif self._accepted_of(stream) is not None:
@@ -236,7 +247,7 @@ class Links:
     # ---- hellos --------------------------------------------------------------------------
 
     def on_hello(self, stream: Stream, data: bytes) -> None:
-        """Somebody dials us."""
+        """Handle a hello from a node that dials this one."""
         frame = parse_hello(data)
         self._identity.take(frame)
         member = self._identity.topology.member(frame.hello.node)
@@ -258,7 +269,7 @@ class Links:
         self._carry(stream, 1, there.on_welcome, stream, reply.SerializeToString())
 
     def on_welcome(self, stream: Stream, data: bytes) -> None:
-        """The other side has answered our hello."""
+        """Handle the reply to this node's hello."""
         peer = self._peer_of(stream)
         if peer is None:
             self._hang_up(stream, stream.accepted_by)
@@ -287,9 +298,11 @@ class Links:
         self._tell(self.detector.on_opened(peer.number, peer.life, self._now))
 
     def _hear_hello(self, hello: peer_pb2.Hello, *, is_answer: bool) -> None:
-        """A peer says who it is, and what it knows of us. Who is told of a life of its own that has
-        not written to its disk may lack what was promised: from then on nothing that it holds may
-        count."""
+        """Process a peer's hello, and check 5-lost-life-is-doubted.
+
+        If the peer knows an incarnation of this node that never wrote to this disk, the node may
+        lack acknowledged writes, and all its partitions must become unproven.
+        """
         identity, life, disk = self._identity, self.host.life, self.host.disk
         is_news = hello.known_incarnation not in (0, *disk.lives)
         identity.on_hello(hello, is_answer=is_answer)
@@ -330,7 +343,7 @@ class Links:
         )
 
     def _other(self, number: NodeNumber, hello: peer_pb2.Hello) -> Accepted | None:
-        """Return the stream of another life of a peer."""
+        """Return the accepted stream of a different incarnation of this peer, if any."""
         found = self.accepted.get(number)
         return None if found is None or found.incarnation == hello.incarnation else found
 
@@ -361,7 +374,7 @@ class Links:
             self.detector.on_asked(number, self._now)
 
     def note_ballots(self, boxes: Mapping[NodeNumber, Sequence[PeerMessage]]) -> None:
-        """Have the ballots judged that leave at once, to peers whose streams are open."""
+        """Pass the ballots that are sent together on open streams to the consensus checks."""
         told = [
             [message for message in messages if type(message) is Ballot]
             for number, messages in boxes.items()
@@ -374,10 +387,11 @@ class Links:
         own = life.moving.view.standings.get(number) if life is not None else None
         is_asking = any(ballot.kind is BallotKind.PREPARE for ballots in told for ballot in ballots)
         if is_asking and own is not None:
-            votes.on_standing(number, own)  # by which it proposes, whoever has heard of it yet
+            # it proposes by its own status, even if no peer has that yet
+            votes.on_standing(number, own)
 
     def unanswered(self) -> int:
-        """Return how many requests have no answer, of those whose answers cannot have got lost."""
+        """Return the number of unanswered requests on links that have never lost a frame."""
         ways = {
             number: self._network.way(self.host.slot, self._world.host_at(number).slot)
             for number in self.peers
@@ -399,15 +413,17 @@ class Links:
             self._send(accepted.stream, lane, batch.messages, frame)
 
     def _begin(self, stream: Stream, lane: int) -> peer_pb2.PeerFrame:
-        """Return a frame, with the topology if the other end has heard of none as new: it comes
-        before anything that is said by it."""
+        """Start a frame, attaching the topology if the other end may not have it yet.
+
+        The topology thus arrives before any message that depends on it.
+        """
         epoch = self._identity.topology.epoch
         is_news = stream.told[lane] < epoch
         stream.told[lane] = max(stream.told[lane], epoch)
         return self._wire.begin(with_topology=is_news)
 
     def follow(self) -> None:
-        """Another topology is in force: link with its members, and have them hear of it now."""
+        """Apply a new topology: link to its members, and announce it to them at once."""
         others = {each.number: each for each in self._identity.topology.members}
         others.pop(self._identity.number, None)
         for number in [number for number in self.peers if number not in others]:
@@ -442,16 +458,16 @@ class Links:
         self._network.carry(slots, stream.latest_us, lane, (there.host.take, there, hear, *args))
 
     def on_request_frame(self, stream: Stream, data: bytes) -> None:
-        """A frame has come on an accepted stream: requests."""
+        """Handle a frame of requests on an accepted stream."""
         accepted, number = self._accepted_of(stream), stream.source
         if accepted is None:
-            return  # it has been given up
+            return  # the stream has been closed
         accepted.heard_us = self._now
         self._world.note_frame(number, self._identity.number, data)
         frame = parse_frame(data)
         self._identity.take(frame)
         for lane in (1, 3):
-            stream.told[lane] = frame.epoch  # who is behind is told again
+            stream.told[lane] = frame.epoch  # so that a lagging peer gets the topology again
         if frame.HasField("heartbeat"):
             self._echo(accepted, frame.heartbeat.seq)
         else:
@@ -490,7 +506,7 @@ class Links:
         self.host.hear(asks)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
-        """A frame has come on a dialled stream: replies, or a newer topology alone."""
+        """Handle a frame on a dialled stream: replies, or just a newer topology."""
         peer = self._peer_of(stream)
         if peer is None:
             return
@@ -540,8 +556,7 @@ class Links:
         self.host.later(detector.next_look() - now, self._look)
 
     def _beat(self, nodes: list[NodeNumber], now: Instant) -> None:
-        """Send heartbeats. Those to which nothing can happen are heard together, as the last of
-        their answers comes."""
+        """Send heartbeats. Those on fault-free links complete together, with the slowest reply."""
         together: list[tuple[Peer, Stream, int]] = []
         latest_us = 0
         for node in nodes:
@@ -563,14 +578,14 @@ class Links:
             self._world.after(latest_us, self._round_trips, together, self._wire.header())
 
     def _round_trips(self, beats: list[tuple[Peer, Stream, int]], header: Header) -> None:
-        """Heartbeats went over links that do nothing to them, and so do their answers."""
+        """Complete heartbeat round trips over fault-free links, without encoding them."""
         if self.is_over:
             return
         for peer, stream, number in beats:
             there, way = stream.accepted_by, stream.way
             accepted = there.accepted.get(stream.source)
             if accepted is None or accepted.stream is not stream or peer.stream is not stream:
-                continue  # given up
+                continue  # the stream has been closed
             if there.is_over or there.host.is_paused or way.there.is_cut or way.back.is_cut:
                 continue
             answer = there.on_plain_beat(accepted, header)
@@ -583,7 +598,7 @@ class Links:
             self._hear_echo(peer, number, there.host.wall_ms)
 
     def on_plain_beat(self, accepted: Accepted, header: Header) -> Header:
-        """A heartbeat has come that nothing has happened to; return the head of its answer."""
+        """Handle an unencoded heartbeat, and return the header of its reply."""
         accepted.heard_us = self._world.now_us
         self._identity.observe(header.hlc)
         return self._wire.header()
@@ -594,7 +609,7 @@ class Links:
         return frame.SerializeToString()
 
     def _echo(self, accepted: Accepted, number: int) -> None:
-        """A heartbeat is answered at once, with a newer topology if there is one."""
+        """Reply to a heartbeat at once, attaching a newer topology if there is one."""
         frame = self._begin(accepted.stream, 1)
         frame.heartbeat.wall_ms, frame.heartbeat.reply = self.host.wall_ms, True
         frame.heartbeat.echo = number
@@ -603,19 +618,19 @@ class Links:
         self._carry(stream, 1, stream.dialled_by.on_reply_frame, stream, data)
 
     def _hear_echo(self, peer: Peer, number: int, theirs_ms: int) -> None:
-        """A heartbeat was answered."""
+        """Handle a heartbeat reply."""
         self._note_clock(peer, theirs_ms)
         if changes := self.detector.on_echo(peer.number, number, self._now):
             self._tell(changes)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------------
 
     @property
     def _now(self) -> Instant:
         return Instant(self._world.now_us)
 
     def _peer_of(self, stream: Stream) -> Peer | None:
-        """Return whom this stream was dialled to, unless it has been given up."""
+        """Return the peer that this stream was dialled to, or None if the stream is closed."""
         peer = self.peers.get(stream.target)
         return peer if peer is not None and peer.stream is stream else None
 

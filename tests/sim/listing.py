@@ -1,14 +1,16 @@
-"""Clients of the simulated cluster that list a keyspace, or a collection, and what must hold then.
+"""Simulated clients that scan a keyspace or a collection, and the invariants of scans.
 
-    11-listed-as-read    of each key in its range a page says what a get could have said meanwhile
-    11-listed-once       pages go on where the last one ended: no key is told twice, none is foreign
+- 11-listed-as-read: for each key in its range, a page shows what a concurrent get could have
+  returned.
+- 11-listed-once: each page continues where the last one ended, with no duplicate or foreign key.
 
-So a key that is there throughout is told, once; one that was never there is not; what was
-acknowledged before a page began is not missed. Of a page's keys the rules of gets are asked
-(tests/sim/answers.py), but for contexts, which a page shows only of what it tells.
+It follows that a key which exists throughout the scan is returned exactly once, that a key which
+never existed is not returned, and that a page misses no write acknowledged before it began. A
+page's keys are checked by the rules for gets (tests/sim/answers.py), except for contexts, which a
+page has only for the keys that it returns.
 
-Laws: a listing asks any node for its next page, and another one if no answer comes.
-Its tests are tests/sim/test_listing.py. Left out: kvclient's own pages (tests/unit/client).
+A scan requests each page from a random node, and retries if there is no response. kvclient's own
+paging is tested in tests/unit/client.
 """
 
 from __future__ import annotations
@@ -29,24 +31,24 @@ if TYPE_CHECKING:
 
 _DELAY_US = (100, 1_000)
 _PATIENCE_US = 1_500_000
-"""After which another node is asked."""
+"""The timeout for one page, after which the request is sent again to a random node."""
 _PAUSE_US = 100_000
-"""Before anybody is asked again, where a page failed."""
+"""The delay before a failed page is retried."""
 _SIBLINGS = 4
-"""The confidence of a value that is left to the reader."""
+"""The confidence code of a key whose siblings the reader must resolve."""
 
 
 class Listing:
-    """One listing, from its first page to its last."""
+    """One scan, from its first page to its last."""
 
     def __init__(
         self, world: Cluster, name: str, asked: kv_pb2.ListRequest, *, for_us: int
     ) -> None:
-        """Begin. `name` is that of its stream of chance."""
+        """Start the scan. `name` selects its random stream."""
         self.outcome: str | None = None
         self.value = None
         self.told: dict[bytes, bytes] = {}
-        """Keys, with their values if these were asked for."""
+        """The keys returned so far, with their values if those were requested."""
         self._world = world
         self._chance = world.chance(f"listing {name}")
         self._asked = asked
@@ -76,7 +78,7 @@ class Listing:
             )
 
     def _hear(self, question: int, data: bytes | None) -> None:
-        """A page has come; None: it failed, or nothing came for long."""
+        """Handle a page, or None if the request failed or timed out."""
         if question != self._question or self.outcome is not None:
             return
         if data is None:
@@ -99,7 +101,7 @@ class Listing:
 def check_page(
     world: Cluster, node: NodeNumber, asked: ClientList, page: ListResult, began_us: int
 ) -> None:
-    """Check what a node tells, at the instant at which it does. Raises: Broken."""
+    """Check a page at the instant that a node returns it, raising `Broken` on a violation."""
     span = asked.span
     low, high = span.start, span.end
     if span.is_reverse:
@@ -124,7 +126,7 @@ def check_page(
         if row is not None and (asked.what is not ScanDetail.ITEMS or row.confidence == _SIBLINGS):
             continue
         read = Read(key, began_us, r=asked.r, value=None if row is None else row.value)
-        # Contexts are the business of gets: here they know of all that they must.
+        # Contexts are checked only for gets, so give this read one that passes.
         _, required = world.watch.of(key).before(began_us)
         read.context = Context(required.tops)
         _check(world, node, key, read)

@@ -1,9 +1,7 @@
-"""Run the plans of many seeds, in several processes if that is asked for, and add up what came of
-them.
+"""Runs the plans of many seeds, optionally in several processes, and sums up the results.
 
-What it decides: when the next one begins. Law: what a process is to run is imported by the name of
-this module, however processes begin; a package's `__main__` cannot be.
-Its tests are tests/sim/test_command.py. Left out: which seeds, and for how long (the command).
+The worker function is here because worker processes must be able to import it with any start
+method, which is not possible from a package's `__main__`.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from tests.sim.run import Verdict, run
 
 @dataclass(slots=True)
 class Sum:
-    """What came of many runs."""
+    """The totals of many runs."""
 
     runs: int = 0
     simulated_us: int = 0
@@ -34,7 +32,7 @@ class Sum:
     violations: dict[int, str] = field(default_factory=dict)
 
     def add(self, verdict: Verdict) -> None:
-        """Take in one run."""
+        """Add one run to the totals."""
         self.runs += 1
         self.simulated_us += verdict.simulated_us
         self.cpu_s += verdict.cpu_s
@@ -45,7 +43,7 @@ class Sum:
             self.violations[verdict.seed] = verdict.violation.invariant
 
     def lines(self) -> list[str]:
-        """Return it as people read it, the sum last."""
+        """Return the totals as lines of text, the overall summary last."""
         hours, speed = self.simulated_us / 3.6e9, self.simulated_us / 1e6 / max(self.cpu_s, 0.001)
         outcomes = ", ".join(f"{count:,} {name}" for name, count in self.operations.most_common())
         faults = ", ".join(f"{count:,} {name}" for name, count in self.faults.most_common())
@@ -61,8 +59,10 @@ class Sum:
 
 
 def verdicts(seeds: Iterable[int], *, jobs: int, wishes: dict[str, Any]) -> Iterator[Verdict]:
-    """Run the plans of these seeds, and yield verdicts as they come; no more plans are under way
-    than there are processes. `wishes`: what is not to be drawn, as arguments of `generate`."""
+    """Run the plans of these seeds, at most `jobs` at a time, and yield verdicts as they finish.
+
+    `wishes` are keyword arguments for `generate`.
+    """
     work = partial(_run_seed, wishes=wishes)
     if jobs == 1:
         yield from map(work, seeds)

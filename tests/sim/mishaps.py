@@ -1,9 +1,8 @@
-"""Draw the faults of a plan.
+"""Generates the faults of a plan: their kinds, targets, times and durations.
 
-What it decides: which kinds of faults a plan has, to whom they happen and for how long. Some plans
-have one kind often, some have many kinds, some none.
-Laws: each fault is drawn from a stream of its own name. Its tests are tests/sim/test_plans.py.
-Left out: what a fault does, and whether it may act when its time comes (tests/sim/faults.py).
+Some plans have one kind of fault many times, some have many kinds, and some have none. Each fault
+has its own random stream. tests/sim/faults.py injects the faults, and decides whether each may take
+effect when its time comes.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ _WEIGHTS = {
     "garble": 4, "unreadable": 4, "clock": 2, "strobe": 1, "duplicate": 2, "epoch": 2,
 }  # fmt: skip
 _STRANGERS = 0.1
-"""The share of plans in which nodes turn up that the cluster does not know."""
+"""The fraction of plans that start nodes which the cluster does not know."""
 _MOVES = 0.25
-"""The share of plans in which members change, and copies move."""
+"""The fraction of plans with membership changes and rebalancing."""
 _CHANGES = {
     "add": 3, "remove": 3, "replace": 3, "swap": 2, "lose": 3, "weigh": 5, "cancel": 2, "pause": 1,
 }  # fmt: skip
-"""See tests/sim/moves.py."""
+"""The weight of each kind of membership change; see tests/sim/moves.py."""
 _ALTERS = 0.15
-"""The share of plans in which keyspaces get another n, r or w."""
+"""The fraction of plans that change a keyspace's n, r or w."""
 _NEW = 2
-"""So many nodes more than there are at first may be hit by faults: some may have joined."""
+"""Faults may target this many node numbers beyond the initial ones, since nodes may join."""
 _AHEADS_MS = (-300_000, -50_000, -2_000, -100, 100, 2_000, 50_000, 300_000)
 _WEIGHED = (0.0, 0.0, 0.3, 1.0, 3.0)
 _PERIODS_US = (50_000, 300_000, 1_500_000)
@@ -58,7 +57,7 @@ def draw(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
 
 
 def _kinds(chance: random.Random) -> dict[str, int]:
-    """Return the kinds that a plan has, and how often: a few, or all."""
+    """Return the kinds of fault in a plan (a few, or all) with their weights."""
     count = chance.choice((1, 2, 3, 4, 6, len(_WEIGHTS)))
     kinds: dict[str, int] = {}
     while len(kinds) < count:
@@ -85,7 +84,7 @@ def _fault(
 
 
 def _strangers(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
-    """Return that nodes are added to cluster.toml, in a few plans: one, or more than there are."""
+    """In a few plans, return a fault that adds one node, or a majority, to cluster.toml."""
     chance = random.Random(f"{seed} strangers")
     if chance.random() >= _STRANGERS:
         return ()
@@ -94,7 +93,7 @@ def _strangers(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
 
 
 def _moves(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
-    """Return that an operator changes the members, in some plans: once, or again and again."""
+    """In some plans, return one or more membership changes."""
     chance = random.Random(f"{seed} moves")
     count = chance.choice((1, 2, 4, 8)) if chance.random() < _MOVES else 0
     return tuple(
@@ -110,8 +109,10 @@ def _moves(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
 
 
 def _alters(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
-    """Return that an operator gives keyspaces other numbers, in some plans, or thinks better of it.
-    Two disks at least hold each write, as in the beginning."""
+    """In some plans, return changes of a keyspace's n, r and w, or their cancellation.
+
+    As in the initial settings, w is at least 2.
+    """
     chance = random.Random(f"{seed} keyspaces altered")
     count = chance.choice((1, 2, 4)) if chance.random() < _ALTERS else 0
     return tuple(
@@ -149,7 +150,7 @@ def _added(chance: random.Random, nodes: int) -> dict[str, Any]:
 
 
 def _some(chance: random.Random, nodes: int, *, most: int | None = None) -> list[int]:
-    """Return some nodes: mostly one, sometimes several, sometimes all."""
+    """Return random nodes: usually one, sometimes several, sometimes all."""
     size = chance.choice((1, 1, 1, 1, 2, 2, 3, nodes))
     return sorted(chance.sample(range(1, nodes + 1), min(size, most or nodes, nodes)))
 
@@ -180,7 +181,7 @@ def _cut(chance: random.Random, nodes: int) -> dict[str, Any]:
 
 
 def _split(chance: random.Random, nodes: int) -> dict[str, Any]:
-    """One alone, halves, or halves with a bridge."""
+    """Choose a network partition: one isolated node, two halves, or halves with a bridge."""
     order = chance.sample(range(1, nodes + 1), nodes)
     size = chance.choice((1, nodes // 2))
     args: dict[str, Any] = {"groups": [sorted(order[:size]), sorted(order[size:])]}

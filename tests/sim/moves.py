@@ -1,12 +1,13 @@
-"""Somebody who changes the members of a simulated cluster, and how many copies keyspaces have.
+"""A simulated operator who changes the cluster's membership and its keyspaces' n, r and w.
 
-What it decides: which nodes join, leave or take others' places, and how often that is asked for. A
-machine that is given up as lost stays dead, unless the cluster says that it cannot do without it.
-Nodes that join are started beside, as `kvnode serve --join` does.
-Laws: what is asked for again has the same id; no change names a newcomer before it is known what
-became of the last one that did: it may have joined and left by then, and have no machine; nobody is
-given up while another disk may lack what it had (tests/sim/atlas.py). Its tests are
-tests/sim/test_moves.py. Left out: when, and for which of the nodes (tests/sim/mishaps.py).
+A machine that is declared lost stays dead, unless the cluster refuses to remove it. A joining node
+is started first, as with `kvnode serve --join`. tests/sim/mishaps.py chooses the times and nodes.
+
+Invariants:
+- A retried change keeps its id.
+- No change names a joining node until the previous such change has a result, because that node may
+  have joined and left by then and have no machine.
+- No machine is declared lost while another disk may be missing data (tests/sim/atlas.py).
 """
 
 from __future__ import annotations
@@ -37,32 +38,32 @@ if TYPE_CHECKING:
 
 _LOOK_US = 200_000
 _PATIENCE_US = 11_000_000
-"""For an answer: whoever is asked gives up before."""
+"""The timeout for a change, which is longer than the node's own deadline for it."""
 _TRIES = 3
-"""Where it does not matter what comes of it."""
+"""The number of attempts for a change whose result does not matter."""
 _UNSETTLED = (ProposalResult.UNAVAILABLE, ProposalResult.UNCERTAIN)
 
 
 class Operator:
-    """The one who changes the members."""
+    """Requests topology changes, as a human operator would."""
 
     def __init__(self, world: Cluster, atlas: Atlas, start: Callable[[], None]) -> None:
-        """Args: `start` has dead nodes started."""
+        """Create the operator. `start` restarts the nodes that are down."""
         self.lost: set[NodeNumber] = set()
-        """Members whose machines are gone: nobody starts them."""
+        """The members whose machines are lost, and which are therefore not restarted."""
         self._world = world
         self._atlas = atlas
         self._start = start
         self._asked = 0
         self._joining: _Asked | None = None
-        """The latest change that names a newcomer."""
+        """The latest change that adds a node."""
         self.goes_on = False
-        """Whether copies are to move for as long as they need."""
+        """Whether rebalancing must now run to completion, without further pauses."""
         self._asks: list[_Asked] = []
-        """All changes that were asked for, and may yet be made."""
+        """The requested changes that may still be applied."""
 
     def begin(self, what: str, args: dict[str, Any], chance: random.Random) -> bool:
-        """Begin to change something; returns whether there is anything to change."""
+        """Start a change, and return whether there was anything to change."""
         node: NodeNumber = args["node"]
         if node not in self._world.hosts:
             return False
@@ -88,17 +89,20 @@ class Operator:
         return True
 
     def ask(self, chance: random.Random, *changes: Change) -> None:
-        """Ask for a change, a few times if nobody says what came of it."""
+        """Request a change, and retry a few times if its result is unknown."""
         _Asked(self, self._next_id(), changes, chance, tries=_TRIES)
 
     def told_waiting(self) -> str:
-        """Return which change is waited for; empty: none is."""
+        """Describe a change that is still pending, or return "" if there is none."""
         self._asks = [asked for asked in self._asks if not asked.is_over]
         return f"{self._asks[0].changes} is asked for" if self._asks else ""
 
     def resume(self) -> None:
-        """Have what was paused or cancelled go on from now on, as far as keyspaces lack copies, and
-        all vote again if too few remember what they promised; nobody asks for another pause."""
+        """From now on, keep rebalancing going and request no more pauses.
+
+        Paused transfers are resumed, and so are cancelled ones if replicas are missing. If too few
+        voters remember their promises, the operator requests a recovery.
+        """
         if not self.goes_on:
             self.goes_on = True
             self._look()
@@ -115,11 +119,11 @@ class Operator:
 
     @property
     def _owners(self) -> int:
-        """How many members are to hold copies: who is about to leave is none of them."""
+        """The number of members that should hold data, which excludes those that are leaving."""
         return sum(member.owns for member in self._world.topology.members)
 
     def can_decide(self, lost: tuple[str, ...] = ()) -> bool:
-        """Say whether most voters are left without some, and remember what they promised."""
+        """Return whether, without `lost`, a majority of voters still remember their promises."""
         lives = {
             number: host.life.agreement.voter.life
             for number, host in self._world.hosts.items()
@@ -128,8 +132,7 @@ class Operator:
         return can_decide(self._world.topology, lost, lives)
 
     def _alteration(self, args: dict[str, Any]) -> AlterKeyspace:
-        """Return other numbers for a keyspace: as they were drawn, as far as there are nodes; each
-        read meets each write by them."""
+        """Return the planned change of n, r and w, adjusted to the node count and to r + w > n."""
         keyspaces = self._world.keyspaces
         n = min(args["n"], self._owners)
         w = min(args["w"], n)
@@ -137,7 +140,7 @@ class Operator:
         return AlterKeyspace(keyspaces[args["keyspace"] % len(keyspaces)].name, numbers)
 
     def _lose(self, node: NodeNumber, chance: random.Random, *, is_replaced: bool) -> bool:
-        """A machine is gone for good."""
+        """Lose a machine permanently, and request its removal or replacement."""
         if self.lost or not self._atlas.may_damage(node):
             return False
         self._atlas.on_damage(node)
@@ -159,7 +162,7 @@ class Operator:
         return True
 
     def _have_enough(self, chance: random.Random) -> None:
-        """Without a lost machine there may be fewer owners than copies: add some."""
+        """Add nodes until there are at least as many as the replication factor."""
         if self._owners < self._world.topology.replicas:
             self._ask_to_join(lambda new: (_added(new),), chance, tries=0)
             self._world.later(_LOOK_US, lambda: self._have_enough(chance))
@@ -172,8 +175,11 @@ class Operator:
         tries: int = _TRIES,
         **how: Any,
     ) -> bool:
-        """Have a node join that waits to be added: the one that will get the number that it is
-        named by. Returns whether there is one."""
+        """Request a change that adds the next waiting node, unless another such change is pending.
+
+        The next node is the one whose name matches the number that it will get. Returns whether the
+        change was requested.
+        """
         if self._joining is not None and not self._joining.is_over:
             return False
         world = self._world
@@ -197,7 +203,7 @@ def _replaced(node: str, new: Host, *, lost: bool = False) -> ReplaceNode:
 
 
 class _Asked:
-    """A change that is asked for."""
+    """A requested topology change, with its retries."""
 
     def __init__(
         self,
@@ -210,8 +216,11 @@ class _Asked:
         done: Callable[[ProposalResult], None] = lambda _: None,
         way_out: Recover | None = None,
     ) -> None:
-        """Args: `tries`: how often to ask at most; 0: until it is known what came of it. `way_out`:
-        what is asked for instead where too few are left to agree."""
+        """Request the change.
+
+        `tries` is the maximum number of attempts, or 0 to retry until the result is known.
+        `way_out` is requested instead if too few voters are left for a majority.
+        """
         self._operator = operator
         self._world = operator._world
         self._id = change_id
@@ -221,7 +230,7 @@ class _Asked:
         self._done = done
         self._way_out = way_out
         self.is_over = False
-        """Whether it is known what came of it, or nobody asks for that any more."""
+        """Whether the result is known or the operator has stopped retrying."""
         operator._asks.append(self)
         self._ask()
 

@@ -1,11 +1,11 @@
-"""Whether the simulator finds the bugs that are planted for it: `python -m tests.sim.mutants`.
+"""Mutation testing of the simulator: `python -m tests.sim.mutants`.
 
-What it decides: which mutants, over which seeds, and what is told of each: the seeds that it took,
-and the invariant that it broke. Plans are those of any run (tests/sim/generate.py): nothing here
-knows which faults a mutant needs.
-Laws: a mutant counts as found only by a plan that the sound store passes; the same seeds give the
-same table, but for times. Its tests are tests/sim/test_mutants.py.
-Left out: the bugs (tests/sim/bugs).
+Plants each bug from tests/sim/bugs, and reports how many seeds it took to find and which invariant
+it broke. The plans are the ordinary random ones (tests/sim/generate.py), not tailored to a mutant.
+
+Invariants:
+- A mutant counts as found only by a plan that the unmodified store passes.
+- The same seeds produce the same table, except for the timings.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from tests.sim.planted import Mutant, noted, planted
 from tests.sim.run import run
 
 SEEDS = 200
-"""A mutant must be found within as many."""
+"""Every mutant must be found within this many seeds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hunt:
-    """What came of looking for one mutant."""
+    """The result of searching for one mutant."""
 
     name: str
     seeds: int
-    """How many were tried."""
+    """The number of seeds tried."""
     seed: int | None = None
-    """The one that found it; None: none did."""
+    """The seed that found the mutant, or None if none did."""
     invariant: str = ""
     message: str = ""
     unsound: tuple[int, ...] = ()
-    """Seeds whose plans the store breaks without any mutant: nothing was found by them."""
+    """Seeds whose plans fail even without a mutant, and therefore cannot count as finding one."""
     took_s: float = 0.0
-    """Of this process's time."""
+    """CPU time of this process."""
 
     @property
     def row(self) -> str:
-        """A line of the table."""
+        """This result as a row of the Markdown table."""
         found = "not found" if self.seed is None else self.invariant
         return f"| {self.name} | {self.seeds} | {found} | {self.took_s:.0f} s |"
 
@@ -58,10 +58,10 @@ def hunt(bug: Mutant, seeds: Sequence[int]) -> Hunt:
 
 
 def hunt_all(bugs: Iterable[Mutant], seeds: Sequence[int]) -> Iterator[Hunt]:
-    """Look for several; each is told of as soon as it is found.
+    """Search for several mutants, and yield each result as soon as the mutant is found.
 
-    The sound store runs each plan first. A mutant is planted only where it would matter there: in
-    all other plans it would change nothing.
+    Each plan first runs on the unmodified store. A mutant is planted only if that run called code
+    which the mutant replaces, because otherwise it would change nothing.
     """
     open_ = {bug.name: bug for bug in bugs}
     took_s = dict.fromkeys(open_, 0.0)
@@ -88,13 +88,13 @@ def hunt_all(bugs: Iterable[Mutant], seeds: Sequence[int]) -> Iterator[Hunt]:
 
 
 def sample(names: Sequence[str], count: int, seed: int) -> list[str]:
-    """Return so many mutants, by chance, in their order."""
+    """Return `count` randomly chosen mutant names, in their original order."""
     chosen = frozenset(random.Random(f"{seed} mutants").sample(names, min(count, len(names))))
     return [name for name in names if name in chosen]
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Look for the mutants that are named, or a sample, or all; return the exit status."""
+    """Search for the named mutants, a sample or all of them, and return the exit status."""
     parser = _parser()
     asked = parser.parse_args(words)
     names = asked.mutant or list(MUTANTS)

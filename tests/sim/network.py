@@ -1,13 +1,15 @@
-"""The network between simulated nodes: a link for each direction between two of them.
+"""The simulated network: one link for each direction between two machines.
 
-What it decides: when a frame arrives, twice, late, or never. It knows nothing of what it carries.
-A stream keeps the order of what is sent on it; `reorders` is the share of frames that do not wait
-for those before them. By default all do so, which is harder on nodes than TCP is: there only frames
-of different streams (bulk, or a connection that was made anew) overtake one another.
-Laws: chance is one stream for each link, so that a fault on one link disturbs no other; a cut link
-loses what is sent and what is under way; a clogged one delivers all of it when it is free again;
-what is held stays until it is let go. Its tests are tests/sim/test_world.py.
-Left out: bandwidth.
+It decides whether a frame is delayed, duplicated or lost, and ignores the frame's contents.
+`reorders` is the fraction of frames that may overtake earlier ones on their stream. By default all
+may, which is harsher than TCP, where only frames of different streams (bulk, or a reopened
+connection) overtake each other. Bandwidth is not simulated.
+
+Invariants:
+- Each link has its own random stream, so a fault on one link does not affect another.
+- A cut link loses both new frames and those in flight.
+- A clogged link delivers all its frames when it is unclogged.
+- A held message stays held until it is released.
 """
 
 from __future__ import annotations
@@ -20,21 +22,21 @@ from typing import Any, NamedTuple, Protocol
 from kvnode.core.messages import NodeNumber, PeerMessage
 
 Arrival = tuple[Callable[..., None], *tuple[object, ...]]
-"""What is called when something arrives, and with what."""
+"""The callback for an arriving frame, followed by its arguments."""
 Slot = int
-"""A machine's number: the member's that lives there, or above all of them."""
+"""A machine's number: that of the member running on it, or a number above all members'."""
 
 
 class Agenda(Protocol):
-    """Virtual time."""
+    """The scheduler of virtual time."""
 
     now_us: int
 
     def after(self, delay_us: int, act: Callable[..., Any], *args: object) -> None:
-        """Have something happen later."""
+        """Schedule a call."""
 
     def inject(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """Have a message reach a node, on no stream."""
+        """Deliver a message to a node directly, bypassing the streams."""
 
 
 @dataclass(slots=True)
@@ -50,17 +52,17 @@ class Link:
     """The share of frames that may overtake those before them."""
     is_cut: bool = False
     has_lost: bool = False
-    """Something, while the stream that it was on may have gone on: real ones lose nothing."""
+    """Whether a frame was lost from a stream that may have stayed open, which TCP never allows."""
     clogged_until_us: int = 0
-    """Nothing arrives before then; then everything does. 0: it is free."""
+    """Frames are held until this time and then all delivered. 0 if the link is not clogged."""
     stuck: list[Arrival] = field(default_factory=list)
-    """What would have arrived since it was clogged."""
+    """The frames that are waiting because the link is clogged."""
     holds: Callable[[PeerMessage], bool] | None = None
-    """Which messages to keep back until `release`."""
+    """A predicate that selects the messages to hold until `release`."""
     held: list[PeerMessage] = field(default_factory=list)
 
     def hold(self, messages: list[PeerMessage]) -> list[PeerMessage]:
-        """Keep back what is to be held; return the others."""
+        """Hold the messages that `holds` selects, and return the others."""
         assert self.holds is not None
         left: list[PeerMessage] = []
         for message in messages:
@@ -75,8 +77,7 @@ class Way(NamedTuple):
     back: Link
 
     def round_trip_us(self) -> int:
-        """Return how long something takes there and back; 0: not all that is sent either way
-        arrives once and in its time."""
+        """Return a random round-trip time, or 0 if either direction has a fault."""
         there, back = self
         if (
             there.is_cut or there.drops or there.duplicates or there.clogged_until_us
@@ -89,7 +90,7 @@ class Way(NamedTuple):
 
 
 class Network:
-    """All links between nodes 1 to `nodes`, and to any other machine that turns up."""
+    """All links between nodes 1 to `nodes`, and to any machine that is added later."""
 
     def __init__(self, world: Agenda, *, nodes: int, seed: int) -> None:
         self._world = world
@@ -114,13 +115,13 @@ class Network:
         lane: int,
         arrival: Arrival,
     ) -> None:
-        """Have something arrive, if it is not lost on its way, and perhaps twice.
+        """Schedule a frame's arrival, unless the link drops it. The link may also duplicate it.
 
         Args:
-            slots: from where, to where.
-            latest_us: when the latest of each lane of its stream arrives.
-            lane: whose order it keeps.
-            arrival: what is then called, and with what.
+            slots: The source and target machines.
+            latest_us: The arrival time of the latest frame in each lane of the stream.
+            lane: The lane whose order the frame keeps.
+            arrival: The callback and its arguments.
         """
         link = self.links[slots]
         chance = link.chance.random
@@ -140,20 +141,20 @@ class Network:
         return Way(self.link(source, target), self.link(target, source))
 
     def clog(self, source: Slot, target: Slot, for_us: int) -> None:
-        """Have nothing arrive for a while, and everything then."""
+        """Hold all frames on a link for a while, then deliver them."""
         link, until_us = self.link(source, target), self._world.now_us + for_us
         if until_us > link.clogged_until_us:
             link.clogged_until_us = until_us
             self._world.after(for_us, self._free, link)
 
     def unclog_all(self) -> None:
-        """Have nothing be clogged any more; what is stuck arrives now."""
+        """Unclog every link, and deliver the waiting frames now."""
         for link in list(self.links.values()):
             link.clogged_until_us = 0
             self._free(link)
 
     def _free(self, link: Link) -> None:
-        """Let through what is stuck, unless it is clogged for longer by now."""
+        """Deliver a link's waiting frames, unless the clog has been extended."""
         if link.clogged_until_us > self._world.now_us:
             return
         link.clogged_until_us = 0
@@ -162,18 +163,18 @@ class Network:
             self._arrive(link, arrival)
 
     def send(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """Have a message arrive a while later, on no stream (a test makes it up)."""
+        """Deliver a message that a test made up after a short delay, bypassing the streams."""
         self._world.after(1_000, self._world.inject, source, target, message)
 
     def release(self, source: NodeNumber, target: NodeNumber) -> None:
-        """Let go of what was held on a link, at once and in order, and hold nothing more."""
+        """Deliver a link's held messages at once and in order, and stop holding."""
         link = self.link(source, target)
         held, link.held, link.holds = link.held, [], None
         for message in held:
             self._world.inject(source, target, message)
 
     def forget(self, source: NodeNumber, target: NodeNumber) -> None:
-        """Lose what was held on a link, and hold nothing more."""
+        """Drop a link's held messages, and stop holding."""
         link = self.link(source, target)
         link.held, link.holds = [], None
 

@@ -1,9 +1,10 @@
-"""One key at its n owners, without nodes, network or disks: a model for laws of meaning.
+"""A model of one key on its n replicas, without nodes, network or disks, for property tests.
 
-What it decides: nothing of its own. It calls `put`, `accept`, `sync` and `with_vote` where a node
-would, so that a hundred thousand histories take seconds. What a whole node does besides (deadlines,
-logs, contexts that are sealed) is the in-memory cluster's to try (tests/sim/cluster.py).
-Laws: those of kvnode.core.versions.dvvset; whoever calls says what is lost, late or repaired.
+It calls `put`, `accept`, `sync` and `with_vote` where a node would, so that a hundred thousand
+histories take seconds. The caller decides which messages are lost, late or repaired, and the
+invariants of kvnode.core.versions.dvvset apply. Deadlines, logs and signed contexts need the full
+simulator (tests/sim/cluster.py).
+
 Used by tests/property/test_vote_rules.py, test_restamping.py and test_stuck_attempt.py.
 """
 
@@ -46,13 +47,15 @@ class Sent:
 
 
 class Owners:
-    """The records of one key at owners 0 to n - 1, and at stand-ins after them."""
+    """The records of one key on replicas 0 to n - 1, followed by the fallback nodes."""
 
     def __init__(self, n: int, *, stand_ins: int = 0) -> None:
         self.records: list[Record] = [EMPTY] * (n + stand_ins)
         self.numbers = tuple(range(n))
         self.newest_accepted: dict[int, Version] = {}
-        """For rules that this store does not use: the newest that an owner ever took."""
+        """The newest version that each replica ever accepted, for rules that kvnode does not
+        use.
+        """
         self._counters = [0] * (n + stand_ins)
 
     def write(
@@ -84,25 +87,25 @@ class Owners:
         return Sent(coordinator, version, self.records[coordinator])
 
     def deliver(self, sent: Sent, owner: int) -> Record:
-        """Have an owner accept a write in time; return what it holds then."""
+        """Make a replica accept a write and vote for it, and return its new record."""
         state = accept(self.records[owner], sent.record, sent.version.dot)
         self._hold(owner, with_vote(state, Vote(owner, sent.version.dot)))
         self.note(owner, sent.version)
         return self.records[owner]
 
     def merge(self, owner: int, state: Record) -> None:
-        """Have an owner merge a state, as repair, handoff and an acknowledgement do."""
+        """Merge a record into a replica, as repair, handoff and an acknowledgement do."""
         self._hold(owner, sync(self.records[owner], state))
 
     def joined(self, owners: Iterable[int]) -> Record:
-        """Return what a reader of these owners would merge."""
+        """Return the merge of these replicas' records."""
         merged = EMPTY
         for owner in owners:
             merged = sync(merged, self.records[owner])
         return merged
 
     def answer(self, owners: tuple[int, ...], resolve: Resolve = Resolve.MAJORITY) -> Decision:
-        """Return what a reader of these owners would get."""
+        """Return the result of a read from these replicas."""
         unheard = len(self.numbers) - len(owners)
         merged = self.joined(owners)
         return decide(merged, owners=self.numbers, unheard=unheard, now_ms=0, resolve=resolve)
@@ -112,7 +115,7 @@ class Owners:
         self.records[owner] = record
 
     def note(self, owner: int, version: Version) -> None:
-        """Remember the newest that an owner was sent as a write."""
+        """Track the newest version that a replica has received as a write."""
         newest = self.newest_accepted.get(owner)
         if newest is None or (newest.timestamp, newest.dot) < (version.timestamp, version.dot):
             self.newest_accepted[owner] = version

@@ -1,15 +1,14 @@
-"""A keyspace that comes and goes while it is used: what is read in it is of its present life.
+"""A keyspace that is repeatedly created and dropped while it is in use, and its invariants.
 
-What it decides: what callers do there, and which answer is a violation. They go by what the nodes
-tell them alone, as clients do: each has one session over all lives, whose contexts it sends along.
+Like real clients, the callers know only what nodes return. Each keeps one session across all
+generations of the keyspace, and sends its contexts with its requests.
 
-    10-a-life-is-its-own    no read shows what was written in another life of a keyspace
-    10-sessions-go-on       no context that the cluster gave out is called forged later on
-    10-dropped-is-gone      who knows that a keyspace was dropped stores nothing of it
+- 10-a-life-is-its-own: no read returns a value that was written in another generation.
+- 10-sessions-go-on: no context that the cluster issued is later rejected as forged.
+- 10-dropped-is-gone: a node that knows that a keyspace was dropped stores nothing more in it.
 
-Until a generation of the keyspace is dropped, all other rules apply to it as well: this module
-records its callers' writes in the checker's history. Source: docs/internals/anti-entropy.md,
-"Dropped keyspaces". Its tests are tests/sim/test_dropped_keyspaces.py.
+Until a generation is dropped, all other rules apply to it as well: this module records its callers'
+writes in the checker's history. The design is in docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 EXTRA = "extra"
-"""Its name."""
+"""The name of the temporary keyspace."""
 _KEYS = 4
 _DELETES = 0.2
 """The share of writes that are deletes."""
@@ -47,18 +46,18 @@ _TIMEOUT_MS = 1_000
 
 
 class Passing:
-    """What is known of a keyspace that comes and goes."""
+    """Runs and checks the operations on the temporary keyspace."""
 
     def __init__(self, world: Cluster) -> None:
         self._world = world
         self._lives: dict[bytes, set[int]] = {}
-        """Of each value that was ever put: the lives in which a node took it."""
+        """For each value that was put, the keyspace generations in which a node received it."""
         self._callers = 0
         self.reads = 0
-        """That have shown a value."""
+        """The number of reads that returned a value."""
 
     def use(self, count: int, *, puts: float = 0.5) -> None:
-        """Have one more caller ask so many times, any node each time. `puts`: their share."""
+        """Start a caller that sends `count` requests to random nodes. `puts` is the write share."""
         self._callers += 1
         _Caller(self._world, self._callers, count, puts)
 
@@ -85,7 +84,7 @@ class Passing:
         self._world.watch.began(write)
 
     def on_put(self, put: ClientPut) -> None:
-        """A node takes a write, from a client or from another node."""
+        """Record a write that a node receives from a client or from another node."""
         if _is_ours(put):
             self._lives.setdefault(put.value, set()).add(put.keyspace.life)
 
@@ -102,7 +101,7 @@ class Passing:
         self._world.watch.ended(write)
 
     def on_get_result(self, request: ClientGet, result: Result) -> None:
-        """A node answers a client's read."""
+        """Check that a read returns only values of its own keyspace generation."""
         if not _is_ours(request) or not isinstance(result, GetResult):
             return
         if result.value is None:
@@ -114,7 +113,7 @@ class Passing:
             raise Broken("10-a-life-is-its-own", f"seed {self._world.seed}: {text}")
 
     def on_stored(self, node: NodeNumber, key: StorageKey) -> None:
-        """A node stores a record."""
+        """Check that a node stores no record in a keyspace that it knows was dropped."""
         life = self._world.hosts[node].life
         if life is not None and life.replica.is_dropped(key):
             text = f"node {node} stores {decode_key(key)}, which it knows to be dropped"
@@ -126,12 +125,12 @@ def _is_ours(request: ClientGet | ClientPut) -> bool:
 
 
 class _Caller:
-    """One session, which asks and does not wait for answers."""
+    """One session that sends requests without waiting for responses."""
 
     def __init__(
         self, world: Cluster, number: int, count: int, puts: float, *, is_in_order: bool = False
     ) -> None:
-        """Args: `is_in_order`: use each key in turn instead of random ones."""
+        """Start sending. With `is_in_order`, use each key in turn instead of random ones."""
         self._is_in_order = is_in_order
         self._unanswered = count
         self._world = world
@@ -149,7 +148,7 @@ class _Caller:
         return self._unanswered <= 0
 
     def send_back(self, _: SessionId, data: bytes) -> None:
-        """A node answers; what has been read or written is known from here on."""
+        """Handle a node's response, and remember its contexts for later requests."""
         response = kv_pb2.PipelineResponse.FromString(data)
         self._epoch = max(self._epoch, response.epoch)
         self._unanswered -= len(response.gets.id) + len(response.puts.id) + len(response.failures)
@@ -157,7 +156,7 @@ class _Caller:
             for number, context in zip(results.id, results.context, strict=False):
                 self._contexts[self._asked[number]] = context
         for failure in response.failures:
-            # One that has yet to hear of the present life would leave that to others.
+            # Only a node with the newest epoch counts; an older one would defer to other nodes.
             if failure.code == ErrorCode.INVALID_REQUEST and response.epoch == self._epoch:
                 text = f"seed {self._world.seed}: a session is told: {failure.message}"
                 raise Broken("10-sessions-go-on", text)

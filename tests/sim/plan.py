@@ -1,10 +1,13 @@
-"""What one simulated run does, as data: who takes part, what is asked and what breaks, and when.
+"""A plan: the nodes, clients, operations and faults of one simulated run, as data.
 
-What it decides: nothing. Items have names that stay ("o17", "f3"): leaving one out changes no
-other, since what an item draws while it runs comes from a stream of its own name.
-Laws: `Plan.from_json(plan.to_json()) == plan`; a plan holds all that a run needs but the code.
-Its tests are tests/sim/test_plans.py. Left out: how plans are drawn (tests/sim/generate.py) and
-what becomes of them (tests/sim/run.py).
+Items have stable ids ("o17", "f3"). Each uses its own random stream while it runs, so removing one
+item does not change the others.
+
+Invariants:
+- `Plan.from_json(plan.to_json()) == plan`.
+- A plan and the code fully determine a run.
+
+tests/sim/generate.py generates plans, and tests/sim/run.py runs them.
 """
 
 from __future__ import annotations
@@ -21,105 +24,109 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientPlan:
-    """One session."""
+    """The settings of one client session."""
 
     lag_ms: int = 0
-    """How far its idea of the cluster's time is behind, before it hears better."""
+    """How far the client's estimate of the cluster's time is behind, until a response corrects
+    it.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """One call of one client, begun at its time whatever became of earlier ones."""
+    """One client call. It starts at its scheduled time even if earlier calls are still in
+    flight.
+    """
 
     id: str
     at_us: int
     client: int
-    """Its place among the plan's clients, from 0."""
+    """The index of its client in the plan."""
     kind: str
     """See tests/sim/workloads.py."""
     keyspace: str
     key: str
     beside: tuple[str, ...] = ()
-    """Further keys of the same call."""
+    """The other keys of a multi-key call."""
     ttl_ms: int = 0
-    """Of a put: 0 for the keyspace's own."""
+    """A put's TTL, or 0 for the keyspace's default."""
     at: int = 0
-    """The node that is asked first; 0: the client chooses."""
+    """The node that receives the first attempt, or 0 to let the client choose."""
     r: int = 0
-    """0: the keyspace's."""
+    """The read quorum, or 0 for the keyspace's."""
     w: int = 0
     explain: bool = False
-    """Of a read."""
+    """Whether a read requests an explanation."""
     size: int = 0
-    """Bytes that a put's value has besides its name."""
+    """The bytes of padding after the id in a put's value."""
     timeout_ms: int = 5_000
 
     @property
     def value(self) -> bytes:
-        """What a put writes: no other item of the plan writes it."""
+        """The value that a put writes, which is unique in the plan."""
         return self.id.encode() + b"." * self.size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """One thing that goes wrong, and for how long."""
+    """One fault, with its start time and duration."""
 
     id: str
     at_us: int
     kind: str
     """See tests/sim/faults.py."""
     args: dict[str, Any] = field(default_factory=dict)
-    """What the kind needs to know: nodes, shares, times. JSON."""
+    """The kind's arguments (nodes, probabilities, times), as JSON values."""
     for_us: int = 0
-    """Until it ends by itself; 0: it has no end, or needs none."""
+    """The duration, or 0 if the fault never ends or is instantaneous."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """One run. All instants are us since its beginning."""
+    """One run. All times are microseconds since its start."""
 
     seed: int
     nodes: int
     keyspaces: tuple[Keyspace, ...]
     limits: dict[str, float] = field(default_factory=dict)
-    """Fields of `kvnode.core.settings.Limits` that differ from what is usual."""
+    """The fields of `kvnode.core.settings.Limits` that differ from their defaults."""
     knobs: dict[str, float] = field(default_factory=dict)
-    """What else of the nodes or the world differs: see tests/sim/knobs.py."""
+    """The other settings that differ from their defaults; see tests/sim/knobs.py."""
     clients: tuple[ClientPlan, ...]
     operations: tuple[Operation, ...]
     faults: tuple[Fault, ...]
     safety_us: int
-    """How long faults may act."""
+    """The length of the safety phase, in which faults are injected."""
     liveness_us: int
-    """How long afterwards only the nodes of `core` are well; 0: this phase is left out."""
+    """The length of the liveness phase, in which only `core` is healthy. 0 skips the phase."""
     core: tuple[int, ...] = ()
     """Nodes that serve in the liveness phase; all others are down, or cut off."""
     core_is_cut: bool = False
-    """Whether those others run, cut off from the core."""
+    """Whether the nodes outside `core` keep running, cut off from it, instead of being down."""
     drains: bool = False
-    """Whether a member hands on all its copies in the end, while nobody writes."""
+    """Whether a member is drained at the end, without concurrent writes."""
     is_unsafe: bool = False
-    """Whether faults may damage every copy of a record at a time: what is lost then is no bug."""
+    """Whether faults may damage all copies of a record at once, so that data loss is no bug."""
     comment: str = ""
-    """Of a kept plan: what it found."""
+    """For a saved plan, the bug that it found."""
 
     def without(self, names: Iterable[str]) -> Plan:
-        """Return the plan without the items of these names."""
+        """Return the plan without the items that have these ids."""
         gone = frozenset(names)
         return self._filtered(lambda name: name not in gone)
 
     def only(self, names: Iterable[str]) -> Plan:
-        """Return the plan with no items but those of these names."""
+        """Return the plan with only the items that have these ids."""
         kept = frozenset(names)
         return self._filtered(lambda name: name in kept)
 
     def items(self) -> list[str]:
-        """Return the names of all items, operations first."""
+        """Return the ids of all items, operations first."""
         operations = [item.id for item in self.operations]
         return operations + [fault.id for fault in self.faults]
 
     def to_json(self) -> str:
-        """Return it as text, an item a line."""
+        """Return the plan as JSON, one item per line."""
         data = {"format": FORMAT, **asdict(self)}
         for keyspace in data["keyspaces"]:
             for name in (
@@ -127,7 +134,7 @@ class Plan:
                 "other",
                 "stage",
                 "since",
-            ):  # what becomes of one is not in its plan
+            ):  # run-time state is not part of a plan
                 del keyspace[name]
         operations = [_compact(item, Operation) for item in data.pop("operations")]
         faults = [_compact(item, Fault) for item in data.pop("faults")]
@@ -136,7 +143,7 @@ class Plan:
 
     @classmethod
     def from_json(cls, text: str) -> Plan:
-        """Return the plan that `to_json` wrote. Raises: ValueError naming what is wrong."""
+        """Parse the output of `to_json`, raising ValueError if it is not a valid plan."""
         data = json.loads(text)
         if not isinstance(data, dict) or data.pop("format", None) != FORMAT:
             raise ValueError(f"not a plan of format {FORMAT}")
@@ -165,7 +172,7 @@ def _lines(items: list[dict[str, Any]]) -> str:
 
 
 def _compact(item: dict[str, Any], kind: type) -> dict[str, Any]:
-    """Leave out what is as usual."""
+    """Omit the fields that have their default values."""
     usual = {name: each.default for name, each in kind.__dataclass_fields__.items()}  # type: ignore[attr-defined]
     return {k: v for k, v in item.items() if v != usual[k] and v != {}}
 

@@ -1,8 +1,8 @@
-"""How bugs are planted in the store, for the simulator to find (tests/sim/bugs has them).
+"""Plants bugs in the store by monkeypatching, for the simulator to find (see tests/sim/bugs).
 
-What it decides: a bug is a list of places (owner, name, what stands there instead), made when it
-is planted: what is imported by name is replaced wherever it went. Nothing is changed on disk.
-Law: the store is as it was once a planted bug is taken out. Its tests: tests/sim/test_mutants.py.
+A bug is a list of patches (object, attribute name, replacement), built when the bug is planted. A
+function that is imported by name is replaced in every module that imported it. No file is changed,
+and removing the bug restores every patched attribute.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ Place = tuple[object, str, object]
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A bug."""
+    """A deliberate bug that the simulator must detect."""
 
     name: str
     why: str
-    """What is broken, in a line."""
+    """A one-line description of the bug."""
     places: Callable[[], Sequence[Place]]
     breaks: str = ""
-    """The invariant that broke first when all were last looked for."""
+    """The invariant that broke first in the last search for all mutants."""
     seed: int = 1
-    """That of the plan which broke it: a good place to begin."""
+    """The seed of the plan that broke that invariant; a good place to start searching."""
 
 
 MUTANTS: dict[str, Mutant] = {}
@@ -38,7 +38,7 @@ MUTANTS: dict[str, Mutant] = {}
 def mutant(
     name: str, *, breaks: str, seed: int
 ) -> Callable[[Callable[[], Sequence[Place]]], Mutant]:
-    """Add a bug to the list; the function's docstring says what is broken."""
+    """Register a mutant. The decorated function's docstring becomes its description."""
 
     def add(places: Callable[[], Sequence[Place]]) -> Mutant:
         assert name not in MUTANTS
@@ -51,7 +51,7 @@ def mutant(
 
 @contextmanager
 def planted(bug: Mutant) -> Iterator[None]:
-    """Have the bug in the store."""
+    """Apply the bug's patches for the duration of the context."""
     places = [(owner, name, value) for owner, name, value in bug.places()]
     assert places, bug.name
     before = [(owner, name, vars(owner).get(name, _MISSING)) for owner, name, _ in places]
@@ -73,9 +73,10 @@ _MISSING = object()
 
 @contextmanager
 def noted(bugs: Iterable[Mutant]) -> Iterator[set[str]]:
-    """Have it noted which bugs would matter: those of which a function is called that they replace.
+    """Collect the names of the bugs that would affect a run, because it calls a function they
+    replace.
 
-    What is replaced and no function always matters.
+    A bug that replaces anything other than a function is always included.
     """
     called: set[str] = set()
     places: dict[tuple[int, str], tuple[object, str, set[str]]] = {}
@@ -103,7 +104,7 @@ def _noting(owner: object, name: str, bugs: set[str], called: set[str]) -> Place
 
 
 def everywhere(original: Callable[..., Any], broken: Callable[..., Any]) -> list[Place]:
-    """Return all places of the product that know a function by its name."""
+    """Return a patch for every product module that refers to the function by its name."""
     name = original.__name__
     return [
         (module, name, broken)

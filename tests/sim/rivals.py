@@ -1,10 +1,10 @@
-"""Somebody writes to a key while its conflict is being settled: between the states that its owners
-have told and the prune, which by chance alone hardly ever happens.
+"""Writes to a key while its conflict is being resolved, which random plans hardly ever do.
 
-What it decides: which settlements meet a write, and by whom. What it writes has seen the winner and
-not the losers, so that these must stay where it came first.
-Laws: the same plan gives the same writes; there are `_MOST`, and none once all is to heal.
-Its tests are tests/sim/test_rivals.py. Source: docs/internals/conflicts.md.
+The write lands between the replicas' state reports and the prune. It has seen the winner but not
+the losing siblings, so those must survive wherever the write arrives before the prune.
+
+The same plan produces the same writes. There are at most `_MOST`, and none in the healing phase.
+The design is in docs/internals/conflicts.md.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from tests.sim.workloads import Workloads
 
 _MOST = 20
 _SHARE = 0.5
-"""Of the owners that are told to log losers, those at which that is noticed."""
+"""The probability that a request to log losing siblings triggers a write."""
 
 
 class Rivals:
-    """Those who write then."""
+    """Starts writes that race with conflict resolution."""
 
     def __init__(self, plan: Plan, world: Cluster, workloads: Workloads) -> None:
         self._ends_us = plan.safety_us + plan.liveness_us
@@ -37,7 +37,7 @@ class Rivals:
         world.on_settling = self._on_settling
 
     def _on_settling(self, key: StorageKey) -> None:
-        """An owner is told to log the losers of a conflict."""
+        """Possibly start a write when a replica is asked to log a key's losing siblings."""
         is_over = self.begun == _MOST or self._world.now_us >= self._ends_us
         if is_over or key not in self._places or self._chance.random() >= _SHARE:
             return

@@ -1,11 +1,13 @@
-"""Run a plan to its checked end, and say what came of it.
+"""Runs a plan through its three phases, and returns the verdict.
 
-What it decides: the phases. *Safety*: operations and faults. *Liveness*: a core of nodes is well
-and the others stay away; what the core can serve must succeed, and the core becomes equal among
-itself. *Healing*: everything is well; hints leave, owners become equal, tombstones go, and every
-invariant is checked in full. Some plans then drain a member, and check all again.
-Laws: a run changes nothing but its own world; the same plan gives the same verdict and digest.
-Its tests are tests/sim/test_run.py. Left out: what is checked (tests/sim/invariants.py).
+1. Safety: operations run while faults are injected.
+2. Liveness: a core of nodes is healthy and the others stay unreachable. Every operation that the
+   core can serve must succeed, and the core must converge.
+3. Healing: all nodes are healthy. Hints are delivered, replicas converge, tombstones are reaped,
+   and every invariant is checked (tests/sim/invariants.py). Some plans then drain a member and
+   check again.
+
+A run has no effect outside its own cluster, and the same plan produces the same verdict and digest.
 """
 
 from __future__ import annotations
@@ -40,37 +42,40 @@ from tests.sim.workloads import Workloads
 
 _SECOND_US = 1_000_000
 _BLIND = frozenset({"put", "delete"})
-"""Operations that read nothing."""
+"""The operations that do not read first."""
 _FEW = frozenset({"operations_running", "operations_waiting"})
-"""Limits that let few operations run at a time."""
+"""The limits that restrict the number of concurrent operations."""
 _FRESH = 100
 """Added to the numbers of clients that begin in the liveness phase."""
 _IN_VAIN_SHARE = 0.25
-"""Of what a core cannot serve, so much is asked for: it is tried again and again, to its deadline,
-and would take a quarter of all time."""
+"""The fraction of unservable operations that are started anyway. Each retries until its deadline,
+so starting all of them would take a quarter of the run time.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """What must not be."""
+    """A broken invariant."""
 
     invariant: str
-    """Its name, as "1-acknowledged-kept"; "raised-KeyError" for an error that nobody caught."""
+    """The invariant's name, such as "1-acknowledged-kept", or "raised-KeyError" for an
+    exception.
+    """
     message: str
-    """With the story of the key, if it is about one."""
+    """The description, with the key's event log if the violation concerns a key."""
 
 
 @dataclass(slots=True, eq=False)
 class Verdict:
-    """What came of one run."""
+    """The result of one run."""
 
     seed: int
     violation: Violation | None = None
     digest: str = ""
     operations: Counter[str] = field(default_factory=Counter)
-    """By kind and outcome: "put ok"."""
+    """The number of operations by kind and outcome, such as "put ok"."""
     faults: Counter[str] = field(default_factory=Counter)
-    """By kind: those that acted."""
+    """The number of faults that had an effect, by kind."""
     excuses: Counter[str] = field(default_factory=Counter)
     """How often each excuse changed a verdict of the checker (tests/sim/excuses.py)."""
     simulated_us: int = 0
@@ -88,7 +93,7 @@ def run(plan: Plan) -> Verdict:
 
 
 def _run(plan: Plan, verdict: Verdict) -> None:
-    """Have a world of its own come and go."""
+    """Create a cluster, run the plan on it, and fill in the verdict."""
     running: Running | None = None
     try:
         running = Running(plan)
@@ -97,7 +102,8 @@ def _run(plan: Plan, verdict: Verdict) -> None:
         name = getattr(error, "invariant", "assertion")
         text = str(error) if isinstance(error, Broken) else traceback.format_exc(limit=-6)
         verdict.violation = Violation(name, text)
-    except Exception as error:  # noqa: BLE001 - whatever is raised in there is a finding
+    # Any exception in the simulation is a finding.
+    except Exception as error:  # noqa: BLE001
         text = traceback.format_exc(limit=-8)
         verdict.violation = Violation(f"raised-{type(error).__name__}", text)
     if running is not None:
@@ -110,7 +116,7 @@ def _run(plan: Plan, verdict: Verdict) -> None:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Have nothing logged, and garbage collected once a run: worlds are full of cycles."""
+    """Disable logging, and collect garbage only after the run: a cluster is full of cycles."""
     before = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     if not gc.get_freeze_count():
@@ -120,13 +126,13 @@ def _quiet() -> Iterator[None]:
     try:
         yield
     finally:
-        gc.collect()  # the world: nobody holds it any more
+        gc.collect()  # frees the cluster, which is now unreferenced
         gc.enable()
         logging.disable(before)
 
 
 class Running:
-    """One run of a plan: its world, and what is under way there."""
+    """A run in progress: its cluster, clients, workloads and faults."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -153,10 +159,10 @@ class Running:
         self.rivals = Rivals(plan, self.world, self.workloads) if has_rivals else None
         self._must_serve: list[Operation] = []
         self._gone: frozenset[NodeNumber] = frozenset()
-        """Whose machines were gone when the liveness phase began: nobody starts them there."""
+        """The nodes that were lost when the liveness phase began, and are not started in it."""
 
     def go(self) -> None:
-        """Go through all phases."""
+        """Run all phases."""
         for item in self.plan.operations:
             self._at(item.at_us, lambda item=item: self._operate(item))  # type: ignore[misc]
         for fault in self.plan.faults:
@@ -169,7 +175,7 @@ class Running:
         self._heal()
 
     def _look(self) -> None:
-        """Check, now and then, what no single step can break."""
+        """Periodically check the limits, which no single step is checked against."""
         check_bounds(self.world)
         self.world.later(_SECOND_US, self._look)
 
@@ -196,8 +202,11 @@ class Running:
         self.workloads.begin(item)
 
     def _judge_anew(self, item: Operation, made: tuple[AppliedChange, ...]) -> None:
-        """An operation's time is up. A change that was made meanwhile may ask for more than the
-        core has; steps of copies that move excuse nothing."""
+        """At an operation's deadline, stop requiring success if a topology change made that
+        impossible.
+
+        Only a requested change counts. The steps of a transfer are no reason to fail.
+        """
         if self.world.topology.made != made and not self._can_serve(item):
             self._must_serve.remove(item)
 
@@ -209,21 +218,27 @@ class Running:
 
     @property
     def _served_from_us(self) -> int:
-        """From when on the core must serve: its nodes know by then who is up, and what was begun
-        while faults acted has mostly ended."""
+        """The time from which the core must serve requests.
+
+        By then its nodes know which peers are up, and most earlier operations have completed.
+        """
         silence_us = 1_000 * self.world.limits.silence_ms
         return self.plan.safety_us + 3 * _SECOND_US + max(3 * silence_us, 3 * _SECOND_US)
 
     def _is_tried_in_vain(self, item: Operation) -> bool:
-        """Say whether an operation begins that the core cannot serve. Where few may run at a time
-        it would keep out those that can be served."""
+        """Return whether to start an operation that the core cannot serve.
+
+        With a low concurrency limit it is never started, because it would block servable ones.
+        """
         if _FEW & self.plan.limits.keys():
             return False
         return random.Random(f"{self.plan.seed} in vain {item.id}").random() < _IN_VAIN_SHARE
 
     def _has_room(self, item: Operation) -> bool:
-        """Say whether one node may run all that begins within a second of an operation. Else it may
-        be right to refuse it, again and again."""
+        """Return whether one node can admit all operations that start within a second of this one.
+
+        Otherwise the node may legitimately reject every attempt.
+        """
         limits = self.world.limits
         if not _FEW & self.plan.limits.keys():
             return True
@@ -232,7 +247,7 @@ class Running:
 
     def _be_alive(self) -> None:
         plan, world = self.plan, self.world
-        # Sessions that have seen what the core lacks may be refused: others take their places.
+        # Use new sessions, because one that has seen data which the core lacks may be refused.
         self.clients[:] = [
             Client(world, _FRESH + number, bounds=self._bounds)
             for number in range(len(self.clients))
@@ -244,20 +259,22 @@ class Running:
         for item, call in self.workloads.calls:
             if item in self._must_serve and call.outcome != OK:
                 self._fail(item)
-        if self.faults.atlas.is_whole:  # else it may take all owners to mend what is damaged
+        if self.faults.atlas.is_whole:  # otherwise repairing the damage may need all replicas
             wait_until(world, self._told_core, "8-core-is-equal", self._core)
             if self._knows_newest():
                 check_core(world, self._core)
 
     @property
     def _core(self) -> list[NodeNumber]:
-        """The members that are well in this phase: those of the plan's core, and who has joined."""
+        """The members that are healthy in this phase: the plan's core and the nodes that joined."""
         outside = {*range(1, self.plan.nodes + 1)}.difference(self.plan.core)
         outside |= self._gone | self.faults.operator.lost
         return [node for node in self.world.hosts if node not in outside]
 
     def _knows_newest(self) -> bool:
-        """Say whether the core goes by the newest topology: others may make that without it."""
+        """Return whether the core has the newest topology, which others may have made without
+        it.
+        """
         lives = [self.world.hosts[node].life for node in self._core]
         epoch = self.world.topology.epoch
         return all(life is None or life.topology.epoch == epoch for life in lives)
@@ -266,10 +283,10 @@ class Running:
         return told_differences(self.world, self._core) if self._knows_newest() else ""
 
     def _can_serve(self, item: Operation) -> bool:
-        """Say whether the core can serve an operation that begins now."""
+        """Return whether the core can serve an operation that begins now."""
         partition = self.world.partition_of(storage_key(item.keyspace, item.key.encode()))
         if item.kind != "get" and self._is_time_ahead():
-            return False  # other nodes refuse stamps of that time until it has come
+            return False  # other nodes reject such timestamps until that time
         if not self._knows_newest():
             return False
         if self.faults.atlas.damaged is not None or self._asks_beside(item, partition):
@@ -280,11 +297,10 @@ class Running:
         return can_write and (item.kind in _BLIND or self._can_read(item, partition))
 
     def _can_go_by_both(self, item: Operation, partition: Partition) -> bool:
-        """Say whether the core has enough owners by all numbers that a keyspace has: if it is being
-        altered, by those that it had or will have, too."""
+        """Return whether the core also meets the other n, r and w of a keyspace being altered."""
         keyspace, topology = self._keyspace_of(item), self.world.topology
         if max(item.r or 0, item.w or 0) > keyspace.n:
-            return False  # it is refused
+            return False  # the request is invalid
         if keyspace.other is None:
             return True
         n, r, w = keyspace.other
@@ -292,29 +308,33 @@ class Running:
         return len(held) >= max(r, w, min(item.r or 0, n))
 
     def _can_read(self, item: Operation, partition: Partition) -> bool:
-        """Say whether r owners in the core count."""
+        """Return whether the core has r proven replicas."""
         lives = [self.world.hosts[node].life for node in self._core_owners(item)]
         proven = sum(
             life is not None and life.replica.proving.is_proven(partition) for life in lives
         )
         r = item.r or self._keyspace_of(item).r
-        # Another row may come to be read meanwhile.
+        # Reads may switch to another preference list during the operation.
         return proven >= r and all(len(held) >= r for held in self._held_beside(item))
 
     def _can_write(self, item: Operation) -> bool:
-        """Say whether w slots can be filled: where stand-ins may, by any nodes of the core."""
+        """Return whether the core can fill w slots, counting fallback nodes where they are
+        allowed.
+        """
         keyspace = self._keyspace_of(item)
         may_stand_in = keyspace.sloppy and "hint_bytes" not in self.plan.limits
         owners, others = self._core_owners(item), self._held_beside(item)
-        if may_stand_in and not others:  # who has a part in either row stands in for nobody
-            members = self.world.topology.members  # nor does who leaves
+        if may_stand_in and not others:  # a current or pending replica is never a fallback
+            members = self.world.topology.members  # nor is a leaving node
             staying = {member.number for member in members if member.stays}
             return len(staying.intersection(self._core).union(owners)) >= (item.w or keyspace.w)
         return min(map(len, (owners, *others))) >= (item.w or keyspace.w)
 
     def _held_beside(self, item: Operation) -> list[set[NodeNumber]]:
-        """Return who is in the core, of each row that a key's copies move to or from, and of those
-        who own it by the other n that its keyspace has."""
+        """Return the core's nodes in each of a key's other preference lists.
+
+        These are the lists that the key moves to or from, and the list for the keyspace's other n.
+        """
         topology, n = self.world.topology, self._keyspace_of(item).n
         partition = self.world.partition_of(storage_key(item.keyspace, item.key.encode()))
         moving = (*topology.transfers, *topology.goals)
@@ -331,15 +351,17 @@ class Running:
         return [node for node in owners if node in self._core]
 
     def _asks_beside(self, item: Operation, partition: Partition) -> bool:
-        """Say whether a session asks for more than it has seen: for single dots, all below them."""
+        """Return whether a session sends a watermark, which demands more than the dots it has
+        seen.
+        """
         session = self.clients[item.client].engine.session
         assert session is not None
         return bool(session.recall(item.keyspace, name_of(item.key.encode()), partition)[1])
 
     def _is_time_ahead(self) -> bool:
-        """Say whether a node was so far ahead that hybrid clocks may be ahead of what is allowed.
+        """Return whether a clock fault may have pushed hybrid clocks beyond the allowed skew.
 
-        Each node allows stamps to be ahead of its own clock: two such nodes add up.
+        Each node accepts timestamps ahead of its own clock, so the offsets of two nodes add up.
         """
         aheads = [fault.args.get("ahead_ms", 0) for fault in self.plan.faults]
         return max(aheads, default=0) > self.world.limits.max_skew_ms // 4

@@ -1,13 +1,12 @@
-"""Make a plan that breaks an invariant shorter, as long as it breaks the same one.
+"""Shrinks a failing plan to a smaller one that breaks the same invariant.
 
-What it decides: what is left out next. First all that comes after the violation, then items by
-delta debugging (halves, quarters, ... single ones; faults before operations), then nodes,
-keyspaces, knobs, phases and durations, each only if the same invariant is still broken; and again
-from the front until nothing can be left out any more, or the time is up.
-Laws: what comes out breaks the invariant that the given plan breaks; with time enough no single
-item can be left out of it. Source: Zeller and Hildebrandt, "Simplifying and Isolating
-Failure-Inducing Input" (2002), ddmin. Its tests are tests/sim/test_shrink.py.
-Left out: values and arguments of items.
+Each round first removes the items that start after the violation. It then removes items by delta
+debugging (halves, quarters and so on down to single items; faults before operations), and then
+simplifies nodes, keyspaces, knobs, phases and durations. Rounds repeat until nothing changes or the
+time is up. The values and arguments of items are not simplified.
+
+The result always breaks the same invariant. Given enough time, no single item can be removed from
+it. See Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input" (2002), ddmin.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from tests.sim.run import Verdict, run
 
 T = TypeVar("T")
 _GAP_US = 50_000
-"""Kept between items whose times are moved together."""
+"""The gap that is kept between items when the time between them is shortened."""
 
 
 class TimeIsUp(Exception):
-    """What was found by then is what there is."""
+    """Ends the search when its time limit is reached."""
 
 
 class Shrinking:
@@ -41,9 +40,9 @@ class Shrinking:
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self.plan = plan
-        """The shortest so far."""
+        """The shortest failing plan so far."""
         self.invariant = ""
-        """What is broken; empty: nothing is."""
+        """The invariant that the plan breaks, or "" if it breaks none."""
         self.tried = 0
         """How many plans were run."""
         self._runs = runs
@@ -52,7 +51,7 @@ class Shrinking:
         self._broke_us = 0
 
     def go(self) -> Plan:
-        """Search; returns the shortest plan found."""
+        """Run the search, and return the shortest failing plan found."""
         verdict = self._runs(self.plan)
         if verdict.violation is None:
             return self.plan
@@ -80,7 +79,7 @@ class Shrinking:
         return [operation.id for operation in self.plan.operations]
 
     def _cut_what_follows(self) -> None:
-        """Leave out what had not begun when the invariant broke."""
+        """Remove the items that had not started when the invariant broke."""
         plan = self.plan
         late = [item.id for item in plan.operations if item.at_us >= self._broke_us]
         late += [fault.id for fault in plan.faults if fault.at_us >= self._broke_us]
@@ -119,7 +118,7 @@ class Shrinking:
             )
 
     def _sooner(self) -> Iterator[Plan]:
-        """Yield plans whose items last or wait less long."""
+        """Yield plans with shorter faults, shorter gaps between items or a shorter safety phase."""
         for fault in self.plan.faults:
             if fault.for_us > _GAP_US:
                 shorter = replace(fault, for_us=fault.for_us // 2)
@@ -136,7 +135,7 @@ class Shrinking:
             yield replace(self.plan, safety_us=last)
 
     def _is_still(self, plan: Plan) -> bool:
-        """Say whether a plan breaks the same invariant; it is the shortest so far, then."""
+        """Return whether a plan breaks the same invariant, and if so keep it as the shortest."""
         if self._now() >= self._ends_at:
             raise TimeIsUp
         self.tried += 1
@@ -148,15 +147,15 @@ class Shrinking:
 
 
 def shrink(plan: Plan, *, within_s: float, runs: Callable[[Plan], Verdict] = run) -> Plan:
-    """Return the shortest plan found within so many seconds that breaks what this one breaks."""
+    """Return the shortest plan with the same violation that is found within `within_s` seconds."""
     return Shrinking(plan, within_s=within_s, runs=runs).go()
 
 
 def minimal(items: Sequence[T], is_enough: Callable[[list[T], list[T]], bool]) -> list[T]:
-    """Return a part of `items` of which no single one can be left out.
+    """Return a subset of `items` from which no single item can be removed.
 
-    `is_enough` is given what is kept and what is left out of all that was kept before; if it says
-    yes, that is taken. Cost: at most about len(items) ** 2 questions, mostly far fewer.
+    `is_enough` receives the items to keep and the items to remove in this step. If it returns True,
+    they are removed. It is called at most about len(items) ** 2 times, usually far fewer.
     """
     kept, parts = list(items), 2
     while kept:
@@ -178,8 +177,10 @@ def _without(settings: dict[str, float], name: str) -> dict[str, float]:
 
 
 def _nodes_named(plan: Plan) -> Iterator[int]:
-    """Yield the nodes that items speak of; which arguments are nodes they alone know, so any small
-    number counts."""
+    """Yield the node numbers that the plan's items may refer to.
+
+    Only a fault knows which of its arguments are nodes, so every small integer counts.
+    """
     for operation in plan.operations:
         yield operation.at
     for fault in plan.faults:
@@ -197,7 +198,7 @@ def _flat(values: Sequence[object]) -> Iterator[int]:
 
 
 def _moved(plan: Plan, from_us: int, by_us: int) -> Plan:
-    """Return the plan with everything from an instant on so much earlier."""
+    """Return the plan with everything from `from_us` on moved `by_us` earlier."""
 
     def moved(at_us: int) -> int:
         return at_us - by_us if at_us >= from_us else at_us

@@ -1,16 +1,14 @@
-"""Whose slot each node fills that holds a write, attempt by attempt.
+"""Tracks which replica's slot in the write quorum each node fills, for each attempt of a write.
 
-What it decides: whether those whom an `ok` names fill as many slots as were asked for: an owner and
-all who stand in for it are one. An attempt is one operation of one coordinator; each has stand-ins
-of its own, and a retry elsewhere has others. While the key's owners change an operation goes on
-under another number, and keeps whom it has heard; it is known by the dot that it writes. So is
-a retry at the same coordinator, which runs beside it.
+A replica and all its fallback nodes together fill one slot. An attempt is one operation at one
+coordinator, and each attempt chooses its own fallbacks. When the key's replicas change, the
+operation continues under a new id and keeps its acknowledgements, so an attempt is identified by
+the dot that it writes. A concurrent retry at the same coordinator has the same dot.
 
-    1-a-slot-counts-once    the nodes that an `ok` names fill w slots, whatever came of it on disks
+- 1-a-slot-counts-once: the nodes named in an `ok` fill w slots, regardless of what is on disk.
 
-Laws: what is not known counts for the store: whose slot a coordinator fills that owns nothing of
-the key, and which attempt, of all that may have been, an answer is of.
-Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
+Unknowns are resolved in the store's favour: which slot a coordinator fills that is not a replica,
+and which of the possible attempts a response belongs to.
 """
 
 from __future__ import annotations
@@ -24,34 +22,34 @@ from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 
 Attempt = tuple[NodeNumber, int | Dot]
-"""The coordinator, and the dot that it writes; where none is told, its number for the operation."""
+"""The coordinator and the dot that it writes, or its operation id if the message has no dot."""
 Asked = dict[NodeNumber, NodeNumber]
-"""Whose slot each node was asked to fill."""
+"""For each node, the replica whose slot it was asked to fill."""
 _UNKNOWN = NodeNumber(0)
 
 
 class Slots:
-    """Who was asked to hold what, and for whom."""
+    """Records which nodes were asked to store each write, and for which replica."""
 
     def __init__(self) -> None:
         self._took: dict[bytes, dict[NodeNumber, None]] = {}
-        """By write id: those who were asked to coordinate."""
+        """The nodes that were asked to coordinate each write id."""
         self._asked: dict[StorageKey, dict[Attempt, dict[int, Asked]]] = {}
-        """Of each attempt, by its numbers: those who were asked to hold it."""
+        """For each attempt and each of its operation ids, the nodes that were asked to store it."""
 
     def on_put(self, node: NodeNumber, put: ClientPut) -> None:
-        """A node is asked to coordinate a write, by a client or by another node."""
+        """Record that a client or another node asks a node to coordinate a write."""
         self._took.setdefault(put.write_id, {})[node] = None
 
     def on_message(self, source: NodeNumber, target: NodeNumber, message: ReplicaWrite) -> None:
-        """A node is asked to hold something."""
+        """Record that a node is asked to store a write."""
         if message.kind is WriteKind.HANDOFF:
             return
         attempts = self._asked.setdefault(message.key, {})
         asked = attempts.setdefault((source, _written(message)), {}).setdefault(message.id, {})
         slot = message.stand_in_for or target
         if asked.setdefault(target, slot) != slot:
-            asked[target] = _UNKNOWN  # numbers of operations begin anew with each life
+            asked[target] = _UNKNOWN  # operation ids restart with each incarnation
 
     def filled(
         self,
@@ -61,8 +59,10 @@ class Slots:
         acked: Collection[NodeNumber],
         beside: Sequence[NodeNumber] = (),
     ) -> int:
-        """Return how many slots of a row those fill who acknowledged a write, at most. `beside`:
-        who is in the key's other row while its copies move."""
+        """Return the most slots of a preference list that the acknowledging nodes can fill.
+
+        `beside` has the replicas in the key's other preference list while its partition moves.
+        """
         holders = frozenset((*row, *beside))
         if all(node in holders for node in acked):
             return sum(node in row for node in acked)
@@ -78,7 +78,7 @@ class Slots:
 
 
 def _so_far(numbers: dict[int, Asked]) -> Iterator[Asked]:
-    """Yield what had been asked up to each number: an answer may be of any of them."""
+    """Yield the cumulative requests up to each operation id; a response may belong to any."""
     asked: Asked = {}
     for number in sorted(numbers):
         asked = asked | numbers[number]
@@ -86,7 +86,7 @@ def _so_far(numbers: dict[int, Asked]) -> Iterator[Asked]:
 
 
 def _written(message: ReplicaWrite) -> int | Dot:
-    """Return the dot that an operation writes; its number if it says none."""
+    """Return the dot that a message writes, or its operation id if it names none."""
     dots = _dots(message.key, message.record) if message.kind is WriteKind.WRITE else ()
     return dots[message.version] if message.version < len(dots) else message.id
 
@@ -106,7 +106,7 @@ def _count(
     acked: Collection[NodeNumber],
     asked: Asked,
 ) -> int:
-    """Return how many slots they fill if this attempt is the one."""
+    """Return how many slots the acknowledging nodes fill, assuming this attempt."""
     known = {node: node for node in holders} | asked
     if coordinator not in holders:
         known[coordinator] = _UNKNOWN

@@ -1,6 +1,6 @@
-"""A sound cluster whose watch is told of events that are made up: for tests of the judge.
+"""A correct cluster whose checker is fed made-up events, for testing the checker itself.
 
-Nothing is patched in the store's code here; that is what mutants do (tests/sim/mutants.py).
+Unlike mutants (tests/sim/mutants.py), this patches nothing in the store's code.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NAME = encode_key("default", b"k")
 
 
 class World:
-    """A sound cluster, and what is told of it to its watch."""
+    """A correct cluster, with methods that feed made-up events to its checker."""
 
     def __init__(self, seed: int, keyspace: Keyspace = STRICT) -> None:
         self.cluster = Cluster(seed, keyspace=keyspace)
@@ -40,7 +40,7 @@ class World:
         self._requests = 0
 
     def stores(self, node: int, *changes: tuple[Family, bytes, bytes | None]) -> None:
-        """Have a node store something, durably."""
+        """Write and sync changes on a node's disk."""
         batch = WriteBatch()
         for family, name, data in changes:
             if data is None:
@@ -53,12 +53,12 @@ class World:
         disk.flush()
 
     def holds(self, node: int, state: Record | None) -> None:
-        """Have an owner store this record; None: remove what it holds."""
+        """Store a record on a replica, or remove its record if `state` is None."""
         data = None if state is None else encode(NAME, state)
         self.stores(node, (Family.RECORDS, NAME, data))
 
     def hints(self, node: int, owner: int, state: Record | None) -> None:
-        """Have a stand-in keep this for an owner; None: delete what it keeps."""
+        """Store a hint for a replica on a fallback node, or delete it if `state` is None."""
         value = None if state is None else encode_hint(Hint(0, 2, encode(NAME, state)))
         self.stores(node, (Family.HINTS, hint_key(owner, NAME), value))
 
@@ -76,8 +76,11 @@ class World:
         at: tuple[int, ...] | None = None,
         client: int | None = None,
     ) -> Write:
-        """Have a client write the version of that name (see `builders.version`), and some owners
-        (all) hold it; by default its caller hears `ok`."""
+        """Simulate a client write of the named version (see `builders.version`).
+
+        The version is stored on the replicas `at` (default: all), and the caller receives
+        `outcome`.
+        """
         now_us = self.cluster.now_us
         value = None if deletes else name.encode()
         write = Write(NAME, value, is_explicit, seen, now_us, [write_id(name)], [stamp(ms)])
@@ -103,7 +106,7 @@ class World:
         told: tuple[bytes | None, ...] = (),
         client: int | None = None,
     ) -> None:
-        """Have a client read this."""
+        """Simulate a client read that returns this value and context."""
         read = Read(NAME, self.cluster.now_us, OK, value, seen, frozenset((value, *told)))
         read.client = client
         self.watch.began(read)
@@ -111,7 +114,7 @@ class World:
         self.watch.ended(read)
 
     def is_told_ok(self, name: str, seen: Context, *, by: tuple[int, ...] = ()) -> None:
-        """Have a node tell a client that its write of that name is ok, by whom (two owners)."""
+        """Simulate an `ok` for the named write, acknowledged `by` (default: two replicas)."""
         self._requests += 1
         put = ClientPut(
             self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, False, False,
@@ -123,7 +126,7 @@ class World:
         self.watch.on_answer(self.owners[0], 1, PutResult(put.id, sealed, acked, 0))
 
     def is_shown(self, value: bytes, seen: Context) -> None:
-        """Have a node show a value to a client."""
+        """Simulate a node returning a value to a client."""
         self._requests += 1
         get = ClientGet(self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, b"", False)
         sealed = seal_context(CLUSTER_KEY, NAME, seen)
@@ -151,7 +154,7 @@ def raise_floors(world: World, name: str, *, at: tuple[int, ...] | None = None) 
 
 
 def holds_unseen(world: World, *states: Record) -> None:
-    """Have each owner's disk hold one of these, and the watch know of none."""
+    """Write one of these records to each replica's disk without notifying the checker."""
     world.writes("a1", at=())
     for node, state in zip(world.owners, states, strict=False):
         batch = WriteBatch()

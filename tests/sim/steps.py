@@ -1,25 +1,26 @@
-"""What must hold whenever a store changes: each entry written is judged by what it replaces.
+"""Invariants of single storage writes: each new record or hint is compared with the old one.
 
-What it decides: which change of a record or a hint is a violation.
+- 3-one-payload-a-dot: a dot permanently identifies one write of one key.
+- 3-records-are-in-order: a record passes `dvvset.check`.
+- 4-seen-never-shrinks: within an incarnation, what a node has seen (context plus node clock) only
+  grows. A floor falls only if the node resets an unproven partition's node clock.
+- 4-superseded-stays-so: a version that a record's context covers never returns to the record.
+- 1-nothing-vanishes: a version is removed only if a write that saw it or a later plain put
+  supersedes it, if w conflict logs have it, if it is logged as the oldest of too many siblings, or
+  if it is reaped.
+- 1-logged-before-pruned: a losing sibling is pruned only after w replicas have synced it to their
+  conflict logs.
+- 1-pruned-as-told: losing siblings are pruned only from the exact record that the replica reported
+  to the resolving node.
+- 1-hint-kept: a hint is deleted only when its replica has it durably, or w replicas if it is old.
+- 10-former-owners-keep: a former replica keeps its data until w replicas have it.
+- 2-reaped-with-proof: a tombstone or expired value is reaped only when every replica's node clock
+  covers its context.
+- 5-votes-are-facts: a replica votes only for versions that came directly from a coordinator, and
+  votes are never lost.
+- 6-not-applied-unseen: a write reported as not applied is stored nowhere.
 
-    3-one-payload-a-dot     a dot names one write, of one key, for good
-    3-records-are-in-order  a record has the form that `dvvset.check` asks for
-    4-seen-never-shrinks    what a node has seen (context and floor together) only grows in a life,
-                            and a floor sinks only where its partition is dropped in a doubt
-    4-superseded-stays-so   what a record's context covers does not come back to it
-    1-nothing-vanishes      a version leaves if a write supersedes it whose writer was shown it, or
-                            came later blindly; or w logs have it, or one that let it go as the
-                            oldest of too many; or reaped
-    1-logged-before-pruned  a loser is pruned once w owners have it in their logs, synced
-    1-pruned-as-told        losers are pruned from the very record that the settler was told of
-    1-hint-kept             a hint leaves once its owner has it durably, or w owners if it is old
-    10-former-owners-keep   who owns a key no more keeps it until w owners have what it has
-    2-reaped-with-proof     absence is reaped once all owners' floors cover what it covered
-    5-votes-are-facts       an owner votes for what came straight from a coordinator; a vote stays
-    6-not-applied-unseen    what was called not applied is nowhere
-
-Laws: nothing here changes what happens; what is not known for certain (damage) is let pass.
-Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
+The checks do not affect the simulation. If damage makes the old state unknown, the write passes.
 """
 
 from __future__ import annotations
@@ -63,11 +64,11 @@ if TYPE_CHECKING:
 
 _BRINGS = (WriteKind.WRITE, WriteKind.HANDOFF)
 _PASSING = 64
-"""Versions of one key at one node that may explain what happens to others."""
+"""The number of recent versions kept per node and key, to explain why other versions disappear."""
 
 
 class Judge(Protocol):
-    """Who hears of violations, and knows the clients' writes."""
+    """The part of the checker that `Steps` uses: its state, and how to report a violation."""
 
     stores: Stores
     fates: Fates
@@ -80,57 +81,63 @@ class Judge(Protocol):
         ...
 
     def note_mistimed(self, node: NodeNumber, version: Version, new: Record) -> None:
-        """A version goes from a node; its stamp may be one that no write could have now."""
+        """Account for a removed version whose timestamp may exceed the allowed clock skew."""
         ...
 
 
 class Steps:
-    """The rules for single changes of stores."""
+    """Checks each single write to a store."""
 
     def __init__(self, cluster: Cluster, judge: Judge) -> None:
         self._cluster = cluster
         self._judge = judge
         self._stores, self._fates = judge.stores, judge.fates
         self._payloads: dict[tuple[int, Dot], tuple[StorageKey, int]] = {}
-        """By (partition, dot)."""
+        """The key and checksum of each version, by (partition, dot)."""
         self._cast: set[tuple[StorageKey, NodeNumber, Dot]] = set()
         self._offered: dict[tuple[NodeNumber, StorageKey], dict[Dot | bytes, None]] = {}
-        """What coordinators and clients brought a node: dots, and ids of writes."""
+        """The dots and write ids that each node has received from coordinators and clients."""
         self._passing: dict[tuple[NodeNumber, StorageKey], deque[Version]] = {}
-        """Versions that a node told of, and that its store did not have a little later."""
+        """Versions that a node sent to peers, but that its store did not have shortly
+        afterwards.
+        """
         self._came: dict[tuple[NodeNumber, StorageKey], deque[Version]] = {}
-        """Versions that were brought to a node, not by repair: plain puts may supersede there."""
+        """Versions that a node received other than by repair. A plain put among them may
+        supersede.
+        """
         self._newest_plain: dict[StorageKey, Version] = {}
-        """Of each key, among all that any store held."""
+        """The newest plain put of each key that any store has held."""
         self._prunes: dict[tuple[NodeNumber, StorageKey], Prune] = {}
-        """The latest that a node was told, unless it has been brought something since."""
+        """The latest prune request to each node, unless the node has received a write since."""
         self.reaped: dict[StorageKey, Context] = {}
-        """What removed records had seen."""
+        """The joined contexts of each key's reaped records."""
         self.unknown: dict[StorageKey, Context] = {}
-        """What was reaped, and then all owners dropped the floors that knew it."""
+        """The reaped contexts that no replica's node clock covers any more."""
         self._gone: set[NodeNumber] = set()
-        """Whose machines are lost."""
+        """The nodes whose machines are lost."""
         self.issuers: dict[int, NodeNumber] = {}
-        """Whose life each actor is."""
+        """The node of each actor."""
         self._dropped: dict[tuple[NodeNumber, int], dict[int, int]] = {}
-        """What the floors had reached (by actor) that a node dropped of a partition, since records
-        may have been lost: until they reach as far again."""
-        self._floors: dict[NodeNumber, dict[bytes, bytes]] = {}
-        """Of each node the entries of floors that it has written in this life."""
-        self._logged: dict[NodeNumber, set[tuple[int, StorageKey, Dot]]] = {}
-        """Entries of conflict logs by node: their times, keys and losers."""
-        self._drops: dict[int, int] = {}
-        """How often each life (by actor) had dropped floors as it last wrote."""
+        """The floors (by actor) that a node discarded for a partition after possible data loss.
 
-    # ---- what leads to a change ------------------------------------------------------------
+        An entry stays until the node's floors are as high again.
+        """
+        self._floors: dict[NodeNumber, dict[bytes, bytes]] = {}
+        """The node clock entries that each node has written in its current incarnation."""
+        self._logged: dict[NodeNumber, set[tuple[int, StorageKey, Dot]]] = {}
+        """Each node's conflict log entries, as (time, key, losing dot)."""
+        self._drops: dict[int, int] = {}
+        """By actor, how many node clock resets each incarnation had counted at its last write."""
+
+    # ---- messages that lead to a change --------------------------------------------------------
 
     def on_message(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """A node hears another one."""
+        """Observe a message that a node receives."""
         if isinstance(message, Prune):
             self._prunes[target, message.key] = message
         if not isinstance(message, ReplicaWrite):
             return
-        self._prunes.pop((target, message.key), None)  # what leaves now may leave for that
+        self._prunes.pop((target, message.key), None)  # this write may now explain a removal
         if message.kind not in _BRINGS:
             return
         if (versions := self.note_versions(message)) is None:
@@ -143,7 +150,7 @@ class Steps:
             self.offer(target, message.key, versions[message.version].dot)
 
     def note_versions(self, message: ReplicaWrite) -> tuple[Version, ...] | None:
-        """Return what a message brings of a record; None: it is damaged."""
+        """Record and return the versions in a message, or None if its record is damaged."""
         try:
             versions = self._stores.record(message.key, message.record).versions
         except DamagedRecord:
@@ -163,14 +170,15 @@ class Steps:
         versions: tuple[Version, ...],
         held: Record,
     ) -> None:
-        """Of several states that a record had in one turn, messages tell and its store does not."""
+        """Record versions that existed only within one turn: messages show them, the store not."""
         passing = self._passing.setdefault((source, key), deque(maxlen=_PASSING))
         passing.extend(version for version in versions if version not in passing)
         self._note_passed(key, (*passing, *self._came.get((source, key), ())), held)
 
     def _note_passed(self, key: StorageKey, seen: Collection[Version], held: Record) -> None:
-        """Of what a node has told of or was brought, its store holds some, and knows the others as
-        superseded: by one of these."""
+        """Record what superseded each version that a node has seen and covers but does not
+        store.
+        """
         for version in seen:
             if self._fates.is_gone(version.write_id) or version in held.versions:
                 continue
@@ -182,13 +190,13 @@ class Steps:
                     self._fates.note_gone(version.write_id, other.write_id)
 
     def offer(self, node: NodeNumber, key: StorageKey, what: Dot | bytes) -> None:
-        """A node may vote for this dot, or this write's, from here on."""
+        """Allow a node to vote for this dot, or for the dots of this write id."""
         self._offered.setdefault((node, key), {})[what] = None
 
     # ---- changes ---------------------------------------------------------------------------
 
     def on_record(self, node: NodeNumber, key: StorageKey, old: Record | None, new: Record) -> None:
-        """An owner stores a record in place of another; `old` is None if that is not known."""
+        """Check a replica's new record against the old one, which is None if it is unknown."""
         self._check_versions(key, new)
         self._check_votes(node, key, old, new)
         self._note_passed(key, self._came.get((node, key), ()), new)
@@ -206,18 +214,18 @@ class Steps:
                 self._check_vanished(node, f"node {node}", key, version, new)
 
     def on_logged(self, node: NodeNumber, name: bytes, data: bytes) -> None:
-        """A node writes an entry of its conflict log."""
+        """Record an entry that a node writes to its conflict log."""
         entry = decode_entry(name, data)
         (loser,) = entry.loser.versions
         self._logged.setdefault(node, set()).add((entry.time_ms, entry.key, loser.dot))
-        if entry.rule == CROWDED_OUT:  # in the batch with which it goes
+        if entry.rule == CROWDED_OUT:  # logged in the batch that removes it
             self._fates.note_gone(loser.write_id, Fates.SETTLED)
-            self._note_came(node, entry.key, (loser,))  # it may have come in this very turn
+            self._note_came(node, entry.key, (loser,))  # it may have arrived in this turn
 
     def _note_crowded_out(
         self, node: NodeNumber, key: StorageKey, version: Version, old: Record, new: Record
     ) -> None:
-        """It may give way to a write, and be logged already, by settling in the same moment."""
+        """Recognise a sibling evicted by a write whose log entry conflict resolution just wrote."""
         logged = self._logged.get(node, ())
         for other in new.versions:
             is_new = other not in old.versions
@@ -225,30 +233,32 @@ class Steps:
                 self._fates.note_gone(version.write_id, Fates.SETTLED)
 
     def on_start(self, node: NodeNumber) -> None:
-        """A life begins: what was not synced of the floors may be lost."""
+        """Reset the state of a starting node, whose unsynced floors may be lost."""
         self._floors.pop(node, None)
         self._logged.pop(node, None)
 
     def on_begun(self, node: NodeNumber) -> None:
-        """A life has begun. One that is in doubt has dropped its floors."""
+        """Handle a node that has started. If it is unproven, it has discarded its floors."""
         self._gone.discard(node)
         self._note_unknown(node)
 
     def on_gone(self, node: NodeNumber) -> None:
-        """A machine is lost, with its floors."""
+        """Handle the loss of a machine and its floors."""
         self._gone.add(node)
         self._note_unknown(node)
 
     def _note_unknown(self, node: NodeNumber) -> None:
-        """A node has dropped floors. If no owner is left whose floors know what was reaped, nobody
-        can say that any more: docs/internals/anti-entropy.md, "Known limits"."""
+        """After a node discards floors, record the reaped contexts that no replica now covers.
+
+        The cluster has forgotten these deletes: docs/internals/anti-entropy.md, "Known limits".
+        """
         for key, context in self.reaped.items():
             owners = self._cluster.owners(key)
             if node in owners and not any(self._knows(owner, key, context) for owner in owners):
                 self.unknown[key] = context
 
     def _knows(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
-        """Say whether a node's floors cover a context; of one that is dead that is not known."""
+        """Return whether a node's floors cover a context. A node that is merely down counts."""
         life = self._cluster.hosts[node].life
         if life is None:
             return node not in self._gone
@@ -258,7 +268,7 @@ class Steps:
     def on_floors(
         self, node: NodeNumber, entries: dict[bytes, bytes | None], engine: Reader
     ) -> None:
-        """A node writes these entries of its floors."""
+        """Check the node clock entries that a node writes."""
         known = self._floors.setdefault(node, {})
         is_any_lower = False
         for name, data in entries.items():
@@ -287,12 +297,12 @@ class Steps:
         dropped[actor] = max(_highest_of(old), dropped.get(actor, 0))
 
     def on_removed(self, node: NodeNumber, key: StorageKey, old: Record | None) -> None:
-        """An owner removes a record."""
+        """Check a replica's removal of a record."""
         if old is None or not old.versions:
             return
-        if node not in self._cluster.holders(key, node):  # its keyspace has fewer copies
+        if node not in self._cluster.holders(key, node):  # the keyspace's n was lowered
             writes = {each: self._judge.writes_by_id.get(each.write_id) for each in old.versions}
-            # What is under way is acknowledged once those have it who still own the key.
+            # A write in flight is acknowledged only once the remaining replicas have it.
             done = [each for each, write in writes.items() if write and write.outcome == OK]
             self.on_given_up(node, key, old._replace(versions=tuple(done)), counts_hints=True)
             return
@@ -314,8 +324,11 @@ class Steps:
     def on_given_up(
         self, node: NodeNumber, key: StorageKey, old: Record, *, counts_hints: bool = False
     ) -> None:
-        """A node removes all that it has of a key. `counts_hints`: a stand-in fills an owner's slot
-        in a sloppy keyspace, as it did when the write was acknowledged."""
+        """Check that a former replica removes a key only when w current replicas have its data.
+
+        With `counts_hints`, a hint counts for its replica in a sloppy keyspace, as it did when the
+        write was acknowledged.
+        """
         counts_hints &= self._cluster.keyspace_of(key).sloppy
         if node in self._cluster.holders(key, node):
             self._fail("10-former-owners-keep", key, f"node {node} gives up what it owns")
@@ -337,7 +350,7 @@ class Steps:
     def on_hint(
         self, node: NodeNumber, owner: NodeNumber, key: StorageKey, old: Record | None, new: Record
     ) -> None:
-        """A stand-in keeps a record for an owner in place of another."""
+        """Check a fallback node's new hint for a replica against the old one."""
         self._check_versions(key, new)
         self._check_votes(node, key, old, new)
         for version in old.versions if old is not None else ():
@@ -348,7 +361,7 @@ class Steps:
     def on_hint_removed(
         self, node: NodeNumber, owner: NodeNumber, key: StorageKey, old: Record | None, w: int
     ) -> None:
-        """A stand-in deletes what it kept for an owner."""
+        """Check a fallback node's deletion of a hint."""
         for version in old.versions if old is not None else ():
             owners = self._cluster.holders(key, node)
             targets = [owner] if owner in owners else list(owners)
@@ -372,7 +385,7 @@ class Steps:
         replica = life.replica
         partition = replica.trees.partition_of(key)
         if not replica.proving.is_proven(partition) or self._is_dropped(node, partition, replica):
-            return True  # exchanges that began after the loss will bring it back
+            return True  # exchanges that began after the loss will restore them
         single = all(replica.floors.has_seen(partition, dot) for dot in context.dots)
         return single and not replica.floors.lacks(partition, Context(context.vector))
 
@@ -388,7 +401,7 @@ class Steps:
         return self._judge.floors.has_ever_seen(node, key, context)
 
     def _is_dropped(self, node: NodeNumber, partition: Partition, replica: Replica) -> bool:
-        """Say whether floors do not reach yet what they had before they were dropped."""
+        """Return whether a node's floors are still below those that it discarded."""
         before = self._dropped.get((node, partition))
         if before is None:
             return False
@@ -424,7 +437,7 @@ class Steps:
                 self._fail("4-superseded-stays-so", key, told)
 
     def _check_fence(self, node: NodeNumber, key: StorageKey, old: Record, new: Record) -> None:
-        """A record from which nothing but losers goes is what its owner had told of."""
+        """Check that a prune applies to exactly the record that the replica had reported."""
         prune = self._prunes.get((node, key))
         if prune is None or new.context != old.context:
             return
@@ -446,13 +459,13 @@ class Steps:
         ahead = self._ahead_of(key, version)
         for other in new.versions:
             if other.write_id == version.write_id:
-                return  # a duplicate stays
-            # Also if it is gone already: what superseded it elsewhere may be lost with a log.
+                return  # a duplicate of it remains
+            # Record this even if it has a successor already, which may be lost with a log.
             if self._supersedes(other, version, ahead):
                 self._fates.note_gone(version.write_id, other.write_id)
         self._note_late(node, key, version, ahead)
         for heir in ahead.values():
-            self._fates.note_gone(version.write_id, heir)  # another attempt of it was replaced
+            self._fates.note_gone(version.write_id, heir)  # another attempt was replaced
         logs = self._stores.logged.get((key, version.write_id), {})
         w = self._cluster.keyspace_of(key).w
         if len(logs) >= w:
@@ -466,7 +479,7 @@ class Steps:
         self._fail("1-nothing-vanishes", key, told)
 
     def _was_replaced_unmet(self, key: StorageKey, version: Version) -> bool:
-        """Say whether who replaced a version was replaced in turn before any store met both."""
+        """Return whether a version's successor was itself replaced before any store had both."""
         for heir in self._fates.written(key):
             if self._fates.is_gone(heir) and self._was_shown(heir, version):
                 self._fates.note_gone(version.write_id, heir)
@@ -476,12 +489,12 @@ class Steps:
     def _note_late(
         self, node: NodeNumber, key: StorageKey, version: Version, ahead: Collection[Dot]
     ) -> None:
-        """An attempt that came late supersedes what is older, and goes since it was replaced."""
+        """Account for a late attempt that superseded this version and was then dropped itself."""
         fates, gone = self._fates, version.write_id
         for other in self._came.get((node, key), ()):
             if fates.is_gone(other.write_id) and self._supersedes(other, version, ahead):
                 fates.note_gone(gone, other.write_id)
-        # Reads merge what stand-ins keep as its owners will: plain puts supersede there, too.
+        # Reads merge hints as the replicas will, so a plain put in a hint supersedes too.
         newest = self._newest_plain.get(key)
         if newest is None or fates.is_gone(gone) or not self._cluster.keyspace_of(key).sloppy:
             return
@@ -489,7 +502,10 @@ class Steps:
             fates.note_gone(gone, newest.write_id)
 
     def _ahead_of(self, key: StorageKey, version: Version) -> dict[Dot, bytes]:
-        """Return what replaced a version by name, unless it was hidden from that write's caller."""
+        """Return the versions that replace this one by write id, unless their writer was denied it.
+
+        A writer was denied a version if its read hid that version as a losing sibling.
+        """
         dots = self._fates.dots.get(version.write_id, {version.dot: None})
         heirs = self._fates.ahead_of(key, named(version))
         return {
@@ -500,14 +516,17 @@ class Steps:
         }
 
     def _supersedes(self, other: Version, version: Version, ahead: Collection[Dot]) -> bool:
-        """Args: `ahead`: what replaced `version` by name, as a later put of the same client, or
-        since another attempt of it was replaced."""
+        """Return whether `other` supersedes `version`.
+
+        `ahead` has the dots that replace `version` by write id: later puts of the same client, and
+        writes that replaced another attempt of it.
+        """
         if not other.is_explicit and other.timestamp > version.timestamp:
             return True
         return other.dot in ahead or self._was_shown(other.write_id, version)
 
     def _was_shown(self, write_id: bytes, version: Version) -> bool:
-        """Say whether a write's caller had been shown another one, by whatever dot."""
+        """Return whether a write's caller had read any attempt of this version's write."""
         write = self._judge.writes_by_id.get(write_id)
         if write is None:
             return False
@@ -554,21 +573,21 @@ class Steps:
                 return True
             if version.dot == dot and is_touched(
                 version.extension
-            ):  # it has the votes of the write
+            ):  # a touched version inherits the write's votes
                 return any(one in offered for one in self._fates.dots[version.write_id])
         return False
 
     def _has_any(
         self, owner: NodeNumber, key: StorageKey, version: Version, attempts: Sequence[Dot]
     ) -> bool:
-        """Say whether an owner has a write, by whichever attempt."""
+        """Return whether a replica has any attempt of a write."""
         has_one = self._stores.has_durable(owner, key, attempts)
         return has_one or self._has_taken(owner, key, version)
 
     def _has_taken(self, owner: NodeNumber, key: StorageKey, version: Version) -> bool:
         if self._stores.has_durable(owner, key, [version.dot]):
             return True
-        # What was superseded before it came is stored nowhere, and the floors know it.
+        # A version that was superseded before it arrived is only in the node clock.
         if not self.could_have_reported(owner, key, one_dot(version.dot)):
             return False
         self._note_late(owner, key, version, self._ahead_of(key, version))
@@ -579,12 +598,12 @@ class Steps:
 
 
 def _floor_of(entry: bytes) -> int:
-    """Return up to where everything has been seen, of an entry of floors."""
+    """Return the floor of an encoded node clock entry."""
     return int.from_bytes(entry[1:9], "little")
 
 
 def _highest_of(entry: bytes) -> int:
-    """Return the highest counter that has been seen."""
+    """Return the highest counter in an encoded node clock entry."""
     return int.from_bytes(entry[-8:], "little")
 
 
@@ -595,7 +614,7 @@ def loser_of(name: bytes, value: bytes) -> tuple[StorageKey, bytes]:
 
 
 def hint_of(name: bytes, value: bytes) -> tuple[NodeNumber, StorageKey, Record, int]:
-    """Return whom an entry is for, its key, its record and w."""
+    """Return a stored hint's target replica, key, record and w."""
     owner, key = split_hint_key(name)
     hint = decode_hint(value)
     return owner, key, decode(key, hint.record), hint.w

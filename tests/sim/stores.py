@@ -1,11 +1,12 @@
-"""What the stores of all nodes hold, and have held durably, as far as it was seen being written.
+"""The checker's view of what every node stores and has stored durably, from observed writes.
 
-What it decides: nothing; the rules are in tests/sim/steps.py. It knows for each node and key the
-latest record within a life, for each *slot* (an owner, or the stand-ins for it) what was durable
-there at any time, and why each write is no longer alive.
-Laws: what is noted as durable was synced, or found after a start; a record is known only while the
-store holds the very bytes that were seen. Its tests are tests/sim/test_checks.py and
-tests/sim/test_fates.py.
+It tracks each node's latest record of each key in the current incarnation, everything that was ever
+durable in each slot (a replica, or its fallback nodes), and why each write is no longer live. The
+rules are in tests/sim/steps.py.
+
+Invariants:
+- Data counts as durable only if it was synced, or was found in the store after a start.
+- A record counts as known only while the store holds exactly the observed bytes.
 """
 
 from __future__ import annotations
@@ -38,42 +39,44 @@ from tests.sim.host import CLUSTER_KEY
 
 
 class Held(NamedTuple):
-    """What one entry of a store is."""
+    """A stored entry, both encoded and decoded."""
 
     data: bytes
     record: Record
 
 
 _REMEMBERED = 512
-"""Records and contexts that are not decoded again."""
+"""The size of the caches of decoded records and contexts."""
 _AND_ITSELF = b"\0"
-"""Appended to an id: what the id itself comes before."""
+"""Appended to a write id to get the next larger key, which makes an upper bound inclusive."""
 
 Place = tuple[NodeNumber, Family, bytes]
 """One entry of one node's store."""
 
 
 class Stores:
-    """All stores, as one who sees all of them knows them."""
+    """The contents of all nodes' stores."""
 
     def __init__(self) -> None:
         self.held: dict[Place, Held] = {}
         self.keys: dict[StorageKey, dict[NodeNumber, None]] = {}
-        """All keys that were ever stored, and whoever was an owner."""
+        """Every key that was ever stored, with all nodes that have been its replicas."""
         self.logged: dict[tuple[StorageKey, bytes], dict[NodeNumber, None]] = {}
-        """Of each version that lost (by write id): which conflict logs have it durably."""
+        """For each losing sibling, by key and write id, the nodes that have logged it durably."""
         self._durable: dict[tuple[NodeNumber, StorageKey], Context] = {}
         self._handed: dict[tuple[NodeNumber, StorageKey], Context] = {}
-        """By the owner for which stand-ins keep it."""
+        """The contexts that fallback nodes have stored durably as hints, by target replica and
+        key.
+        """
         self._waiting: dict[NodeNumber, deque[tuple[int, Callable[[], None]]]] = {}
-        """What becomes durable with a position of a node's log."""
+        """For each node, the callbacks that wait for a log position to become durable."""
         self._records: dict[tuple[StorageKey, bytes], Record] = {}
         self._contexts: dict[tuple[StorageKey, bytes], Context] = {}
 
-    # ---- what bytes say: several look at the same ones ---------------------------------------
+    # ---- cached decoding -----------------------------------------------------------------------
 
     def record(self, key: StorageKey, data: bytes) -> Record:
-        """Return the record that some bytes are. Raises: DamagedRecord."""
+        """Decode a record, raising DamagedRecord if it is corrupt."""
         found = self._records.get((key, data))
         if found is None:
             if len(self._records) >= _REMEMBERED:
@@ -82,7 +85,7 @@ class Stores:
         return found
 
     def context(self, key: StorageKey, data: bytes) -> Context:
-        """Return a context that the cluster gave out. Raises: ForgedContext."""
+        """Decode a context that the cluster issued, raising ForgedContext if it is invalid."""
         found = self._contexts.get((key, data))
         if found is None:
             if len(self._contexts) >= _REMEMBERED:
@@ -90,12 +93,12 @@ class Stores:
             found = self._contexts[key, data] = open_context(CLUSTER_KEY, key, data)
         return found
 
-    # ---- what was seen ---------------------------------------------------------------------
+    # ---- observations --------------------------------------------------------------------------
 
     def before(
         self, node: NodeNumber, family: Family, name: bytes, engine: Reader
     ) -> Record | None:
-        """Return what an entry is before it is written; None: that is not known."""
+        """Return the record that a write is about to replace, or None if it is unknown."""
         (found,) = engine.multi_get(family, (name,))
         held = self.held.get((node, family, name))
         if found is None and held is None:
@@ -105,47 +108,47 @@ class Stores:
         return held.record
 
     def note_key(self, key: StorageKey, owners: Sequence[NodeNumber]) -> None:
-        """Something is stored of a key that has these owners."""
+        """Record that a key with these replicas has been stored."""
         self.keys.setdefault(key, {}).update(dict.fromkeys(owners))
 
     def give_up(self, node: NodeNumber, key: StorageKey) -> None:
-        """A node has no part in a key any more."""
+        """Forget a key on a node that no longer replicates it."""
         self.keep(node, Family.RECORDS, key, None)
         self._durable.pop((node, key), None)
 
     def keep(self, node: NodeNumber, family: Family, name: bytes, held: Held | None) -> None:
-        """An entry is written, or (None) removed."""
+        """Record that an entry was written, or removed if `held` is None."""
         if held is None:
             self.held.pop((node, family, name), None)
         else:
             self.held[node, family, name] = held
 
     def empty(self, node: NodeNumber, family: Family, start: bytes, end: bytes | None) -> None:
-        """A range of entries is given up, whatever it held."""
+        """Record that a range of entries was deleted."""
         for place in [place for place in self.held if place[:2] == (node, family)]:
             if start <= place[2] and (end is None or place[2] < end):
                 del self.held[place]
 
     def when_durable(self, node: NodeNumber, position: int, act: Callable[[], None]) -> None:
-        """Have something happen once a node's log is durable up to a position."""
+        """Call `act` once a node's log is durable up to a position."""
         self._waiting.setdefault(node, deque()).append((position, act))
 
     def on_sync(self, node: NodeNumber, durable: int) -> None:
-        """A node's log is durable up to a position."""
+        """Run the callbacks that waited for a node's log to be durable up to this position."""
         waiting = self._waiting.get(node)
         while waiting and waiting[0][0] <= durable:
             waiting.popleft()[1]()
 
     def note_durable(self, slot: NodeNumber, key: StorageKey, seen: Context) -> None:
-        """An owner holds a record durably."""
+        """Record that a replica has stored a context durably."""
         self._durable[slot, key] = join(self._durable.get((slot, key), NOTHING_SEEN), seen)
 
     def note_handed(self, slot: NodeNumber, key: StorageKey, seen: Context) -> None:
-        """A stand-in for that owner holds a record durably."""
+        """Record that a fallback node has durably stored a context for the replica `slot`."""
         self._handed[slot, key] = join(self._handed.get((slot, key), NOTHING_SEEN), seen)
 
     def on_start(self, node: NodeNumber, engine: Reader) -> None:
-        """A life begins on what its store holds, all of which is durable by now."""
+        """Reload a starting node's entries from its store, all of which are now durable."""
         self._waiting.pop(node, None)
         self.held = {place: held for place, held in self.held.items() if place[0] != node}
         for key, owners in self.keys.items():
@@ -173,7 +176,7 @@ class Stores:
             self.note_handed(owner, key, record.context)
 
     def lost_by(self, node: NodeNumber) -> list[tuple[StorageKey, Context]]:
-        """Return the keys of which a node no longer holds what it had durably, and that."""
+        """Return the keys for which a node has lost durable data, with the contexts it once had."""
         lost = []
         for (slot, key), seen in self._durable.items():
             if slot != node:
@@ -184,47 +187,49 @@ class Stores:
         return lost
 
     def kept_by(self, node: NodeNumber) -> list[StorageKey]:
-        """Return the keys of which a node has ever had something durably, as their owner."""
+        """Return the keys that a node has ever stored durably as a replica."""
         return [key for slot, key in self._durable if slot == node]
 
-    # ---- what is asked ---------------------------------------------------------------------
+    # ---- queries -------------------------------------------------------------------------------
 
     def has_durable(self, slot: NodeNumber, key: StorageKey, dots: Sequence[Dot]) -> bool:
-        """Say whether an owner has ever had one of these dots durably."""
+        """Return whether a replica has ever stored one of these dots durably."""
         seen = self._durable.get((slot, key), NOTHING_SEEN)
         return any(covers(seen, dot) for dot in dots)
 
     def has_handed(self, slot: NodeNumber, key: StorageKey, dots: Sequence[Dot]) -> bool:
-        """Say whether a stand-in for an owner has ever had one of these dots durably."""
+        """Return whether a fallback for this replica has ever stored one of these dots durably."""
         seen = self._handed.get((slot, key), NOTHING_SEEN)
         return any(covers(seen, dot) for dot in dots)
 
 
 class _Names:
-    """What versions of one key say of the writes of one client:
-    kvnode.core.versions.duplicates.is_behind, asked of all of them at a time."""
+    """An index of the versions of one key that replace one client's writes by write id.
+
+    It evaluates kvnode.core.versions.duplicates.is_behind against all versions at once.
+    """
 
     def __init__(self) -> None:
         self.explicit: dict[bytes, dict[Dot, bytes]] = {}
-        """By explicit put: who has replaced it."""
+        """For each explicit put, the versions that have replaced it."""
         self._ends: list[bytes] = []
-        """In order: whatever plain put comes before one of these is replaced."""
+        """Sorted upper bounds: every plain put with a lower write id has been replaced."""
         self._heirs: list[tuple[Dot, bytes]] = []
-        """By what: versions and the ids of their writes."""
+        """The dot and write id of the replacing version for each entry of `_ends`."""
 
     def note_plain(self, end: bytes, heir: tuple[Dot, bytes]) -> None:
-        """Every plain put before `end` is replaced."""
+        """Record that `heir` replaces every plain put with a write id below `end`."""
         place = bisect_right(self._ends, end)
         self._ends.insert(place, end)
         self._heirs.insert(place, heir)
 
     def after(self, write_id: bytes) -> dict[Dot, bytes]:
-        """Return who has replaced a plain put."""
+        """Return the versions that have replaced a plain put."""
         return dict(self._heirs[bisect_right(self._ends, write_id) :])
 
 
 class Fates:
-    """Why each write is no longer alive: by what it was superseded, or how else it left."""
+    """Tracks why each write is no longer live: which write superseded it, or how it was removed."""
 
     REAPED, SETTLED = b"reaped", b"settled"
 
@@ -233,12 +238,12 @@ class Fates:
         self.dots: dict[bytes, dict[Dot, None]] = {}
         """The versions of each write."""
         self._noted: dict[StorageKey, dict[Dot, tuple[bytes, bytes]]] = {}
-        """Of each version its write and its memory: most are seen again and again."""
+        """Each recorded version's write id and extension, so that repeats can be skipped."""
         self._names: dict[tuple[StorageKey, bytes], _Names] = {}
         """By key and client."""
 
     def note_version(self, key: StorageKey, version: Version) -> None:
-        """A version was seen."""
+        """Record an observed version."""
         noted = self._noted.get(key)
         if noted is None:
             noted = self._noted[key] = {}
@@ -257,7 +262,7 @@ class Fates:
             self._names_of(key, name).explicit.setdefault(name, {})[version.dot] = write_id
 
     def written(self, key: StorageKey) -> set[bytes]:
-        """Return the writes of a key of which some store held a version."""
+        """Return the write ids of all observed versions of a key."""
         return {write_id for write_id, _ in self._noted.get(key, {}).values()}
 
     def _names_of(self, key: StorageKey, write_id: bytes) -> _Names:
@@ -268,8 +273,10 @@ class Fates:
         return found
 
     def ahead_of(self, key: StorageKey, write: WriteIdentity) -> dict[Dot, bytes]:
-        """Return the versions that by their names have replaced a write, or a later one of its
-        client, with the ids of their writes: whoever holds these need not hold it."""
+        """Return the versions that replace, by write id, a write or a later one of its client.
+
+        The result maps dots to write ids. A node that stores one of them need not store the write.
+        """
         names = self._names.get((key, write.write_id[:CLIENT_BYTES]))
         if names is None:
             return {}
@@ -278,15 +285,15 @@ class Fates:
         return names.after(write.write_id)
 
     def note_gone(self, write_id: bytes, why: bytes) -> None:
-        """A write is no longer alive. `why`: another write's id, or how else."""
+        """Record why a write is no longer live: another write's id, REAPED or SETTLED."""
         self._why.setdefault(write_id, {})[why] = None
 
     def is_gone(self, write_id: bytes) -> bool:
-        """Say whether it is known why the write need not be alive any more."""
+        """Return whether a reason is known for the write to be no longer live."""
         return write_id in self._why
 
     def heirs(self, write_id: bytes) -> list[bytes]:
-        """Return all that superseded the write, directly or not, and how else it left."""
+        """Return a write's direct and indirect successors, including REAPED and SETTLED."""
         found: dict[bytes, None] = {}
         open_ = [write_id]
         while open_:
@@ -298,5 +305,5 @@ class Fates:
 
 
 def one_dot(dot: Dot) -> Context:
-    """Return the context that has seen this dot alone."""
+    """Return the context that covers only this dot."""
     return Context({}, frozenset((dot,)))

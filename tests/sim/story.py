@@ -1,10 +1,11 @@
-"""The story of each key: every event that touched it, in order; and how a broken invariant is told.
+"""A per-key event log (its story), which is printed when an invariant breaks.
 
-What it decides: nothing. Events are kept as they came, and made into words only on failure.
-What happens to machines and links (kills, wipes, cuts, starts) is kept once, and told among the
-events of each key that those machines own or keep for others.
-Laws: of a key the newest `KEPT` events are kept, and how many went before is said; telling changes
-nothing. Its tests are tests/sim/test_story.py.
+Events are stored raw and formatted only on failure. Events of machines and links (kills, wipes,
+cuts, starts) are stored once, and merged into the log of each key that those machines replicate or
+hold hints for.
+
+The newest `KEPT` events of each key are kept, and the output says how many were dropped. Formatting
+has no side effects.
 """
 
 from __future__ import annotations
@@ -36,36 +37,36 @@ from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode, is_core
 
 KEPT = 800
-"""Events of one key. A failure of a long run is made shorter by shrinking, not by reading on."""
+"""The number of events kept per key. For a longer failure, shrink the plan instead."""
 _ASKED = 10_000
-"""Questions between nodes whose keys are known, for the answers to them: these name none."""
+"""The number of peer requests whose key is remembered, because replies do not name a key."""
 
 Event = tuple[int, str, tuple[object, ...]]
-"""When, what, and the facts."""
+"""The time, the kind of event, and its details."""
 
 
 class Broken(AssertionError):
-    """An invariant does not hold. The text has the story of the key, if it is about one."""
+    """A broken invariant. The message includes the key's event log if it concerns a key."""
 
     def __init__(self, invariant: str, message: str) -> None:
         super().__init__(f"{invariant}: {message}")
         self.invariant = invariant
-        """Its name, as "1-acknowledged-kept"."""
+        """The invariant's name, such as "1-acknowledged-kept"."""
 
 
 class Stories:
-    """What happened to each key."""
+    """The event logs of all keys."""
 
     def __init__(self) -> None:
         self._events: dict[StorageKey, deque[Event]] = {}
         self._count: dict[StorageKey, int] = {}
         self._machines: deque[tuple[Collection[NodeNumber], Event]] = deque(maxlen=KEPT)
-        """What happened to which."""
+        """Machine and link events, each with the nodes that it affects."""
         self._asked: dict[tuple[NodeNumber, int], StorageKey] = {}
-        """By who asks, and the question's id."""
+        """The key of each request, by sender and request id."""
 
     def note(self, key: StorageKey, now_us: int, what: str, facts: tuple[object, ...]) -> None:
-        """Take note of an event. Its facts must not change any more."""
+        """Record an event. The caller must not mutate `facts` afterwards."""
         events = self._events.get(key)
         if events is None:
             events = self._events[key] = deque(maxlen=KEPT)
@@ -76,7 +77,7 @@ class Stories:
     def note_message(
         self, now_us: int, source: NodeNumber, target: NodeNumber, message: PeerMessage
     ) -> None:
-        """A node hears another one, or itself."""
+        """Record a message that a node receives from a peer or from itself."""
         if isinstance(message, _ANSWERS):
             key = self._asked.get((target, message.id))
             if key is not None:
@@ -90,7 +91,7 @@ class Stories:
     def note_machines(
         self, nodes: Collection[NodeNumber], now_us: int, what: str, facts: tuple[object, ...]
     ) -> None:
-        """Something happens to these, whatever they hold."""
+        """Record an event that affects these machines rather than one key."""
         if now_us:
             self._machines.append((nodes, (now_us, what, facts)))
 
@@ -99,7 +100,7 @@ class Stories:
         return list(self._events)
 
     def tell(self, key: StorageKey, owners: Collection[NodeNumber] = ()) -> str:
-        """Return the story of a key, a line an event."""
+        """Return a key's event log, one event per line."""
         events: Sequence[Event] = self._events.get(key, ())
         left_out = self._count.get(key, 0) - len(events)
         lines = [f"{left_out:,} earlier events are left out"] if left_out else []
@@ -124,7 +125,7 @@ class Stored:
     record: Record
 
     def brief(self) -> str:
-        """Return it on one line."""
+        """Return a one-line description."""
         return f"holds {brief_record(self.record)}"
 
 
@@ -135,19 +136,19 @@ class Removed:
     key: StorageKey
 
     def brief(self) -> str:
-        """Return it on one line."""
+        """Return a one-line description."""
         return "holds nothing any more"
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a node answered to a client or another node."""
+    """A node's response to a client or to another node."""
 
     key: StorageKey
     told: Result | ReplicaWriteReply | ReplicaReadReply
 
     def brief(self) -> str:
-        """Return it on one line."""
+        """Return a one-line description."""
         match self.told:
             case PutResult():
                 return f"ok, held by {', '.join(map(str, self.told.acked))}"
@@ -167,7 +168,7 @@ _ANSWERS = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
 
 
 def brief(fact: object) -> str:
-    """Return a fact as a story tells it: messages without the bytes that they carry."""
+    """Format one detail of an event. Messages are summarised without their raw bytes."""
     match fact:
         case Stored() | Removed() | Answer():
             return fact.brief()
@@ -195,13 +196,13 @@ def brief(fact: object) -> str:
 
 
 def brief_record(record: Record) -> str:
-    """Return versions, who voted for them, and the context."""
+    """Format a record's versions, their voters and its context."""
     told = [f"{brief_version(v)}{_voters(record, v)}" for v in record.versions]
     return f"{'; '.join(told) or 'nothing'} under {brief_context(record.context)}"
 
 
 def brief_version(version: Version) -> str:
-    """Return a version's dot, value, stamp and expiry."""
+    """Format a version's dot, value, timestamp and expiry."""
     value = "deleted" if version.is_tombstone else brief_value(version.value)
     expires = f" until {version.expires_ms}" if version.expires_ms else ""
     how = " explicitly" if version.is_explicit else ""
@@ -210,14 +211,14 @@ def brief_version(version: Version) -> str:
 
 
 def brief_value(value: bytes | None) -> str:
-    """Return a value, or its beginning."""
+    """Format a value, truncating a long one."""
     if value is None:
         return "nothing"
     return repr(value) if len(value) <= 24 else f"{value[:20]!r}... ({len(value):,} bytes)"
 
 
 def brief_dot(dot: Dot) -> str:
-    """Return a dot with the first digits of its actor."""
+    """Format a dot, abbreviating its actor to the last four hex digits."""
     return f"{dot.actor:016x}"[-4:] + f":{dot.counter}"
 
 
@@ -234,7 +235,7 @@ def brief_key(key: StorageKey) -> str:
 
 
 def brief_values(values: Iterable[bytes | None]) -> str:
-    """Return several values."""
+    """Format several values."""
     return ", ".join(map(brief_value, values))
 
 

@@ -1,4 +1,4 @@
-"""Members agree on changes of the topology over links that lose and delay, while some die."""
+"""Consensus on topology changes, with lossy and slow links and failing nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def epochs(cluster: Cluster) -> set[int]:
     return {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity}
 
 
-def test_a_change_that_one_node_is_asked_for_reaches_all(seed: int) -> None:
+def test_topology_change_proposed_at_one_node_reaches_all(seed: int) -> None:
     cluster = cluster_of(seed)
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(2 * S)
@@ -27,7 +27,7 @@ def test_a_change_that_one_node_is_asked_for_reaches_all(seed: int) -> None:
     assert epochs(cluster) == {2}
 
 
-def test_it_is_made_while_a_minority_is_dead_and_they_hear_of_it_when_they_return(
+def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
@@ -44,7 +44,9 @@ def test_it_is_made_while_a_minority_is_dead_and_they_hear_of_it_when_they_retur
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 3, 5, 8, 13])
-def test_who_asked_may_be_killed_at_any_moment_and_asks_again(seed: int, after_ms: int) -> None:
+def test_change_retried_after_its_proposer_is_killed_is_applied_once(
+    seed: int, after_ms: int
+) -> None:
     cluster = cluster_of(seed)
     cluster.change(1, b"id", CARTS)
     cluster.run(1_000 * after_ms)
@@ -57,7 +59,7 @@ def test_who_asked_may_be_killed_at_any_moment_and_asks_again(seed: int, after_m
     assert epochs(cluster) == {2}
 
 
-def test_a_minority_that_is_cut_off_changes_nothing(seed: int) -> None:
+def test_partitioned_minority_cannot_change_the_topology(seed: int) -> None:
     cluster = cluster_of(seed)
     for here in (1, 2):
         for there in (3, 4, 5):
@@ -70,7 +72,7 @@ def test_a_minority_that_is_cut_off_changes_nothing(seed: int) -> None:
     assert [each.fate for each in others] == [ProposalResult.MADE]
 
 
-def test_a_node_that_cannot_keep_what_was_decided_ends(
+def test_node_exits_if_it_cannot_sync_a_decided_topology(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = cluster_of(seed)
@@ -86,7 +88,7 @@ def test_a_node_that_cannot_keep_what_was_decided_ends(
     assert host.why_ended.startswith("StorageFenced")
 
 
-def test_a_node_that_lost_its_disk_votes_again_soon(seed: int) -> None:
+def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     cluster = cluster_of(seed)
     host = cluster.hosts[3]
     host.kill()
@@ -105,7 +107,7 @@ def test_a_node_that_lost_its_disk_votes_again_soon(seed: int) -> None:
     assert [each.fate for each in outcomes] == [ProposalResult.MADE]
 
 
-def test_a_keyspace_that_is_dropped_and_made_again_is_empty(seed: int) -> None:
+def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None:
     cluster = cluster_of(seed)
     for number, change in enumerate((CARTS, DropKeyspace("carts"), CARTS)):
         outcomes = cluster.change(1 + number, b"%d" % number, change)

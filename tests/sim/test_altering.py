@@ -1,5 +1,7 @@
-"""Keyspaces that get another n, r or w while clients read and write, and nodes die, lose disks or
-sleep through it: no acknowledged write is missed, and nothing that was deleted returns."""
+"""Changing a keyspace's n, r or w under load, while nodes die, lose disks or miss the change.
+
+No acknowledged write may be missed, and no deleted value may return.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ CANCEL = SteerTransfers(TransferAction.CANCEL)
 
 
 def filled(seed: int, *keyspaces: Keyspace, nodes: int = 5) -> Cluster:
-    """Return a cluster in which half of all keys were deleted and written again."""
+    """Return a cluster in which all keys were written and half of them then deleted."""
     cluster = Cluster(seed, nodes=nodes, keyspaces=keyspaces or (DEFAULT,))
     cluster.run(S // 10)
     client = Client(cluster, 0)
@@ -59,7 +61,7 @@ def is_settled(cluster: Cluster) -> bool:
 
 
 def use(cluster: Cluster, *, rounds: int = 60) -> None:
-    """Read, write and delete all the while, in all keyspaces; no operation fails."""
+    """Run random reads, writes and deletes in all keyspaces, and assert that none fails."""
     client, chance = Client(cluster, cluster.now_us), cluster.chance(f"use {cluster.now_us}")
     for _ in range(rounds):
         key, name = chance.choice(KEYS), chance.choice(cluster.keyspaces).name
@@ -74,7 +76,7 @@ def use(cluster: Cluster, *, rounds: int = 60) -> None:
 
 
 def settle(cluster: Cluster, *, is_used: bool = True) -> None:
-    """Let time pass until no keyspace is altered any more."""
+    """Run until no keyspace is being altered."""
     while is_used and not is_settled(cluster):
         use(cluster, rounds=10)
         assert cluster.now_us < 200 * S, cluster.topology.altering
@@ -86,7 +88,7 @@ def check_well(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_n_goes_up_and_down_while_clients_read_and_write(seed: int) -> None:
+def test_replication_factor_is_raised_and_lowered_under_load(seed: int) -> None:
     cluster = filled(seed)
     for n, quorum in ((5, 3), (2, 2), (4, 3)):
         alter(cluster, n=n)
@@ -99,8 +101,8 @@ def test_n_goes_up_and_down_while_clients_read_and_write(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_owners_of_one_keyspace_get_another_beside_it(seed: int) -> None:
-    """Their floors cover what they never held of it: taken for superseded, it would be lost."""
+def test_raising_n_copies_data_to_nodes_that_already_replicate_another_keyspace(seed: int) -> None:
+    """Their node clocks cover writes that they never stored, which must not pass as superseded."""
     cluster = filled(seed, DEFAULT, ONE)
     alter(cluster, "one", n=3)
     settle(cluster)
@@ -114,7 +116,7 @@ def test_owners_of_one_keyspace_get_another_beside_it(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_reads_of_one_see_what_was_written_to_two_while_an_owner_was_away(seed: int) -> None:
+def test_lowering_r_to_one_waits_for_a_replica_that_missed_writes(seed: int) -> None:
     cluster = filled(seed)
     cluster.hosts[2].kill()
     client = Client(cluster, 1)
@@ -132,7 +134,7 @@ def test_reads_of_one_see_what_was_written_to_two_while_an_owner_was_away(seed: 
 
 
 @pytest.mark.slow
-def test_a_new_owner_that_dies_or_loses_its_disk_goes_on(seed: int) -> None:
+def test_raising_n_completes_after_a_new_replica_is_killed_and_wiped(seed: int) -> None:
     cluster = filled(seed)
     alter(cluster, n=5)
     cluster.run(S // 2)
@@ -145,7 +147,7 @@ def test_a_new_owner_that_dies_or_loses_its_disk_goes_on(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_the_copies_that_go_may_be_the_last_where_an_owner_that_stays_lost_its_disk(
+def test_lowering_n_loses_nothing_when_a_remaining_replica_is_wiped(
     seed: int,
 ) -> None:
     cluster = filled(seed)
@@ -159,7 +161,7 @@ def test_the_copies_that_go_may_be_the_last_where_an_owner_that_stays_lost_its_d
 
 
 @pytest.mark.slow
-def test_a_change_that_is_cancelled_and_asked_for_again_leaves_nothing_old(seed: int) -> None:
+def test_cancelling_and_repeating_a_change_of_n_leaves_no_stale_data(seed: int) -> None:
     cluster = filled(seed, DEFAULT, ONE)
     for _ in range(3):
         alter(cluster, "one", n=3)
@@ -174,8 +176,8 @@ def test_a_change_that_is_cancelled_and_asked_for_again_leaves_nothing_old(seed:
 
 
 @pytest.mark.slow
-def test_two_nodes_go_on_without_the_third_that_is_lost(seed: int) -> None:
-    """Two copies are asked for once there are no more: whoever is lost is not waited for."""
+def test_two_nodes_keep_serving_and_lower_n_after_the_third_is_lost(seed: int) -> None:
+    """Lowering n to 2 when only two nodes remain does not wait for the lost node."""
     cluster = filled(seed, nodes=3)
     cluster.hosts[2].kill()
     change(cluster, RemoveNode("n2", lost=True))
@@ -189,7 +191,9 @@ def test_two_nodes_go_on_without_the_third_that_is_lost(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(3, 5), (5, 3)])
-def test_who_slept_through_all_of_it_comes_back_rightly(seed: int, before: int, after: int) -> None:
+def test_node_that_was_down_during_a_change_of_n_catches_up(
+    seed: int, before: int, after: int
+) -> None:
     quorum = before // 2 + 1
     cluster = filled(seed, replace(DEFAULT, n=before, r=quorum, w=quorum))
     alter(cluster, n=after)

@@ -1,7 +1,4 @@
-"""Exchanges, proving and reaping in whole clusters, told step by step.
-
-The numbers in comments are rows of the list of what goes wrong in stores of this kind.
-"""
+"""Step-by-step scenarios of anti-entropy, catching up and tombstone reaping in whole clusters."""
 
 from __future__ import annotations
 
@@ -20,12 +17,12 @@ STRICT = Keyspace(name="default", sloppy=False)
 SLOPPY = Keyspace(name="default", sloppy=True)
 SECOND_US = 1_000_000
 CONVERGE_US = 120 * SECOND_US
-"""What row 30 allows."""
+"""The time within which a wiped node must have caught up."""
 REAP_US = 100 * SECOND_US
 
 
 def converge(cluster: Cluster) -> None:
-    """Have all owners become equal, and see that nothing is mended any more after that."""
+    """Run until all replicas are equal, and check their hash trees."""
     cluster.run(CONVERGE_US, until=cluster.are_owners_equal)
     assert cluster.are_owners_equal(), f"seed {cluster.seed}: owners stay different"
     for host in cluster.hosts.values():
@@ -33,7 +30,7 @@ def converge(cluster: Cluster) -> None:
 
 
 def mended(cluster: Cluster) -> int:
-    """How many keys exchanges have mended so far."""
+    """Return the number of keys that anti-entropy has repaired so far."""
     lives = [host.life for host in cluster.hosts.values()]
     return sum(life.background.schedule.progress.mended for life in lives if life is not None)
 
@@ -48,7 +45,7 @@ def reader(cluster: Cluster, number: int) -> Client:
 
 
 def assert_gone(cluster: Cluster) -> None:
-    """Three reads, each at another owner."""
+    """Assert that a read through each replica finds no value."""
     for at, node in enumerate(cluster.owners(NAME)):
         read = reader(cluster, at).get(KEY, at=node)
         assert (read.outcome, read.value) == (OK, None), cluster.seed
@@ -58,15 +55,12 @@ def is_repair(message: PeerMessage) -> bool:
     return isinstance(message, ReplicaWrite) and message.kind is WriteKind.REPAIR
 
 
-# ---- what differs becomes equal -----------------------------------------------------------------
+# ---- convergence ---------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["value", "tombstone", "absent"])
-def test_replicas_that_differ_are_mended_and_then_repairs_fall_to_zero(
-    seed: int, what: str
-) -> None:
-    # Row 28.
+def test_differing_replicas_converge_and_then_repairs_fall_to_zero(seed: int, what: str) -> None:
     cluster = cluster_of(seed, keyspace=STRICT)
     a, _, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -95,8 +89,7 @@ def test_replicas_that_differ_are_mended_and_then_repairs_fall_to_zero(
 
 
 @pytest.mark.slow
-def test_under_load_nothing_is_repaired_and_nothing_is_deleted(seed: int) -> None:
-    # Row 29.
+def test_anti_entropy_under_load_repairs_and_deletes_nothing(seed: int) -> None:
     cluster = cluster_of(seed)
     clients = [Client(cluster, number) for number in range(4)]
     written: dict[bytes, bytes] = {}
@@ -116,8 +109,8 @@ def test_under_load_nothing_is_repaired_and_nothing_is_deleted(seed: int) -> Non
     assert mended(cluster) == 0
 
 
-def test_an_exchange_that_was_held_back_does_not_undo_what_came_later(seed: int) -> None:
-    # Row 17: merge, never set.
+def test_delayed_anti_entropy_repair_does_not_undo_a_newer_write(seed: int) -> None:
+    # A repair must be merged with the record, never overwrite it.
     cluster = cluster_of(seed, keyspace=STRICT)
     a, _, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -147,8 +140,7 @@ def test_an_exchange_that_was_held_back_does_not_undo_what_came_later(seed: int)
 
 
 @pytest.mark.slow
-def test_a_value_deleted_while_an_owner_was_away_is_gone_there_too_and_reaped(seed: int) -> None:
-    # Row 4.
+def test_value_deleted_while_a_replica_was_down_stays_deleted_and_is_reaped(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -158,7 +150,7 @@ def test_a_value_deleted_while_an_owner_was_away_is_gone_there_too_and_reaped(se
     cluster.run(2 * SECOND_US)
     assert client.delete(KEY, at=a).outcome == OK
     cluster.run(600 * SECOND_US)
-    assert held(cluster, a) != EMPTY  # not before the third owner knows
+    assert held(cluster, a) != EMPTY  # not reaped until the third replica has it
     cluster.hosts[c].start()
     converge(cluster)
     assert_gone(cluster)
@@ -170,8 +162,7 @@ def test_a_value_deleted_while_an_owner_was_away_is_gone_there_too_and_reaped(se
 
 
 @pytest.mark.slow
-def test_a_tombstone_that_a_fallback_brings_late_leaves_a_newer_value_alone(seed: int) -> None:
-    # Row 5.
+def test_late_hinted_tombstone_does_not_delete_a_newer_value(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=SLOPPY)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -195,7 +186,7 @@ def test_a_tombstone_that_a_fallback_brings_late_leaves_a_newer_value_alone(seed
 
 
 def cut_off_fallback(cluster: Cluster) -> NodeNumber:
-    """Have a fallback keep the value of KEY for an owner, and cut it off with that."""
+    """Store a hint for KEY on a fallback node, isolate that node, and return its number."""
     a, _, c = cluster.owners(NAME)
     cluster.isolate(c)
     cluster.run(2 * SECOND_US)
@@ -209,8 +200,7 @@ def cut_off_fallback(cluster: Cluster) -> NodeNumber:
 
 
 @pytest.mark.slow
-def test_a_hint_that_outlived_the_reaped_tombstone_brings_nothing_back(seed: int) -> None:
-    # Row 35: a cut-off fallback.
+def test_hint_that_outlived_the_reaped_tombstone_resurrects_nothing(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=SLOPPY)
     fallback = cut_off_fallback(cluster)
     a, _, _ = cluster.owners(NAME)
@@ -218,7 +208,7 @@ def test_a_hint_that_outlived_the_reaped_tombstone_brings_nothing_back(seed: int
     assert deleter.get(KEY, at=a).value == b"v"
     assert deleter.delete(KEY, at=a).outcome == OK
     cluster.run(REAP_US + CONVERGE_US, until=lambda: reaped_everywhere(cluster))
-    assert reaped_everywhere(cluster)  # all the same
+    assert reaped_everywhere(cluster)  # despite the undelivered hint
     assert cluster.hosts[fallback].life is not None
     cluster.heal()
     for _ in range(30):
@@ -230,8 +220,7 @@ def test_a_hint_that_outlived_the_reaped_tombstone_brings_nothing_back(seed: int
 
 
 @pytest.mark.slow
-def test_a_restored_backup_brings_nothing_back(seed: int) -> None:
-    # Row 35, and row 7 with its exchange.
+def test_restored_disk_image_does_not_resurrect_a_reaped_value(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -250,12 +239,12 @@ def test_a_restored_backup_brings_nothing_back(seed: int) -> None:
     assert Client(cluster, 3).put(KEY, b"new", at=c).outcome == OK
     cluster.hosts[b].kill()
     cluster.run(2 * SECOND_US)
-    assert reader(cluster, 4).get(KEY, at=a).value == b"new"  # proven: it counts
+    assert reader(cluster, 4).get(KEY, at=a).value == b"new"  # c is proven and counts towards r
 
 
 @pytest.mark.slow
-def test_a_client_with_an_old_context_brings_back_nothing_that_it_had_read(seed: int) -> None:
-    # Row 35: its own new value is all that there is afterwards.
+def test_put_with_an_old_context_does_not_resurrect_a_reaped_value(seed: int) -> None:
+    # Only the client's new value exists afterwards.
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     client, old = Client(cluster, 0), Client(cluster, 1)
@@ -274,8 +263,7 @@ def test_a_client_with_an_old_context_brings_back_nothing_that_it_had_read(seed:
 
 
 @pytest.mark.slow
-def test_a_wiped_node_does_not_count_until_it_is_proven_and_is_equal_in_time(seed: int) -> None:
-    # Row 30.
+def test_wiped_node_does_not_count_towards_r_until_it_has_caught_up(seed: int) -> None:
     cluster = cluster_of(seed)
     client = Client(cluster, 0)
     names = [b"k%d" % number for number in range(60)]
@@ -291,7 +279,7 @@ def test_a_wiped_node_does_not_count_until_it_is_proven_and_is_equal_in_time(see
     host = cluster.hosts[c].life
     assert host is not None
     partition = host.replica.trees.partition_of(NAME)
-    assert not host.replica.proving.is_proven(partition)  # b may have had what it acknowledged
+    assert not host.replica.proving.is_proven(partition)  # b may hold writes that c acknowledged
     assert reader(cluster, 0).get(KEY, at=a).outcome == FAILED
     cluster.hosts[b].start()
     began = cluster.now_us
@@ -304,10 +292,9 @@ def test_a_wiped_node_does_not_count_until_it_is_proven_and_is_equal_in_time(see
         assert reader(cluster, at).get(name, at=c).value == b"v " + name
 
 
-def test_power_lost_everywhere_loses_nothing_and_the_cluster_serves_without_help(
+def test_power_lost_everywhere_loses_no_write_and_needs_no_operator(
     seed: int,
 ) -> None:
-    # Row 34.
     keyspace = Keyspace(name="default", durability=Durability.FSYNC)
     cluster = cluster_of(seed, keyspace=keyspace)
     client = Client(cluster, 0)
@@ -316,7 +303,7 @@ def test_power_lost_everywhere_loses_nothing_and_the_cluster_serves_without_help
         assert client.put(name, b"v " + name).outcome == OK
     for host in cluster.hosts.values():
         host.kill(keeps=False)
-        host.doubt()  # as if nobody could tell what their logs had lost
+        host.doubt()  # as if it were unknown what their logs had lost
     for host in cluster.hosts.values():
         host.start()
     converge(cluster)

@@ -1,5 +1,8 @@
-"""Bugs in how members agree on a topology, each found by a short plan of its own: random ones would
-need thousands. What holds of the store as it is fails once the bug is planted."""
+"""Mutants of topology consensus, each with a short scenario that detects it.
+
+Random plans would need thousands of seeds. Each scenario passes on the unmodified store and fails
+with its mutant.
+"""
 
 from __future__ import annotations
 
@@ -110,12 +113,12 @@ def is_ahead(cluster: Cluster, host: Host) -> bool:
 
 
 class Case(NamedTuple):
-    """A bug, and what shows it."""
+    """A mutant and the scenario that detects it."""
 
     bug: Callable[[], Sequence[Place]]
     plan: Callable[[Cluster], None]
     breaks: str
-    """The invariant; empty: the plan's own claim."""
+    """The invariant that breaks, or "" if the scenario's own assertion fails."""
     nodes: int = 5
 
 
@@ -138,7 +141,7 @@ def linked(seed: int, nodes: int) -> Cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
-def test_a_bug_is_found_by_its_plan(case: Case, seed: int) -> None:
+def test_consensus_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
     case.plan(linked(seed, case.nodes))
     bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
     with planted(bug), pytest.raises(Broken if case.breaks else AssertionError) as found:

@@ -1,5 +1,7 @@
-"""Bugs in how keyspaces get another n, r or w, each found by a short plan of its own. What holds of
-the store as it is fails once the bug is planted."""
+"""Mutants of changing a keyspace's n, r or w, each with a short scenario that detects it.
+
+Each scenario passes on the unmodified store and fails with its mutant.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +135,7 @@ def an_owner_was_away_and_reads_ask_one(cluster: Cluster) -> None:
 
 def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
     fill(cluster)
-    behind = [node for node in cluster.owners(NAME) if node != 1][:2]  # node 1 takes the steps
+    behind = [node for node in cluster.owners(NAME) if node != 1][:2]  # node 1 drives the change
     others = [node for node in cluster.hosts if node not in behind]
     alter(cluster, n=5)
     until(cluster, TransferStage.HANDING_OVER)
@@ -149,7 +151,7 @@ def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
 
 
 def who_does_not_acknowledge_is_read(cluster: Cluster) -> None:
-    """While the keyspace fills two of five have a write; then three others are read."""
+    """While n rises to five, write with all but two replicas cut off."""
     fill(cluster)
     alter(cluster, n=5)
     assert cluster.topology.altering[0].stage is TransferStage.FILLING
@@ -193,7 +195,7 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
     alter(cluster, TWO.name, n=1)
     until(
         cluster, TransferStage.HANDING_OVER, TWO.name
-    )  # both are compared, and a write is for both
+    )  # both replicas are in sync, and writes still go to both
     with planted(Mutant("waits", "", lambda: [(host, "hear", put_aside)])):
         written = Client(cluster, 1).put(
             KEY, b"new", keyspace=TWO.name, at=stays, timeout_us=60 * S, wait=False
@@ -209,7 +211,7 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
 
 
 class Case(NamedTuple):
-    """A bug, and what shows it."""
+    """A mutant and the scenario that detects it."""
 
     bug: Callable[[], Sequence[Place]]
     plan: Callable[[Cluster], None]
@@ -228,7 +230,7 @@ CASES = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
-def test_a_bug_is_found_by_its_plan(case: Case, seed: int) -> None:
+def test_replication_change_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
     case.plan(linked(seed))
     bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
     with planted(bug), pytest.raises(Broken) as found:

@@ -1,5 +1,8 @@
-"""Bugs in how copies move, each found by a short plan of its own: random ones would need thousands.
-What holds of the store as it is fails once the bug is planted."""
+"""Mutants of rebalancing, each with a short scenario that detects it.
+
+Random plans would need thousands of seeds. Each scenario passes on the unmodified store and fails
+with its mutant.
+"""
 
 from __future__ import annotations
 
@@ -113,8 +116,7 @@ def transfer(cluster: Cluster) -> Transfer | None:
 
 
 def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
-    """Have an owner of the key be drained, and wait until another node has just been proven in its
-    place; return both."""
+    """Drain a replica of the key until its replacement is just proven, and return both nodes."""
     partition, (*_, leaving) = cluster.partition_of(NAME), cluster.owners(NAME)
     assert Client(cluster, 0).put(KEY, b"old").outcome == OK
     cluster.change(leaving, b"drained", SetNode(f"n{leaving}", weight=0))
@@ -163,7 +165,7 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
 
 
 def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
-    """The first owner is the only one of a keyspace with one copy."""
+    """The first replica is the only one for a keyspace with n = 1."""
     keys = [b"%d" % number for number in range(40)]
     for key in keys:
         assert Client(cluster, 0).put(key, b"v", keyspace=ONE.name).outcome == OK
@@ -192,16 +194,19 @@ def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
         cluster.network.link(leaving, node).holds = lambda told: type(told) in BRING_RECORDS
     writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
     assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
-    cluster.run(S // 10)  # all hear of it
+    cluster.run(S // 10)  # all nodes learn the new topology
     for node in others:
-        cluster.network.release(leaving, node)  # too late to be taken
+        cluster.network.release(leaving, node)  # too late to be accepted
     end_well(cluster, [("default", KEY)])
     assert Client(cluster, 2).get(KEY).value == b"new"
 
 
 def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
-    """Two of three owners have voted for the older value. One of them is mended last, so that
-    nobody else knows its vote; it leaves, and nobody writes."""
+    """Drain the only replica that knows of its own vote, without concurrent writes.
+
+    Two of three replicas voted for the older value. One of them is repaired last, so that no other
+    node has its vote.
+    """
     cluster, (a, leaving, c) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
     for source, target in ((a, c), (c, a), (a, leaving)):
         (held,) = cluster.hosts[source].engine.multi_get(Family.RECORDS, [NAME])
@@ -211,13 +216,13 @@ def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
     cluster.heal()
     knows = [node for node, held in states_of(cluster, NAME) if leaving in counted_votes(held)]
     assert knows == [leaving]
-    for node in cluster.hosts:  # others answer sooner
+    for node in cluster.hosts:  # so that the other replicas respond first
         cluster.network.link(leaving, node).delay_us = (20_000, 30_000)
     check_drain(cluster, leaving, [("default", KEY)])
 
 
 class Case(NamedTuple):
-    """A bug, and what shows it."""
+    """A mutant and the scenario that detects it."""
 
     bug: Callable[[], Sequence[Place]]
     plan: Callable[[Cluster], None]
@@ -245,7 +250,7 @@ CASES = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
-def test_a_bug_is_found_by_its_plan(case: Case, seed: int) -> None:
+def test_rebalancing_mutant_is_detected_by_its_scenario(case: Case, seed: int) -> None:
     case.plan(linked(seed))
     bug = Mutant(case.bug.__name__, case.bug.__doc__ or "", case.bug)
     with planted(bug), pytest.raises(Broken) as found:

@@ -1,4 +1,4 @@
-"""Puts that come together, in whole clusters: plans whose clients put several keys at a time."""
+"""Batched puts and gets in whole clusters: random plans whose clients use several keys per call."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def _with_others(item: Operation) -> Operation:
 
 @pytest.fixture(autouse=True)
 def together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients put and get several keys wherever they would one."""
+    """Replace every single-key put and get in a plan with a multi-key one."""
     monkeypatch.setitem(workloads.KINDS, "put", _put_together)
     monkeypatch.setitem(workloads.KINDS, "get", _get_together)
     monkeypatch.setitem(workloads.KINDS, "put_over", _put_together)
 
 
 @pytest.mark.slow
-def test_nothing_is_lost_of_what_is_put_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batched_puts_lose_no_acknowledged_write(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = sizes_of_bundles(monkeypatch)
     verdict = run(generate(15))
     assert verdict.violation is None, verdict.violation
@@ -48,14 +48,14 @@ def test_nothing_is_lost_of_what_is_put_together(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 4])
-def test_reads_that_come_together_are_no_older_than_what_was_acknowledged(number: int) -> None:
+def test_batched_reads_see_all_acknowledged_writes(number: int) -> None:
     plan = generate(number)
     plan = dataclasses.replace(plan, knobs=plan.knobs | {"world digests": 1})
     verdict = run(plan)
     assert verdict.violation is None, verdict.violation
 
 
-def test_a_bundle_that_is_ok_before_w_owners_have_it_is_found(
+def test_checker_detects_a_batch_acknowledged_by_fewer_than_w_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(PutBatch, "is_held", property(lambda self: len(self.acked) > 0))

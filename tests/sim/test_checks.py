@@ -1,7 +1,7 @@
-"""Each invariant's check fires on a planted violation, by its own name.
+"""Each invariant's check detects a planted violation and reports it under the right name.
 
-What is planted is told to the watch of a cluster that is sound otherwise (tests/sim/staged.py): a
-store that is about to hold something, a message, an answer, what a client heard.
+The violations are made-up events (a storage write, a message, a response, a client result) that are
+fed to the checker of an otherwise correct cluster (tests/sim/staged.py).
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def a_hint_counts_in_a_strict_keyspace(world: World) -> None:
 
 
 def an_owner_and_its_stand_in_count_as_two(world: World) -> None:
-    world.writes("a1")  # also at the third owner, by luck
+    world.writes("a1")  # the third replica happens to have it too
     first, second, _ = world.owners
     stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
     for target, slot in ((second, 0), (stand_in, second)):
@@ -283,7 +283,7 @@ def a_replaced_version_is_alive(world: World) -> None:
 
 
 def what_is_left_goes_by_the_order_of_repair(world: World) -> None:
-    """Two owners hold other bytes under one dot: whichever came first stays."""
+    """Two replicas hold different values under one dot, so whichever is merged first stays."""
     holds_unseen(world, *(record(version("a1", value, key=NAME)) for value in (b"x", b"y")))
     check_phase(world.cluster)
 
@@ -331,7 +331,7 @@ def a_queue_is_too_long_after_a_turn(world: World) -> None:
     life = world.cluster.hosts[1].life
     assert life is not None
     life.replica.conflicts.bytes = life.limits.conflict_log_bytes + 1
-    world.cluster.run(400_000)  # less than passes between two looks at everything
+    world.cluster.run(400_000)  # shorter than the interval of the periodic check
 
 
 def a_gate_lets_too_many_in(world: World) -> None:
@@ -422,7 +422,7 @@ PLANTED: tuple[tuple[Plant, str], ...] = (
 
 
 def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
-    """Have the trees of these nodes show a record that no store has."""
+    """Add a record that no store has to these nodes' hash trees."""
     for node in nodes:
         life = world.cluster.hosts[node].life
         assert life is not None
@@ -431,13 +431,17 @@ def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("plant", "name"), PLANTED, ids=lambda each: getattr(each, "__name__", ""))
-def test_what_is_planted_is_found_by_its_name(plant: Plant, name: str, seed: int) -> None:
+def test_planted_violation_is_reported_under_its_invariant_name(
+    plant: Plant, name: str, seed: int
+) -> None:
     with pytest.raises(Broken) as found:
         plant(World(seed))
     assert found.value.invariant == name, str(found.value)
     assert str(seed) in str(found.value)
 
 
-def test_owners_that_differ_are_told_with_the_story_of_the_first_key_that_does(seed: int) -> None:
+def test_report_of_differing_replicas_has_the_event_log_of_the_first_differing_key(
+    seed: int,
+) -> None:
     with pytest.raises(Broken, match=r"8-core-is-equal: .*\nstory of b'k' of .*\n.* store "):
         the_core_differs(World(seed))

@@ -1,4 +1,4 @@
-"""The simulated client: the real engine meets nodes that die, stall and are cut off."""
+"""The real client engine against simulated nodes that die, stall or are cut off."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster_of(seed: int) -> Cluster:
     return cluster
 
 
-def test_what_a_killed_node_owed_is_asked_elsewhere_at_once(seed: int) -> None:
+def test_request_pending_on_a_killed_node_is_retried_elsewhere(seed: int) -> None:
     cluster = cluster_of(seed)
     a = cluster.owners(NAME)[0]
     client = Client(cluster, 0)
@@ -41,7 +41,7 @@ def test_what_a_killed_node_owed_is_asked_elsewhere_at_once(seed: int) -> None:
     assert Client(cluster, 1).get(KEY).value == b"v"
 
 
-def test_a_node_that_says_nothing_is_given_up_and_its_late_answer_counts_for_nothing(
+def test_put_fails_over_from_a_paused_node_whose_late_response_is_harmless(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
@@ -58,14 +58,14 @@ def test_a_node_that_says_nothing_is_given_up_and_its_late_answer_counts_for_not
     assert client.get(KEY, at=a).value == b"v"
 
 
-def test_a_client_that_reaches_no_node_knows_that_nothing_was_applied(seed: int) -> None:
+def test_put_that_reaches_no_node_is_reported_as_not_applied(seed: int) -> None:
     cluster = cluster_of(seed)
     for host in cluster.hosts.values():
         host.kill()
     assert Client(cluster, 0).put(KEY, b"v").outcome == NOT_APPLIED
 
 
-def test_what_is_stuck_in_a_cut_connection_is_uncertain_and_may_come_through_later(
+def test_put_stuck_in_a_cut_connection_is_uncertain_and_may_apply_later(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
@@ -80,7 +80,7 @@ def test_what_is_stuck_in_a_cut_connection_is_uncertain_and_may_come_through_lat
     assert client.get(KEY).value in (b"v", None)
 
 
-def test_an_operation_ends_by_its_deadline_though_every_node_stands_still(
+def test_get_ends_by_its_deadline_when_every_node_is_paused(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
@@ -92,7 +92,7 @@ def test_an_operation_ends_by_its_deadline_though_every_node_stands_still(
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_a_session_waits_for_no_half_that_only_another_session_of_its_client_has_seen(
+def test_session_does_not_wait_for_a_partitioned_write_that_only_another_session_saw(
     seed: int, *, is_shared: bool
 ) -> None:
     cluster = sloppy_cluster_of(seed)
@@ -112,12 +112,12 @@ def test_a_session_waits_for_no_half_that_only_another_session_of_its_client_has
     cluster.run(1_000_000, until=lambda: write.outcome is not None and read.outcome is not None)
     assert (write.outcome, read.outcome, read.value) == (OK, OK, b"there")
     client.engine.session = ada
-    client.seen.clear()  # it is of all that use the client, and reads are held to it
+    client.seen.clear()  # shared by all sessions of the client, and checked on reads
     again = client.get(KEY, timeout_us=1_000_000)
     assert again.outcome == (FAILED if is_shared else OK)
 
 
-def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(
+def test_overflowed_session_may_read_a_value_that_it_had_replaced(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = sloppy_cluster_of(seed)
@@ -141,16 +141,16 @@ def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(
 
 
 @pytest.mark.slow
-def test_what_was_reaped_is_not_missed_where_an_owner_has_lost_its_floors(seed: int) -> None:
+def test_session_can_read_a_reaped_key_while_a_replica_has_lost_its_node_clock(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0, bounds=replace(BOUNDS, session_keys=1))
     assert client.put(KEY, b"v", at=a, w=3).outcome == OK
     assert client.delete(KEY, at=a).outcome == OK
-    assert client.put(b"another", b"v").outcome == OK  # the session keeps a watermark of the first
+    assert client.put(b"another", b"v").outcome == OK  # reduces the first key to a watermark
     assert cluster.run(REAP_US + CONVERGE_US, until=lambda: reaped_everywhere(cluster))
     assert Client(cluster, 1).put(KEY, b"new", at=b, w=3).outcome == OK
-    assert client.get(KEY, at=a).value == b"new"  # and has now been shown that it is covered
+    assert client.get(KEY, at=a).value == b"new"  # this verifies the watermark
     cluster.hosts[c].stop()
     cluster.hosts[c].disk.damage = ("log: its end is lost",)
     cluster.hosts[c].start()

@@ -1,7 +1,6 @@
-"""Whole clusters: the driver's own laws, and failures told step by step.
+"""Step-by-step failure scenarios in whole clusters, and helpers that other test files share.
 
-The numbers in comments are rows of the list of what goes wrong in stores of this kind; what needs
-hints or anti-entropy is not here yet.
+Hints and anti-entropy have their own files, test_hints.py and test_anti_entropy.py.
 """
 
 from __future__ import annotations
@@ -37,20 +36,20 @@ SIBLINGS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
 
 
 QUIET = Limits(exchange_interval_ms=86_400_000)
-"""Owners that compare nothing in the background: what a test holds back stays so."""
+"""Limits that effectively disable anti-entropy, so that a stale replica stays stale."""
 
 
 def cluster_of(
     seed: int, *, keyspace: Keyspace | None = None, limits: Limits | None = None
 ) -> Cluster:
-    """Return five nodes that have heard of each other."""
+    """Return a cluster of five linked nodes."""
     cluster = Cluster(seed, keyspace=keyspace, limits=limits)
     cluster.run(10_000)
     return cluster
 
 
 def relink(cluster: Cluster) -> None:
-    """Heal, which breaks connections, and wait until all living nodes are linked again."""
+    """Restore all links, which resets their connections, and wait until running nodes relink."""
     cluster.heal()
     cluster.run(10_000)
     lives = [host.life for host in cluster.hosts.values() if host.life is not None]
@@ -61,7 +60,7 @@ def relink(cluster: Cluster) -> None:
 
 
 def held(cluster: Cluster, node: NodeNumber, key: StorageKey = NAME) -> Record:
-    """Return what a node's store holds."""
+    """Return a node's stored record of a key."""
     (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [key])
     assert data is None or isinstance(data, bytes)
     return decode(key, data) if data else EMPTY
@@ -77,7 +76,7 @@ def corrupt(cluster: Cluster, node: NodeNumber, key: StorageKey = NAME) -> None:
 
 
 def holds(cluster: Cluster, node: NodeNumber, value: bytes) -> bool:
-    """Say whether a node's disk holds this value, soundly."""
+    """Return whether a node's record of KEY contains this value."""
     (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [NAME])
     return isinstance(data, bytes) and value in [v.value for v in decode(NAME, data).versions]
 
@@ -93,7 +92,7 @@ def is_repair(message: PeerMessage) -> bool:
 # --- the driver ---------------------------------------------------------------------------------
 
 
-def test_a_violation_tells_the_seed_and_the_keys_story(seed: int) -> None:
+def test_violation_report_has_the_seed_and_the_event_log_of_the_key(seed: int) -> None:
     cluster = cluster_of(seed)
     Client(cluster, 0).put(KEY, b"v")
     with pytest.raises(AssertionError, match=rf"(?s)seed {seed}: a claim.*put b'v' plainly.*holds"):
@@ -104,7 +103,7 @@ def test_a_violation_tells_the_seed_and_the_keys_story(seed: int) -> None:
 
 
 def conflicted(seed: int, *, limits: Limits | None = None) -> tuple[Cluster, list[NodeNumber]]:
-    """Return a cluster where A is on two owners and B, concurrent, on the third alone."""
+    """Return a cluster with A on two replicas and a concurrent B only on the third."""
     cluster = cluster_of(seed, limits=limits)
     a, b, c = cluster.owners(NAME)
     for other in (a, b):
@@ -125,10 +124,10 @@ def conflicted(seed: int, *, limits: Limits | None = None) -> tuple[Cluster, lis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))), ids=str)
-def test_a_conflict_has_one_answer_before_during_and_after_repair_in_every_order(
+def test_conflict_has_one_answer_before_during_and_after_repair_in_every_order(
     seed: int, order: tuple[int, ...]
 ) -> None:
-    # Row 2; invariant 7. (The loser stays listed as an open conflict: nothing settles yet.)
+    # The losing sibling stays listed as an open conflict, because it is not resolved yet.
     cluster, owners = conflicted(seed)
     assert [values(held(cluster, node)) for node in owners] == [[b"A"], [b"A"], [b"B"]]
     reader = Client(cluster, 0)
@@ -140,8 +139,7 @@ def test_a_conflict_has_one_answer_before_during_and_after_repair_in_every_order
         assert entry == b""
 
 
-def test_a_write_that_one_owner_took_is_never_followed_by_an_older_read(seed: int) -> None:
-    # Row 18.
+def test_write_on_one_replica_once_read_is_never_followed_by_an_older_read(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     writer = Client(cluster, 0)
@@ -158,8 +156,7 @@ def test_a_write_that_one_owner_took_is_never_followed_by_an_older_read(seed: in
     assert Client(cluster, 2).get(KEY, at=b).value == b"new"
 
 
-def test_a_read_repair_that_was_held_back_does_not_undo_what_came_later(seed: int) -> None:
-    # Row 17.
+def test_delayed_read_repair_does_not_undo_a_newer_write(seed: int) -> None:
     cluster = cluster_of(seed, limits=QUIET)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -181,8 +178,7 @@ def test_a_read_repair_that_was_held_back_does_not_undo_what_came_later(seed: in
 
 
 @pytest.mark.slow
-def test_a_value_deleted_while_an_owner_was_away_never_comes_back(seed: int) -> None:
-    # Row 4, the part without anti-entropy; invariant 2.
+def test_value_deleted_while_a_replica_was_down_is_never_read_again(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -199,8 +195,7 @@ def test_a_value_deleted_while_an_owner_was_away_never_comes_back(seed: int) -> 
     assert Client(cluster, 1).get(KEY, r=3).value is None
 
 
-def test_a_stale_writer_after_a_delete_does_not_revive_what_was_deleted(seed: int) -> None:
-    # Row 5, the part without hints.
+def test_put_with_a_stale_context_does_not_resurrect_a_deleted_value(seed: int) -> None:
     cluster = cluster_of(seed)
     client, stale = Client(cluster, 0), Client(cluster, 1)
     client.put(KEY, b"v1")
@@ -213,8 +208,10 @@ def test_a_stale_writer_after_a_delete_does_not_revive_what_was_deleted(seed: in
 # --- actors and disks -----------------------------------------------------------------------------
 
 
-def test_a_wiped_coordinator_issues_no_dot_twice_and_counts_once_it_is_proven(seed: int) -> None:
-    # Rows 6 and 30: no dot names two payloads (invariant 3), and an empty store says nothing.
+def test_wiped_coordinator_issues_no_dot_twice_and_counts_towards_r_once_caught_up(
+    seed: int,
+) -> None:
+    # The checker verifies that no dot is reused and that the empty store is not trusted.
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -236,8 +233,7 @@ def test_a_wiped_coordinator_issues_no_dot_twice_and_counts_once_it_is_proven(se
     assert Client(cluster, 3).get(KEY, at=a).value == b"4"
 
 
-def test_a_restored_old_image_issues_no_dot_twice_and_shows_nothing_old(seed: int) -> None:
-    # Row 7, without the exchange.
+def test_restored_old_image_reuses_no_dot_and_serves_no_stale_value(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -255,8 +251,7 @@ def test_a_restored_old_image_issues_no_dot_twice_and_shows_nothing_old(seed: in
     assert Client(cluster, 2).get(KEY, at=b).value == b"3"
 
 
-def test_a_damaged_record_is_an_abstention_never_an_absence(seed: int) -> None:
-    # Row 8, reading.
+def test_replica_with_a_damaged_record_abstains_instead_of_reporting_absence(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     Client(cluster, 0).put(KEY, b"v")
@@ -275,10 +270,10 @@ def test_a_damaged_record_is_an_abstention_never_an_absence(seed: int) -> None:
 
 
 @pytest.mark.parametrize("unreadable", [False, True], ids=["damaged", "unreadable"])
-def test_a_write_through_a_record_that_cannot_be_read_goes_to_another_owner(
+def test_put_at_a_replica_that_cannot_read_its_record_goes_to_another_replica(
     seed: int, unreadable: bool
 ) -> None:
-    # Row 8, writing: merging with nothing would bury nothing, and lose what was there.
+    # Treating the record as empty would supersede nothing and lose its contents.
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -294,14 +289,16 @@ def test_a_write_through_a_record_that_cannot_be_read_goes_to_another_owner(
     (after,) = cluster.hosts[a].engine.multi_get(Family.RECORDS, [NAME])
     if unreadable:
         assert after == before
-    else:  # it was brought back, with the write or from before it
+    else:  # the record was repaired, with or without the new write
         cluster.run(1_000_000)
         assert holds(cluster, a, b"v2") or holds(cluster, a, b"v1")
     assert Client(cluster, 1).get(KEY, at=a).value == b"v2"
 
 
-def test_other_bytes_under_one_dot_are_overruled_by_those_that_most_owners_hold(seed: int) -> None:
-    # Invariant 3, broken by hand: a sound record with another value under the same dot.
+def test_replica_with_a_different_value_under_the_same_dot_is_outvoted_and_repaired(
+    seed: int,
+) -> None:
+    # Break 3-one-payload-a-dot on purpose: a valid record with another value under the same dot.
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     Client(cluster, 0).put(KEY, b"v")
@@ -323,8 +320,7 @@ def test_other_bytes_under_one_dot_are_overruled_by_those_that_most_owners_hold(
 
 
 @pytest.mark.slow
-def test_power_lost_everywhere_costs_nothing_that_was_acknowledged(rng: random.Random) -> None:
-    # Rows 31 and 34.
+def test_power_loss_on_all_nodes_loses_no_acknowledged_write(rng: random.Random) -> None:
     for _ in range(scaled(4, soak=200)):
         cluster = cluster_of(rng.getrandbits(32))
         clients = [Client(cluster, number) for number in range(3)]
@@ -341,10 +337,9 @@ def test_power_lost_everywhere_costs_nothing_that_was_acknowledged(rng: random.R
 
 
 @pytest.mark.parametrize("ahead_ms", [30_000, 288_000, 31_536_000_000, -31_536_000_000])
-def test_a_wrong_clock_breaks_no_causal_order_and_drags_no_other_along(
+def test_wrong_clock_breaks_no_causal_order_and_does_not_advance_other_clocks(
     seed: int, ahead_ms: int
 ) -> None:
-    # Row 3, the core's part.
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     cluster.hosts[a].set_clock(ahead_ms)
@@ -365,7 +360,7 @@ def test_a_wrong_clock_breaks_no_causal_order_and_drags_no_other_along(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [50_000, 300_000])
-def test_after_all_clocks_were_ahead_what_others_put_and_delete_is_so_for_everybody(
+def test_puts_and_deletes_win_over_future_timestamps_after_clocks_are_corrected(
     seed: int, ahead_ms: int
 ) -> None:
     cluster = cluster_of(seed)
@@ -386,7 +381,7 @@ def test_after_all_clocks_were_ahead_what_others_put_and_delete_is_so_for_everyb
 
 
 @pytest.mark.slow
-def test_a_client_that_heard_a_wrong_time_long_ago_ends_no_value_early(seed: int) -> None:
+def test_client_that_once_saw_a_future_time_does_not_make_values_expire_early(seed: int) -> None:
     cluster = cluster_of(seed)
     for host in cluster.hosts.values():
         host.set_clock(50_000)
@@ -404,8 +399,8 @@ def test_a_client_that_heard_a_wrong_time_long_ago_ends_no_value_early(seed: int
     assert new.get(KEY).value is None
 
 
-def test_clocks_that_differ_by_little_refuse_nothing_while_another_is_far_ahead(seed: int) -> None:
-    """What the one that is wrong says of the time would be the furthest that another allows."""
+def test_nodes_with_small_skew_reject_no_write_while_another_clock_is_far_ahead(seed: int) -> None:
+    """Adopting the wrong node's time would put a node at the limit of the allowed skew."""
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     for node, ahead_ms in ((a, 300_000), (b, 0), (c, -20)):
@@ -417,8 +412,7 @@ def test_clocks_that_differ_by_little_refuse_nothing_while_another_is_far_ahead(
         assert (write.outcome, write.attempts) == (OK, 1)
 
 
-def test_a_write_stamped_beyond_the_skew_is_refused_and_never_seen(seed: int) -> None:
-    # Invariant 6.
+def test_write_with_a_timestamp_beyond_max_skew_is_rejected_and_never_stored(seed: int) -> None:
     cluster = cluster_of(seed)
     client = Client(cluster, 0, lag_ms=-cluster.limits.max_skew_ms - 5_000)
     assert client.put(KEY, b"from the future").outcome == NOT_APPLIED
@@ -431,7 +425,6 @@ def test_a_write_stamped_beyond_the_skew_is_refused_and_never_seen(seed: int) ->
 
 @pytest.mark.slow
 def test_a_hundred_interleaved_writes_with_stale_contexts_leave_two_siblings(seed: int) -> None:
-    # Row 15.
     cluster = cluster_of(seed, keyspace=SIBLINGS)
     clients = Client(cluster, 0), Client(cluster, 1)
     reads = [client.get(KEY) for client in clients]
@@ -446,7 +439,6 @@ def test_a_hundred_interleaved_writes_with_stale_contexts_leave_two_siblings(see
 
 @pytest.mark.slow
 def test_two_hundred_blind_puts_leave_one_version_and_a_small_context(seed: int) -> None:
-    # Row 16.
     cluster = cluster_of(seed)
     for number in range(200):
         assert Client(cluster, number).put(KEY, b"%d" % number).outcome == OK
@@ -461,8 +453,9 @@ def test_two_hundred_blind_puts_leave_one_version_and_a_small_context(seed: int)
 # --- outcomes and stuck writes --------------------------------------------------------------------
 
 
-def test_a_write_with_one_acknowledgement_is_uncertain_and_masks_nothing(seed: int) -> None:
-    # Row 19.
+def test_write_with_one_acknowledgement_is_uncertain_and_hides_no_acknowledged_write(
+    seed: int,
+) -> None:
     cluster, (a, b, c) = conflicted(seed)
     assert values(held(cluster, c)) == [b"B"]
     assert Client(cluster, 0).get(KEY, at=a, r=3).value == b"A"
@@ -470,7 +463,6 @@ def test_a_write_with_one_acknowledgement_is_uncertain_and_masks_nothing(seed: i
 
 
 def test_a_put_stuck_in_a_stopped_coordinator_does_not_undo_a_newer_one(seed: int) -> None:
-    # Row 33.
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     for other in (b, c):
@@ -491,7 +483,7 @@ def test_a_put_stuck_in_a_stopped_coordinator_does_not_undo_a_newer_one(seed: in
 
 @pytest.mark.parametrize("restamps_retries", [False, True])
 def test_a_retry_never_brings_back_a_deleted_value(seed: int, restamps_retries: bool) -> None:
-    # The first attempt was seen and deleted while its acknowledgements were held up.
+    # The first attempt is read and deleted while its acknowledgements are held back.
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     for other in (b, c):
@@ -509,7 +501,7 @@ def test_a_retry_never_brings_back_a_deleted_value(seed: int, restamps_retries: 
     assert Client(cluster, 2).get(KEY, at=c, r=3).value is None
 
 
-def test_too_few_owners_is_not_applied_at_once(seed: int) -> None:
+def test_put_with_too_few_reachable_replicas_fails_at_once_as_not_applied(seed: int) -> None:
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     cluster.isolate(a)
@@ -526,7 +518,7 @@ def test_too_few_owners_is_not_applied_at_once(seed: int) -> None:
     assert set(cores(cluster, NAME).values()) == {b""}
 
 
-def test_a_message_from_an_unknown_record_format_changes_nothing(seed: int) -> None:
+def test_replica_write_in_an_unknown_record_format_changes_nothing(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     Client(cluster, 0).put(KEY, b"v")
@@ -542,11 +534,11 @@ def test_a_message_from_an_unknown_record_format_changes_nothing(seed: int) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crashes_at_ms", [0, 1, 2, 3, 5, 8])
-def test_what_a_put_superseded_elsewhere_stays_so_though_its_coordinator_crashes(
+def test_value_superseded_on_another_replica_stays_so_after_the_coordinator_crashes(
     seed: int, crashes_at_ms: int
 ) -> None:
-    # The coordinator learned of the old write from an acknowledgement, and must not answer before
-    # it has stored that: it crashes, and then the owner that knew goes down.
+    # The coordinator learns of the old write from an acknowledgement, and must store that before it
+    # responds. Here it crashes, and then the replica that knew of the old write goes down.
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     cluster.isolate(a)
@@ -565,7 +557,7 @@ def test_what_a_put_superseded_elsewhere_stays_so_though_its_coordinator_crashes
     assert Client(cluster, 2).get(KEY, at=c).value == b"new"
 
 
-def test_a_put_over_a_stamp_that_nobody_may_have_now_is_ok_also_where_it_was_missed(
+def test_put_replaces_a_far_future_timestamp_even_via_a_replica_that_missed_it(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed, limits=QUIET)

@@ -1,4 +1,4 @@
-"""The command: what it prints, what it exits with, and how it refuses."""
+"""The `python -m tests.sim` command: its output, exit codes and usage errors."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.sim.run import Verdict, Violation
 
 ROOT = Path(__file__).resolve().parents[2]
 SEED = 4
-"""Its plan is short."""
+"""A seed with a short plan."""
 
 
 @pytest.mark.slow
-def test_one_seed_ends_with_its_trace_and_its_plan_replays_with_the_same(
+def test_run_prints_its_trace_digest_and_replaying_its_plan_prints_the_same(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "plan.json"
@@ -53,7 +53,7 @@ def test_the_use_of_each_excuse_is_printed(
     )
 
 
-def test_a_violation_exits_1_and_says_how_to_shrink_it(
+def test_violation_exits_1_and_prints_the_shrink_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     verdict = Verdict(SEED, Violation("2-deleted-stays-deleted", "its story"), digest="ab")
@@ -64,7 +64,7 @@ def test_a_violation_exits_1_and_says_how_to_shrink_it(
     assert f"shrink: python -m tests.sim --seed {SEED} --keep o1,f0 --shrink" in told
 
 
-def test_what_is_asked_for_holds_for_one_seed_and_for_many(
+def test_plan_options_apply_to_both_seed_and_seeds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plans: list[Plan] = []
@@ -83,7 +83,7 @@ def test_what_is_asked_for_holds_for_one_seed_and_for_many(
     assert plans == 2 * [generate(2, nodes=5, rate=20, is_usual=True)]
 
 
-def test_many_seeds_end_with_their_sum_and_name_those_that_broke_something(
+def test_run_of_many_seeds_prints_totals_and_the_failing_seeds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(plan: Plan) -> Verdict:
@@ -98,8 +98,8 @@ def test_many_seeds_end_with_their_sum_and_name_those_that_broke_something(
 
 
 @pytest.mark.slow
-def test_processes_that_begin_anew_run_seeds_as_forks_do() -> None:
-    # As Python 3.14 has it; a package's `__main__` is not imported there.
+def test_jobs_option_works_with_the_spawn_start_method() -> None:
+    # As with Python 3.14's default, workers do not import the package's `__main__`.
     words = (
         "import multiprocessing, runpy, sys; multiprocessing.set_start_method('spawn');"
         f"sys.argv = ['', '--seeds', '{SEED}-{SEED}', '--jobs', '2'];"
@@ -114,7 +114,7 @@ def test_processes_that_begin_anew_run_seeds_as_forks_do() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("lasts_us", "runs"), [(1_800_000_000, 3), (0, 100)])
-def test_seeds_are_run_until_so_many_simulated_hours_are_over_or_enough_was_found(
+def test_hours_option_runs_until_the_virtual_time_or_violation_limit_is_reached(
     lasts_us: int, runs: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     seeds: list[int] = []
@@ -149,7 +149,7 @@ def test_seeds_are_run_until_so_many_simulated_hours_are_over_or_enough_was_foun
         (["--minutes", "1", "--keep", "o1"], "only of one plan"),
     ],
 )
-def test_a_wrong_argument_is_refused_in_one_line(
+def test_invalid_argument_exits_2_with_a_one_line_error(
     words: list[str], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_:
@@ -160,7 +160,7 @@ def test_a_wrong_argument_is_refused_in_one_line(
     assert len(said.splitlines()) == 1
 
 
-def test_a_file_that_is_no_plan_is_refused(
+def test_replay_rejects_a_file_that_is_not_a_valid_plan(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "plan.json"

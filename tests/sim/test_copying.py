@@ -1,4 +1,4 @@
-"""Partitions that a node lacks come as whole records, slice by slice, while clients write."""
+"""Streaming of whole records, slice by slice, to a node that lacks a partition, under load."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ KEYS = [b"%d" % number for number in range(240)]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slice_", [512, 16])
-def test_a_wiped_node_is_filled_while_clients_write(
+def test_wiped_node_is_refilled_by_streaming_while_clients_write(
     seed: int, slice_: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(world, "PARTITIONS", 2)  # of many records each
+    monkeypatch.setattr(world, "PARTITIONS", 2)  # so that each has many records
     monkeypatch.setattr(slices, "SLICE", slice_)
     cluster = Cluster(seed)
     cluster.run(10_000)
@@ -44,10 +44,10 @@ def test_a_wiped_node_is_filled_while_clients_write(
 
 
 @pytest.mark.slow
-def test_who_copies_from_those_that_serve_clients_takes_its_time(
+def test_streaming_is_throttled_when_the_source_nodes_serve_clients(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Though nobody asks it anything, and nobody writes: a node joins while others are read."""
+    """The joining node throttles even though it gets no requests itself and nobody writes."""
     paced: list[bool] = []
     limit = StreamReceiver.limit
 

@@ -1,4 +1,4 @@
-"""Counters in whole clusters, through the faults of random plans and through cuts of one's own."""
+"""Counters in whole clusters, with concurrent increments, network partitions and lost disks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIVE_S = 5_000_000
 
 
 def counted(world: Cluster, clients: list[Client], times: int) -> Counters:
-    """Have clients count in one key, some of them at a time."""
+    """Increment one key `times` times from several clients, partly concurrently."""
     counters = Counters(world)
     for number in range(times):
         counters.add(clients[number % len(clients)], "default", "#k", timeout_us=FIVE_S)
@@ -25,7 +25,7 @@ def counted(world: Cluster, clients: list[Client], times: int) -> Counters:
     return counters
 
 
-def test_increments_at_all_nodes_at_a_time_each_count_once() -> None:
+def test_concurrent_increments_at_different_nodes_each_count_once() -> None:
     world = Cluster(3, nodes=5)
     clients = [Client(world, number) for number in range(4)]
     for client, node in zip(clients, world.hosts, strict=False):
@@ -36,7 +36,7 @@ def test_increments_at_all_nodes_at_a_time_each_count_once() -> None:
     assert {each.outcome for each in counters.added["default", "#k"]} == {OK}
 
 
-def test_both_halves_of_a_cut_count_and_each_increment_counts_once() -> None:
+def test_increments_on_both_sides_of_a_network_partition_each_count_once() -> None:
     sloppy = Keyspace(name="default", sloppy=True)
     world = Cluster(4, nodes=5, keyspaces=[sloppy])
     clients = [Client(world, number) for number in range(2)]
@@ -66,7 +66,7 @@ def test_both_halves_of_a_cut_count_and_each_increment_counts_once() -> None:
 
 
 @pytest.mark.parametrize("value", [b"0", None])
-def test_a_put_and_a_delete_take_away_what_was_counted_and_nothing_after(
+def test_put_or_delete_resets_a_counter_and_keeps_later_increments(
     value: bytes | None,
 ) -> None:
     world = Cluster(5, nodes=5)
@@ -81,10 +81,10 @@ def test_a_put_and_a_delete_take_away_what_was_counted_and_nothing_after(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_doubt", [True, False])
-def test_an_answer_may_lack_what_an_owner_lost_with_its_disk_and_nothing_else(
+def test_increment_result_may_miss_an_earlier_one_only_if_a_replica_is_unproven(
     is_in_doubt: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of two that took the first increment one is away, and the other takes the second, too."""
+    """Of the two replicas with the first increment, one is isolated and the other is wiped."""
     world = Cluster(6, nodes=5)
     a, b, c = world.owners(storage_key("default", b"#k"))
     world.isolate(c)
@@ -95,7 +95,7 @@ def test_an_answer_may_lack_what_an_owner_lost_with_its_disk_and_nothing_else(
     world.hosts[b].wipe()
     world.heal()
     world.isolate(a)
-    if not is_in_doubt:  # as if it had forgotten without saying so
+    if not is_in_doubt:  # as if it had lost data without becoming unproven
         monkeypatch.setattr(world.watch, "_note_doubts", lambda life: None)
     world.hosts[b].start()
     world.run(FIVE_S)
@@ -110,7 +110,7 @@ def test_an_answer_may_lack_what_an_owner_lost_with_its_disk_and_nothing_else(
     assert [each.outcome for each in counters.added["default", "#k"]] == [OK, OK]
 
 
-def test_an_increment_that_counts_and_was_called_not_applied_is_found() -> None:
+def test_checker_detects_a_counted_increment_that_was_reported_as_not_applied() -> None:
     world = Cluster(3, nodes=5)
     counters = counted(world, [Client(world, 1)], 3)
     world.run(FIVE_S)

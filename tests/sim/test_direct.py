@@ -1,4 +1,4 @@
-"""Reads in one hop, step by step: what r owners tell alike is the answer, and nothing else is."""
+"""Direct (one-hop) reads: the client accepts a value only if r replicas return the same digest."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.sim.cluster import Cluster
 KEY = b"k"
 NAME = encode_key("default", KEY)
 QUIET = Limits(exchange_interval_ms=86_400_000)
-"""Owners that compare nothing in the background: what a test holds back stays so."""
+"""Limits that effectively disable anti-entropy, so that a stale replica stays stale."""
 
 
 def cluster_of(seed: int, **settings: object) -> Cluster:
-    """Return five nodes that have heard of each other, and tell digests."""
+    """Return a cluster of five linked nodes that support digest requests."""
     cluster = Cluster(seed, limits=QUIET, **settings)  # type: ignore[arg-type]
     cluster.tells_digests = True
     cluster.run(10_000)
@@ -28,19 +28,19 @@ def cluster_of(seed: int, **settings: object) -> Cluster:
 
 
 def client_of(cluster: Cluster) -> Client:
-    """Return a client that all nodes have greeted."""
+    """Return a client that has received every node's first frame."""
     client = Client(cluster, 0)
     cluster.run(10_000)
     return client
 
 
 def direct(client: Client) -> int:
-    """Return how many reads no node has coordinated."""
+    """Return the number of the client's reads that completed without a coordinator."""
     return client.engine.metrics.direct
 
 
 def stale_at(cluster: Cluster, node: NodeNumber) -> Client:
-    """Return a client that has put a value which one owner has not heard of."""
+    """Return a client that has written a value which replica `node` has not received."""
     owners = cluster.owners(NAME)
     for other in owners:
         cluster.network.link(other, node).holds = lambda one: isinstance(one, ReplicaWrite)
@@ -52,7 +52,7 @@ def stale_at(cluster: Cluster, node: NodeNumber) -> Client:
     return client
 
 
-def test_a_value_and_an_absence_are_read_in_one_hop(seed: int) -> None:
+def test_present_and_absent_keys_are_read_in_one_hop(seed: int) -> None:
     client = client_of(cluster_of(seed))
     assert client.put(KEY, b"v", w=3).outcome == OK
     assert client.get(KEY).value == b"v"
@@ -62,7 +62,9 @@ def test_a_value_and_an_absence_are_read_in_one_hop(seed: int) -> None:
     assert client.get(KEY).value is None
 
 
-def test_a_stale_owner_has_the_read_coordinated_and_is_mended(seed: int) -> None:
+def test_digest_mismatch_falls_back_to_a_coordinated_read_that_repairs_the_replica(
+    seed: int,
+) -> None:
     cluster = cluster_of(seed)
     first, second, _ = cluster.owners(NAME)
     client = stale_at(cluster, second)
@@ -73,8 +75,10 @@ def test_a_stale_owner_has_the_read_coordinated_and_is_mended(seed: int) -> None
 
 
 def read_together(seed: int) -> tuple[list[Read], int]:
-    """Read many keys at once, led by one of their owners, which lacks the newest value of the last;
-    return how many were read in one hop, too."""
+    """Read many keys in one batch through a replica that is stale for the last key.
+
+    Returns the reads and the number of them that took one hop.
+    """
     cluster = cluster_of(seed)
     _, second, _ = cluster.owners(NAME)
     stale_at(cluster, second)
@@ -91,13 +95,13 @@ def read_together(seed: int) -> tuple[list[Read], int]:
     return reads, direct(client)
 
 
-def test_keys_of_a_batch_are_read_together_and_one_that_differs_by_itself(seed: int) -> None:
+def test_batch_is_read_in_one_hop_except_for_the_key_whose_digests_differ(seed: int) -> None:
     reads, in_one_hop = read_together(seed)
     assert reads[-1].value == b"new"
     assert in_one_hop == len(reads) - 1
 
 
-def test_a_batch_whose_owners_are_not_compared_is_found(
+def test_checker_detects_a_batch_read_that_skips_the_digest_comparison(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(DigestMatch, "may_take", lambda *_: True)
@@ -105,7 +109,7 @@ def test_a_batch_whose_owners_are_not_compared_is_found(
         read_together(seed)
 
 
-def test_an_owner_in_doubt_vouches_for_nothing(seed: int) -> None:
+def test_unproven_replica_does_not_count_towards_a_direct_read(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
     assert client.put(KEY, b"v", w=3).outcome == OK
@@ -114,14 +118,14 @@ def test_an_owner_in_doubt_vouches_for_nothing(seed: int) -> None:
     cluster.hosts[second].doubt()
     cluster.hosts[second].start()
     cluster.run(100_000, until=lambda: cluster.is_linked(first, second))
-    for other in (first, third):  # it hears of nothing that would end its doubt
+    for other in (first, third):  # so that it cannot catch up
         cluster.cut(other, second)
     Client(cluster, 1)
     other = client_of(cluster)
     assert (other.get(KEY, at=first).value, direct(other)) == (b"v", 0)
 
 
-def test_another_owner_tells_in_the_place_of_one_that_is_silent(seed: int) -> None:
+def test_direct_read_uses_another_replica_when_one_does_not_respond(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
     assert client.put(KEY, b"v", w=3).outcome == OK
@@ -133,19 +137,21 @@ def test_another_owner_tells_in_the_place_of_one_that_is_silent(seed: int) -> No
     assert direct(client) == 1
 
 
-def test_two_owners_are_not_taken_for_three(seed: int) -> None:
+def test_direct_read_with_r_3_is_not_satisfied_by_two_replicas(seed: int) -> None:
     cluster = cluster_of(seed)
     client = client_of(cluster)
     assert client.put(KEY, b"v", w=3).outcome == OK
     first, _, third = cluster.owners(NAME)
     client.cut(third)
-    for _ in range(8):  # in some of them the value comes last
+    for _ in range(8):  # in some of these the value arrives last
         assert client.get(KEY, at=first, r=3).value == b"v"
         cluster.run(200_000)
     assert direct(client) == 0
 
 
-def test_a_session_reads_what_it_has_seen_or_has_it_found(seed: int) -> None:
+def test_read_is_coordinated_when_agreeing_replicas_lack_the_write_of_its_session(
+    seed: int,
+) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", n=3, r=2, w=1, sloppy=False))
     first, second, third = cluster.owners(NAME)
     client = client_of(cluster)
@@ -156,7 +162,7 @@ def test_a_session_reads_what_it_has_seen_or_has_it_found(seed: int) -> None:
     assert direct(client) == 0
 
 
-def test_nodes_that_tell_no_digests_are_asked_as_before(seed: int) -> None:
+def test_reads_are_coordinated_when_nodes_do_not_support_digests(seed: int) -> None:
     cluster = Cluster(seed)
     client = client_of(cluster)
     assert client.put(KEY, b"v").outcome == OK

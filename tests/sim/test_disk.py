@@ -1,4 +1,4 @@
-"""The simulated disk keeps the laws of an engine, and loses only what a disk may lose."""
+"""The simulated disk follows the storage engine's contract and loses only what a real disk can."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def last(disk: Disk) -> int:
     return int(value)
 
 
-def test_a_crash_keeps_all_that_was_synced_and_a_prefix_or_tells_of_damage(
+def test_crash_keeps_synced_writes_and_either_a_prefix_of_the_rest_or_reports_damage(
     rng: random.Random,
 ) -> None:
     kept = set()
@@ -55,7 +55,7 @@ def test_a_crash_keeps_all_that_was_synced_and_a_prefix_or_tells_of_damage(
     assert kept == {"none", "some", "all", "a later log"}
 
 
-def test_a_gap_in_what_was_not_synced_is_told_as_damage(rng: random.Random) -> None:
+def test_gap_in_the_unsynced_log_is_reported_as_damage(rng: random.Random) -> None:
     told = 0
     for _ in range(100):
         disk = Disk()
@@ -67,7 +67,7 @@ def test_a_gap_in_what_was_not_synced_is_told_as_damage(rng: random.Random) -> N
     assert told > 10
 
 
-def test_a_flush_covers_what_was_written_before_it_began(rng: random.Random) -> None:
+def test_flush_syncs_only_the_writes_made_before_it_began(rng: random.Random) -> None:
     disk = Disk()
     put(disk, 0)
     mark = disk.written
@@ -77,7 +77,7 @@ def test_a_flush_covers_what_was_written_before_it_began(rng: random.Random) -> 
     assert found(disk) == [0]
 
 
-def test_a_range_is_lost_and_kept_with_its_write(rng: random.Random) -> None:
+def test_range_delete_survives_a_crash_only_if_it_was_synced(rng: random.Random) -> None:
     for keeps in (False, True):
         disk = Disk()
         put(disk, 1)
@@ -92,7 +92,7 @@ def test_a_range_is_lost_and_kept_with_its_write(rng: random.Random) -> None:
         assert found(disk) == ([] if keeps else [1])
 
 
-def test_a_flip_in_the_log_is_found_at_the_next_opening_and_told(rng: random.Random) -> None:
+def test_bit_flip_in_the_log_is_reported_at_the_next_open(rng: random.Random) -> None:
     disk = Disk()
     for number in range(50):
         put(disk, number)
@@ -110,7 +110,7 @@ def test_a_flip_in_the_log_is_found_at_the_next_opening_and_told(rng: random.Ran
     assert len(found(disk)) < 50
 
 
-def test_a_flip_in_the_tables_is_a_failure_and_never_an_absence(rng: random.Random) -> None:
+def test_bit_flip_in_the_tables_causes_a_read_failure_not_an_absent_key(rng: random.Random) -> None:
     for _ in range(50):
         disk = Disk()
         for number in range(50):
@@ -124,7 +124,7 @@ def test_a_flip_in_the_tables_is_a_failure_and_never_an_absence(rng: random.Rand
             disk.scan(Family.META, b"", None, 1_000)
 
 
-def test_what_is_written_again_can_be_read_again() -> None:
+def test_unreadable_key_is_readable_after_it_is_rewritten() -> None:
     disk = Disk()
     put(disk, 1)
     disk.unreadable(Family.META, b"0001")
@@ -133,7 +133,7 @@ def test_what_is_written_again_can_be_read_again() -> None:
     assert disk.multi_get(Family.META, [b"0001"]) == [b"v" * 10]
 
 
-def test_after_a_failed_sync_nothing_is_taken_until_it_is_opened_anew() -> None:
+def test_disk_rejects_writes_after_a_failed_sync_until_it_is_reopened() -> None:
     disk = Disk()
     put(disk, 1)
     disk.fails_next_sync = True
@@ -145,7 +145,7 @@ def test_after_a_failed_sync_nothing_is_taken_until_it_is_opened_anew() -> None:
     disk.flush()
 
 
-def test_an_image_is_what_was_there_then(rng: random.Random) -> None:
+def test_restoring_an_image_discards_later_writes(rng: random.Random) -> None:
     disk = Disk()
     put(disk, 1)
     image = disk.image()
@@ -156,7 +156,7 @@ def test_an_image_is_what_was_there_then(rng: random.Random) -> None:
     assert found(disk) == [1]
 
 
-def test_a_rebuild_keeps_what_reads_and_says_so() -> None:
+def test_rebuild_keeps_the_readable_keys_and_reports_damage() -> None:
     disk = Disk()
     for number in range(10):
         put(disk, number)

@@ -1,7 +1,6 @@
-"""A keyspace is made, used, dropped and made again, whoever is away: nothing of one life is left in
-the next one, nor on any disk.
+"""Dropping and recreating a keyspace while nodes are down or cut off.
 
-The numbers in comments are rows of the list of what goes wrong in stores of this kind.
+No data of the old generation may be readable in the new one or remain on any disk.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ def change(cluster: Cluster, node: int, what: Change) -> None:
     outcomes = cluster.change(node, b"%d" % cluster.now_us, what)
     assert cluster.run(5 * S, until=lambda: bool(outcomes))
     assert outcomes[0].fate is ProposalResult.MADE
-    cluster.run(S // 2)  # until others have heard of it, too
+    cluster.run(S // 2)  # until the other nodes have the new topology
 
 
 def use(cluster: Cluster, *, callers: int = 4, count: int = 30) -> None:
@@ -52,14 +51,14 @@ def entries(cluster: Cluster, family: Family) -> int:
 
 
 def go_on(cluster: Cluster) -> None:
-    """Drop and make it again while an owner is dead, one is cut off, and hints are under way."""
+    """Drop and recreate the keyspace with one node dead, one isolated, and hints pending."""
     change(cluster, 1, MADE)
     use(cluster)
     cluster.hosts[3].kill()
     use(cluster)
     assert entries(cluster, Family.HINTS)
     cluster.isolate(5)
-    use(cluster)  # also at the one that will not hear of the drop
+    use(cluster)  # also at the node that will miss the drop
     change(cluster, 2, DROPPED)
     change(cluster, 1, MADE)
     use(cluster)
@@ -69,13 +68,13 @@ def go_on(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_nothing_of_one_life_is_read_or_left_in_the_next(seed: int) -> None:
+def test_recreated_keyspace_neither_returns_nor_keeps_data_of_the_dropped_one(seed: int) -> None:
     cluster = cluster_of(seed)
     go_on(cluster)
     assert cluster.passing.reads > 20
     end_well(cluster, [("default", b"k")])
     assert remains(cluster) == ""
-    assert entries(cluster, Family.RECORDS)  # of the present life
+    assert entries(cluster, Family.RECORDS)  # of the current generation
     assert all(
         host.life is not None and host.life.background.cleanup.next_wake() is None
         for host in cluster.hosts.values()
@@ -83,7 +82,9 @@ def test_nothing_of_one_life_is_read_or_left_in_the_next(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_hears_of_another_n_only_with_the_drop_keeps_true_trees(seed: int) -> None:
+def test_hash_trees_stay_correct_on_a_node_that_learns_of_an_alter_and_a_drop_at_once(
+    seed: int,
+) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, CreateKeyspace(EXTRA, {"n": 2}))
     use(cluster)
@@ -97,7 +98,7 @@ def test_a_node_that_hears_of_another_n_only_with_the_drop_keeps_true_trees(seed
 
 
 @pytest.mark.slow
-def test_what_a_crash_interrupts_is_cleaned_by_the_next_life(seed: int) -> None:
+def test_cleanup_of_a_dropped_keyspace_resumes_after_a_crash(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)
     use(cluster)
@@ -111,7 +112,7 @@ def test_what_a_crash_interrupts_is_cleaned_by_the_next_life(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_lives_that_are_not_told_apart_are_found_out(seed: int) -> None:
+def test_checker_detects_data_of_a_dropped_keyspace_in_the_recreated_one(seed: int) -> None:
     with planted(MUTANTS["a dropped keyspace's records under the new one"]):
         cluster = cluster_of(seed)
         for what in (MADE, DROPPED, MADE):
@@ -123,7 +124,7 @@ def test_lives_that_are_not_told_apart_are_found_out(seed: int) -> None:
             cluster.run(5 * S)
 
 
-def test_an_acknowledgement_before_the_sync_is_found_in_a_keyspace_created_at_run_time() -> None:
+def test_checker_detects_an_ack_before_the_sync_in_a_keyspace_created_at_run_time() -> None:
     with planted(MUTANTS["acknowledged before it is durable"]):
         cluster = cluster_of(1)
         change(cluster, 1, MADE)
@@ -132,7 +133,7 @@ def test_an_acknowledgement_before_the_sync_is_found_in_a_keyspace_created_at_ru
 
 
 @pytest.mark.parametrize("is_sloppy", [False, True])
-def test_a_lost_write_is_found_in_a_keyspace_created_at_run_time(is_sloppy: bool) -> None:
+def test_checker_detects_a_lost_write_in_a_keyspace_created_at_run_time(is_sloppy: bool) -> None:
     cluster = cluster_of(1)
     change(cluster, 1, CreateKeyspace(EXTRA, {"sloppy": is_sloppy}))
     cluster.passing.use(12, puts=1)
@@ -151,7 +152,7 @@ def test_a_lost_write_is_found_in_a_keyspace_created_at_run_time(is_sloppy: bool
         cluster.passing.read_all()
 
 
-def test_a_node_that_stores_what_it_knows_to_be_dropped_is_found_out(seed: int) -> None:
+def test_checker_detects_a_node_that_stores_a_record_of_a_dropped_keyspace(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)
     life = cluster.topology.keyspace(EXTRA).life
@@ -160,7 +161,7 @@ def test_a_node_that_stores_what_it_knows_to_be_dropped_is_found_out(seed: int) 
         cluster.passing.on_stored(1, encode_key(EXTRA, b"k", life=life))
 
 
-def test_a_session_that_is_refused_for_its_context_is_found_out(seed: int) -> None:
+def test_checker_detects_a_valid_session_context_rejected_as_forged(seed: int) -> None:
     refused = kv_pb2.Failure(code=ErrorCode.INVALID_REQUEST, message="a forged context")
     answer = kv_pb2.PipelineResponse(failures=[refused])
     session = _Caller(cluster_of(seed), 1, 0, 0)

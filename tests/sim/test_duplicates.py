@@ -1,4 +1,4 @@
-"""Attempts of one write in whole clusters: what replaced one of them replaced them all."""
+"""Duplicates of a retried write in whole clusters: replacing one attempt replaces all of them."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ SIBLINGS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
 
 
 def tried_twice(seed: int) -> tuple[Cluster, list[int]]:
-    """Return a cluster with a put that is stuck at an owner from which nothing comes, and that was
-    acknowledged through another."""
+    """Return a cluster with a put that is stuck at one replica and was retried via another."""
     cluster = cluster_of(seed, keyspace=SIBLINGS)
     a, b, c = cluster.owners(NAME)
     for other in (b, c):
@@ -38,11 +37,11 @@ def release(cluster: Cluster, a: int, *others: int) -> None:
     cluster.run(1_000_000)
 
 
-def test_an_attempt_that_was_stuck_does_not_come_back_beside_what_replaced_the_other(
+def test_stuck_attempt_does_not_return_as_a_sibling_after_its_retry_was_replaced(
     seed: int,
 ) -> None:
     cluster, (a, b, c) = tried_twice(seed)
-    cluster.run(1_000_000)  # until nobody asks it
+    cluster.run(1_000_000)  # until the stuck node is considered down
     editor = Client(cluster, 1)
     seen = editor.get(KEY, at=b)
     assert seen.values == {b"old"}
@@ -53,7 +52,7 @@ def test_an_attempt_that_was_stuck_does_not_come_back_beside_what_replaced_the_o
         assert Client(cluster, 10 + node).get(KEY, at=node, r=3).values == {b"new"}
 
 
-def test_both_attempts_are_one_value_until_then(seed: int) -> None:
+def test_two_attempts_of_one_put_are_read_as_one_value(seed: int) -> None:
     cluster, (a, b, c) = tried_twice(seed)
     release(cluster, a, b, c)
     assert Client(cluster, 1).get(KEY, at=a, r=3).values == {b"old"}
@@ -61,7 +60,7 @@ def test_both_attempts_are_one_value_until_then(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("us", [10_000_000, 600_000_000])
-def test_a_client_that_is_put_back_to_a_snapshot_loses_no_put(seed: int, us: int) -> None:
+def test_client_restored_from_a_memory_snapshot_loses_no_put(seed: int, us: int) -> None:
     cluster = cluster_of(seed)
     client = Client(cluster, 0)
     assert client.put(KEY, b"before").outcome == OK
@@ -75,18 +74,18 @@ def test_a_client_that_is_put_back_to_a_snapshot_loses_no_put(seed: int, us: int
         for name, value in was.items():
             setattr(it, name, value)
     away_s = client.now_s - then_s
-    clock._slept_s = lambda: -away_s  # its monotonic clock goes on from where it was, too
+    clock._slept_s = lambda: -away_s  # its monotonic clock is rolled back too
     for number in range(3):
         assert client.put(KEY, b"after %d" % number).outcome == OK
         assert Client(cluster, 1 + number).get(KEY).value == b"after %d" % number
 
 
 @pytest.mark.parametrize("rewrites", [1, 9])
-def test_a_session_that_rewrites_its_key_is_never_given_an_attempt_that_was_stuck(
+def test_session_that_rewrites_its_key_never_reads_its_own_stuck_attempt(
     seed: int, rewrites: int
 ) -> None:
-    # Two owners took the first attempt, on the other side of a partition, and voted for it. The
-    # session goes on with one owner and stand-ins, whose hints have no votes.
+    # Two replicas on the other side of a network partition accepted the first attempt and voted for
+    # it. The session continues with one replica and fallback nodes, whose hints have no votes.
     cluster = sloppy_cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     for ours in cluster.hosts:
@@ -104,7 +103,7 @@ def test_a_session_that_rewrites_its_key_is_never_given_an_attempt_that_was_stuc
     assert (first.outcome, first.attempts) == (OK, 2)
     for number in range(rewrites):
         assert session.put(KEY, b"new %d" % number, at=a).outcome == OK
-    for other in (b, c):  # and not yet to the stand-ins, which have hints for them
+    for other in (b, c):  # not yet to the fallbacks that hold their hints
         cluster.mend(a, other)
         session.mend(other)
     cluster.run(1_000_000)

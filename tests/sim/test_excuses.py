@@ -1,4 +1,4 @@
-"""Where each excuse of the checker ends, and sound histories that need no excuse."""
+"""The limits of each of the checker's excuses, and correct histories that need no excuse."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ from tests.sim.story import Broken
 from tests.unit.core.builders import record, stamp, tombstone, version, write_id
 
 
-def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: int) -> None:
-    """One owner saw a write superseded, of which two others hold an attempt each."""
+def test_duplicate_of_a_superseded_write_may_survive_until_replicas_merge_again(seed: int) -> None:
+    """One replica saw a write superseded, and each of the other two holds an attempt of it."""
     world = World(seed)
     heir, one, duplicate = (
         version(name, key=NAME, is_explicit=True, write_id=write_id(write))
@@ -59,7 +59,7 @@ def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "lacks"), [(1, 0), (1, 1), (2, 1), (2, 2), (3, 0)])
-def test_only_owners_of_a_keyspace_with_fewer_copies_may_lack_the_floor_of_a_reaped_delete(
+def test_only_replicas_of_a_keyspace_with_lower_n_may_lack_the_floor_of_a_reaped_delete(
     seed: int, n: int, lacks: int
 ) -> None:
     world = World(seed)
@@ -80,7 +80,7 @@ def test_only_owners_of_a_keyspace_with_fewer_copies_may_lack_the_floor_of_a_rea
         assert world.watch.excuses.used == {Excuse.MIXED_REPLICATION: 1}
 
 
-def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -> None:
+def test_node_clock_reset_is_no_excuse_once_the_floors_are_restored(seed: int) -> None:
     world = World(seed)
     node, partition = world.owners[0], world.cluster.partition_of(NAME)
     life = world.cluster.hosts[node].life
@@ -97,7 +97,7 @@ def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -
     assert not has_seen(node, NAME, ctx("b1"))
 
 
-def test_a_damaged_record_excuses_its_own_leaf_of_a_tree_and_no_other(seed: int) -> None:
+def test_damaged_record_excuses_only_its_own_hash_tree_leaf(seed: int) -> None:
     world = World(seed)
     assert Client(world.cluster, 1).put(b"k", b"v", w=3).outcome == OK
     host = world.cluster.hosts[world.owners[0]]
@@ -111,7 +111,7 @@ def test_a_damaged_record_excuses_its_own_leaf_of_a_tree_and_no_other(seed: int)
         host.check_trees()
 
 
-def test_what_was_reaped_counts_as_unknown_only_once_no_owner_has_its_floors(seed: int) -> None:
+def test_reaped_delete_counts_as_forgotten_only_when_no_replica_has_its_floors(seed: int) -> None:
     world = World(seed)
     steps, partition = world.watch.steps, world.cluster.partition_of(NAME)
     raise_floors(world, "a1")
@@ -121,13 +121,13 @@ def test_what_was_reaped_counts_as_unknown_only_once_no_owner_has_its_floors(see
     for node in dropping:
         world.cluster.hosts[node].life.replica.floors.drop(partition)
         steps.on_begun(node)
-    assert steps.unknown == {}  # it may come back
+    assert steps.unknown == {}  # the dead node may return
     world.watch.on_gone(last)
     assert steps.unknown == {NAME: ctx("a1")}
 
 
-def test_a_hint_may_go_once_any_flush_has_synced_what_w_owners_hold(seed: int) -> None:
-    """Not only one that a turn asked for: where a topology is kept, all of the log is synced."""
+def test_hint_may_be_deleted_once_w_replicas_have_synced_the_write_by_any_flush(seed: int) -> None:
+    """The flush need not come from a turn: storing a topology also syncs the whole log."""
     world = World(seed)
     away, *others = world.owners
     stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
@@ -138,8 +138,10 @@ def test_a_hint_may_go_once_any_flush_has_synced_what_w_owners_hold(seed: int) -
     world.hints(stand_in, away, None)
 
 
-def test_an_ok_is_judged_by_the_owners_that_its_coordinator_knew(seed: int) -> None:
-    """It is on its way to another node, whose client it is for, as that one hears of a new row."""
+def test_acknowledgement_is_checked_against_the_replicas_that_its_coordinator_knew(
+    seed: int,
+) -> None:
+    """The forwarding node learns of a new preference list while the `ok` is in flight to it."""
     world = World(seed)
     cluster, topology = world.cluster, world.cluster.topology
     others = [node for node in cluster.hosts if node not in world.owners]
@@ -156,7 +158,7 @@ def test_an_ok_is_judged_by_the_owners_that_its_coordinator_knew(seed: int) -> N
     assert cluster.run(50_000, until=lambda: write.outcome == OK)
 
 
-def test_a_sound_history_breaks_nothing(seed: int) -> None:
+def test_correct_history_breaks_no_invariant(seed: int) -> None:
     world = World(seed)
     world.writes("a1")
     world.reads(b"a1", seen=ctx("a1"))
@@ -169,7 +171,9 @@ def test_a_sound_history_breaks_nothing(seed: int) -> None:
     check_phase(world.cluster)
 
 
-def test_a_loser_that_was_logged_may_give_way_to_a_write_of_the_same_millisecond(seed: int) -> None:
+def test_already_logged_sibling_may_be_evicted_by_a_write_in_the_same_millisecond(
+    seed: int,
+) -> None:
     world = World(seed)
     lost, won, new = (
         version(name, ms=ms, key=NAME, is_explicit=True)
@@ -184,7 +188,7 @@ def test_a_loser_that_was_logged_may_give_way_to_a_write_of_the_same_millisecond
 
 
 @pytest.mark.parametrize(("plain_ms", "is_sound"), [(3, True), (1, False)])
-def test_a_put_that_is_crowded_out_in_its_own_turn_has_replaced_what_is_older(
+def test_plain_put_evicted_in_its_own_turn_still_supersedes_older_versions(
     seed: int, plain_ms: int, is_sound: bool
 ) -> None:
     world = World(seed)
@@ -275,7 +279,7 @@ def test_a_write_counts_as_using_a_fallback_only_if_its_quorum_needed_one():
     assert not client.put(b"k", b"3").used_fallback
 
 
-def test_an_older_value_may_survive_only_a_put_that_was_replaced_on_fallbacks():
+def test_older_value_may_survive_a_put_only_if_that_put_was_replaced_on_fallbacks():
     world = World(1, SLOPPY)
     world.writes("a1")
     plain = world.writes("b1", ms=1, at=())
@@ -302,7 +306,7 @@ def test_an_older_value_may_survive_only_a_put_that_was_replaced_on_fallbacks():
         (False, True, False, False),
     ],
 )
-def test_a_put_that_was_replaced_on_fallbacks_may_miss_an_explicit_one_of_its_session(
+def test_put_replaced_on_fallbacks_may_miss_an_explicit_put_of_its_own_session(
     used_fallback, is_explicit, is_named, is_excused
 ):
     world, found = World(1, SLOPPY), "5-session-reads-its-own"
@@ -319,7 +323,7 @@ def test_a_put_that_was_replaced_on_fallbacks_may_miss_an_explicit_one_of_its_se
 
 
 @pytest.mark.parametrize(("put_ms", "is_excused"), [(1, True), (3, False)])
-def test_a_put_that_met_a_newer_rival_may_lose_only_to_a_newer_timestamp(put_ms, is_excused):
+def test_put_with_a_concurrent_version_may_lose_only_to_a_newer_timestamp(put_ms, is_excused):
     world = World(1)
     world.writes("a1", ms=2)
     world.writes("b1", ms=put_ms, at=()).may_lose = True
@@ -337,7 +341,7 @@ def test_a_put_that_met_a_newer_rival_may_lose_only_to_a_newer_timestamp(put_ms,
         (True, False, 3, False),
     ],
 )
-def test_a_replaced_write_may_return_only_as_an_unmet_duplicate_that_no_version_remembers(
+def test_replaced_write_may_return_only_as_a_late_duplicate_that_no_version_remembers(
     is_retried, is_met, others, is_excused
 ):
     world = World(1)
@@ -377,7 +381,7 @@ def lose_power_everywhere(world):
     world.cluster.run(5_000_000)
 
 
-def test_periodic_durability_excuses_only_the_writes_that_a_crash_took():
+def test_periodic_durability_excuses_only_the_writes_lost_in_a_crash():
     world = World(1, replace(STRICT, durability=Durability.PERIODIC))
     client, reader = Client(world.cluster, 1), Client(world.cluster, 2)
     client.put(b"k", b"synced", w=3)
@@ -396,7 +400,7 @@ def test_periodic_durability_excuses_only_the_writes_that_a_crash_took():
         world.reads(b"synced", seen=reader.seen[NAME])
 
 
-def test_losing_every_disk_excuses_only_the_writes_from_before():
+def test_losing_every_disk_excuses_only_the_writes_before_the_loss():
     world = World(1)
     world.watch.is_unsafe = True
     world.writes("a1", at=())
@@ -454,7 +458,7 @@ def test_a_session_that_overflows_is_excused_only_for_the_keys_it_no_longer_trac
     for key in keys:
         client.put(key, b"1")
     assert client.session.forgotten
-    client.learn(NAME, ctx("a9"))  # which no read will cover
+    client.learn(NAME, ctx("a9"))  # a context that no read will cover
     client.get(keys[0])
     assert world.watch.excuses.used == {Excuse.SESSION_OVERFLOW: 1}
     client.put(b"tracked", b"1")
@@ -532,7 +536,7 @@ def test_a_hint_may_not_be_deleted_because_its_replica_is_dead():
 
 
 @pytest.mark.parametrize("has_sibling", [False, True])
-def test_a_touched_value_may_be_missing_only_if_it_had_expired_beside_a_sibling(has_sibling):
+def test_touched_value_may_be_missing_only_if_it_had_expired_and_had_a_sibling(has_sibling):
     world = World(1)
     now_ms = world.cluster.wall_ms
     if has_sibling:
@@ -548,7 +552,7 @@ def test_a_touched_value_may_be_missing_only_if_it_had_expired_beside_a_sibling(
     assert world.watch.excuses.used[Excuse.TOUCH_MISSES_SIBLING] == has_sibling
 
 
-def test_siblings_are_all_told_of(seed: int) -> None:
+def test_checker_detects_a_read_that_omits_a_sibling(seed: int) -> None:
     world = World(seed, SIBLINGS)
     world.writes("a1", is_explicit=True)
     rival = version("b1", key=NAME, is_explicit=True)
@@ -566,11 +570,11 @@ def test_siblings_are_all_told_of(seed: int) -> None:
         world.reads(b"b1", seen=both.context)
 
 
-def test_what_went_with_its_whole_partition_has_not_vanished() -> None:
+def test_record_removed_with_its_whole_partition_does_not_count_as_vanished() -> None:
     world = World(1)
     world.writes("a1")
     node = next(node for node in world.cluster.hosts if node not in world.owners)
-    world.holds(node, record(version("a1", key=NAME)))  # as a former owner does
+    world.holds(node, record(version("a1", key=NAME)))  # as a former replica would
     batch = WriteBatch()
     batch.delete_range(Family.RECORDS, b"", None)
     state = record(version("b1", key=NAME))
@@ -579,7 +583,7 @@ def test_what_went_with_its_whole_partition_has_not_vanished() -> None:
     assert world.watch.stores.held[node, Family.RECORDS, NAME].record == state
 
 
-def test_what_its_own_turn_replaced_is_as_durable_as_what_replaced_it(seed: int) -> None:
+def test_write_replaced_within_its_turn_counts_as_durable_once_its_successor_is(seed: int) -> None:
     world = World(seed)
     world.writes("a1", at=(), outcome="uncertain")
     first, second, _ = world.owners
@@ -593,7 +597,7 @@ def test_what_its_own_turn_replaced_is_as_durable_as_what_replaced_it(seed: int)
     world.is_shown(b"a1", ctx("a1"))
 
 
-def test_a_copy_may_go_whose_write_others_have_by_another_attempt(seed: int) -> None:
+def test_former_replica_may_drop_a_write_that_others_hold_as_another_attempt(seed: int) -> None:
     world = World(seed)
     world.writes("a1")
     retry = version("a1", key=NAME)._replace(dot=Dot(7, 1))
@@ -605,7 +609,7 @@ def test_a_copy_may_go_whose_write_others_have_by_another_attempt(seed: int) -> 
         world.watch.steps.on_given_up(guest, NAME, record(version("b1", ms=1, key=NAME)))
 
 
-def test_what_was_replaced_by_a_write_that_was_replaced_before_they_met_has_not_vanished() -> None:
+def test_version_whose_successor_was_replaced_elsewhere_does_not_count_as_vanished() -> None:
     world = World(1)
     a, *others = world.owners
     world.writes("a1", is_explicit=True, at=(a,))
@@ -622,7 +626,9 @@ def test_what_was_replaced_by_a_write_that_was_replaced_before_they_met_has_not_
     ("keyspace", "is_handed", "may_go"),
     [(SLOPPY, True, True), (SLOPPY, False, False), (STRICT, True, False)],
 )
-def test_a_surplus_copy_may_go_for_a_hint_only_where_hints_count(keyspace, is_handed, may_go):
+def test_hint_allows_dropping_a_surplus_replica_only_in_a_sloppy_keyspace(
+    keyspace, is_handed, may_go
+):
     world = World(1, keyspace)
     first, second, _ = world.owners
     surplus, stand_in = (node for node in world.cluster.hosts if node not in world.owners)

@@ -1,4 +1,4 @@
-"""What the watch knows of names is what kvnode.core.versions.duplicates says of each version."""
+"""The checker's index of replaced write ids agrees with kvnode.core.versions.duplicates."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def version(counter: int, write: WriteIdentity, extension: bytes) -> Version:
     )  # fmt: skip
 
 
-def test_who_has_replaced_a_write_is_found_as_one_by_one() -> None:
+def test_index_of_replaced_writes_matches_is_behind_on_each_version() -> None:
     for case in range(scaled(30, soak=1_000)):
         chance = random.Random(derive(run_seed(), f"names of writes {case}"))
         fates = Fates()

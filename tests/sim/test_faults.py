@@ -1,4 +1,4 @@
-"""Each kind of fault begins, ends, and leaves nothing behind; the atlas spares the last copy."""
+"""Fault injection: every fault ends cleanly, and the atlas protects the last copy of the data."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
-def test_a_fault_that_has_ended_has_left_nothing_behind(seed: int, kind: str) -> None:
+def test_ended_fault_leaves_links_and_nodes_as_they_were(seed: int, kind: str) -> None:
     cluster, clients, faults = world_of(seed)
     before = state(cluster)
     args = mishaps._ARGS[kind](random.Random(seed), NODES)
-    args["node"] = cluster.owners(NAME)[0]  # that of the kinds that happen to one
+    args["node"] = cluster.owners(NAME)[0]  # for the kinds that target one node
     if kind == "move":
-        args |= {"what": "weigh", "weight": 0.5}  # members that come or go do so for good
+        args |= {"what": "weigh", "weight": 0.5}  # a join or removal would be permanent
     assert clients[0].put(KEY, b"v").outcome == OK
     assert faults.begin(Fault(id="f0", at_us=0, kind=kind, args=args, for_us=1_000_000))
     cluster.run(4_000_000)
@@ -73,7 +73,7 @@ def test_a_fault_that_has_ended_has_left_nothing_behind(seed: int, kind: str) ->
 
 
 @pytest.mark.slow
-def test_the_keyspace_that_comes_and_goes_may_get_another_n_in_between() -> None:
+def test_epoch_fault_sometimes_changes_n_of_the_temporary_keyspace() -> None:
     def is_altered(seed: int) -> bool:
         cluster, _, faults = world_of(seed)
         assert faults.begin(Fault(id="f0", at_us=0, kind="epoch", args={"node": 1}))
@@ -84,7 +84,7 @@ def test_the_keyspace_that_comes_and_goes_may_get_another_n_in_between() -> None
 
 
 @pytest.mark.parametrize("end", ["all end", "a core is left"])
-def test_a_clog_ends_with_all_other_faults(seed: int, end: str) -> None:
+def test_ending_all_faults_unclogs_links(seed: int, end: str) -> None:
     cluster, _, faults = world_of(seed)
     fault = Fault(id="f0", at_us=0, kind="clog", args={"pairs": [[1, 2]]}, for_us=60_000_000)
     assert faults.begin(fault)
@@ -101,7 +101,7 @@ def test_a_clog_ends_with_all_other_faults(seed: int, end: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["strobe", "flap", "swizzle"])
-def test_what_goes_there_and_back_does_so_however_short_it_is(seed: int, kind: str) -> None:
+def test_oscillating_fault_oscillates_even_if_it_is_very_short(seed: int, kind: str) -> None:
     cluster, _, faults = world_of(seed)
     args = {
         **mishaps._ARGS[kind](random.Random(seed), NODES),
@@ -131,7 +131,7 @@ def test_a_fault_that_changes_nothing_is_not_counted(seed: int) -> None:
     assert +faults.acted == {"wipe": 1}
 
 
-def test_what_two_faults_want_is_so_until_both_have_ended(seed: int) -> None:
+def test_link_cut_by_two_faults_stays_cut_until_both_have_ended(seed: int) -> None:
     cluster, _, faults = world_of(seed)
     for name, for_us in (("f0", 1_000_000), ("f1", 2_000_000)):
         args = {"pairs": [[1, 2]]}
@@ -143,9 +143,9 @@ def test_what_two_faults_want_is_so_until_both_have_ended(seed: int) -> None:
     assert not cluster.network.links[1, 2].is_cut
 
 
-def test_what_one_loss_of_power_draws_changes_nothing_of_a_later_one(seed: int) -> None:
+def test_random_choices_of_one_power_loss_do_not_affect_a_later_one(seed: int) -> None:
     def left_later(*crashes: int) -> tuple[int, int]:
-        """Return how many unsynced writes the last one leaves, and the actor of the life after."""
+        """Return the unsynced writes that survive the last crash, and the node's next actor."""
         cluster = Cluster(seed)
         host = cluster.hosts[1]
         for at_us in crashes:
@@ -166,7 +166,7 @@ def test_what_one_loss_of_power_draws_changes_nothing_of_a_later_one(seed: int) 
 
 
 @pytest.mark.slow
-def test_a_second_disk_is_not_damaged_before_the_first_is_whole_again(seed: int) -> None:
+def test_second_disk_is_not_damaged_until_the_first_is_repaired(seed: int) -> None:
     cluster, clients, faults = world_of(seed)
     assert clients[0].put(KEY, b"v").outcome == OK
     a, b, _ = cluster.owners(NAME)
@@ -182,7 +182,7 @@ def test_a_second_disk_is_not_damaged_before_the_first_is_whole_again(seed: int)
     assert clients[1].get(KEY, r=3).value == b"v"
 
 
-def test_an_old_image_brings_back_the_damage_that_it_holds(seed: int) -> None:
+def test_atlas_notices_damage_that_a_restored_image_brings_back(seed: int) -> None:
     cluster, (client, *_), faults = world_of(seed)
     client.put(KEY, b"v")
     cluster.run(2_000_000)
@@ -190,7 +190,7 @@ def test_an_old_image_brings_back_the_damage_that_it_holds(seed: int) -> None:
     faults.begin(Fault(id="f0", at_us=0, kind="garble", args={"node": owner}, for_us=1))
     image = cluster.hosts[owner].disk.image()
     assert not faults.atlas.is_whole
-    assert client.get(KEY, r=3).outcome == OK  # it is found, and mended
+    assert client.get(KEY, r=3).outcome == OK  # finds and repairs the damage
     cluster.run(20_000_000)
     faults.atlas.look()
     assert faults.atlas.damaged is None
@@ -207,7 +207,7 @@ def test_an_unsafe_plan_may_damage_all_disks_at_once(seed: int) -> None:
         assert faults.begin(fault)
 
 
-def test_a_node_that_died_by_itself_is_started_by_somebody(seed: int) -> None:
+def test_simulated_operator_restarts_a_node_that_exited_by_itself(seed: int) -> None:
     cluster, clients, faults = world_of(seed)
     a = cluster.owners(NAME)[0]
     faults.begin(Fault(id="f0", at_us=0, kind="fail_sync", args={"node": a}, for_us=100_000))
@@ -218,7 +218,7 @@ def test_a_node_that_died_by_itself_is_started_by_somebody(seed: int) -> None:
     assert cluster.hosts[a].life is not None
 
 
-def test_each_flush_of_a_noisy_disk_takes_its_own_time(seed: int) -> None:
+def test_flush_times_of_a_noisy_disk_vary(seed: int) -> None:
     cluster, clients, faults = world_of(seed)
     owners = list(cluster.owners(NAME))
     args = {"nodes": owners, "noise_us": 300_000}
@@ -228,9 +228,9 @@ def test_each_flush_of_a_noisy_disk_takes_its_own_time(seed: int) -> None:
         write = clients[0].put(KEY, b"v", w=3)
         assert write.ended_us is not None
         waits.append(write.ended_us - write.began_us)
-    # A disk that is slow alike each time has one wait, or that twice over.
+    # A uniformly slow disk would show only one latency, or twice that latency.
     assert len({wait // 10_000 for wait in waits}) > 3
-    assert 100_000 < max(waits) < 700_000  # one flush of each, perhaps after another one
+    assert 100_000 < max(waits) < 700_000  # one flush per replica, possibly queued behind another
 
 
 def begin_duplicate(faults: Faults) -> None:
@@ -239,7 +239,7 @@ def begin_duplicate(faults: Faults) -> None:
 
 
 @pytest.mark.slow
-def test_a_copy_that_goes_on_beside_its_original_is_a_violation(seed: int) -> None:
+def test_copied_node_that_keeps_running_alongside_its_original_is_a_violation(seed: int) -> None:
     with planted(MUTANTS["a copy of a folder is let in"]):
         cluster, _, faults = world_of(seed)
         begin_duplicate(faults)
@@ -248,7 +248,9 @@ def test_a_copy_that_goes_on_beside_its_original_is_a_violation(seed: int) -> No
     assert broken.value.invariant == "one-life-an-identity"
 
 
-def test_a_copy_may_go_on_while_nobody_reaches_both(seed: int) -> None:
+def test_copied_node_may_keep_running_while_no_peer_reaches_both_it_and_the_original(
+    seed: int,
+) -> None:
     cluster, _, faults = world_of(seed)
     cluster.hosts[3].stop()
     args = {"pairs": [[3, 1], [3, 2], [3, 4], [3, 5]]}
@@ -259,7 +261,7 @@ def test_a_copy_may_go_on_while_nobody_reaches_both(seed: int) -> None:
     assert None not in (ghost.life, cluster.hosts[3].life)
 
 
-def test_who_joins_after_the_last_fault_is_cut_off_from_nobody() -> None:
+def test_node_that_joins_after_the_last_fault_is_not_left_cut_off() -> None:
     cluster, _, faults = world_of(1)
     cut_off = {"count": 1, "is_cut": True}
     assert faults.begin(Fault(id="s", at_us=0, kind="strangers", args=cut_off))

@@ -1,4 +1,4 @@
-"""A delete that one owner reaped and forgot while others still hold it beside what it postdates."""
+"""Deletes that one replica has reaped while others still hold the tombstone and an older put."""
 
 from __future__ import annotations
 
@@ -25,10 +25,12 @@ def held(cluster: Cluster, node: NodeNumber, name: StorageKey) -> Record:
 
 
 @pytest.mark.slow
-def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None:
-    """Stand-ins took an old put for two owners. The third has reaped the delete, and forgets it
-    before it is compared with them: nobody keeps a hint for it. Those hold both the delete
-    and the put."""
+def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None:
+    """Fallback nodes hold an old put for two replicas, which end up with it and the delete.
+
+    The third replica has reaped the delete. No hint is pending for it, so it forgets the delete
+    before its next exchange with the other two.
+    """
     cluster = cluster_of(seed)
     partition = cluster.partition_of(encode_key("default", b"k"))
     names = sorted(
@@ -36,7 +38,7 @@ def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None
         for at in range(2_000)
         if cluster.partition_of(encode_key("default", b"%d" % at)) == partition
     )[:150]
-    name, key = names[-1]  # in the third slice of a walk over the tombstones
+    name, key = names[-1]  # in the third slice of a scan of the tombstones
     owners = cluster.owners(name)
     stand_ins = [node for node in cluster.hosts if node not in owners]
     for node in stand_ins:
@@ -47,7 +49,7 @@ def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None
     hinted = [owner for node in stand_ins for owner, _ in kept_for(cluster, node)]
     (early,) = (owner for owner in owners if owner not in hinted)
     for owner in hinted:
-        cluster.hosts[owner].set_clock(-40_000)  # it reaps later: within max_skew
+        cluster.hosts[owner].set_clock(-40_000)  # within max_skew, so it reaps later
     cluster.run(2 * S)
     writer = Client(cluster, 2)
     for _, each in names:
@@ -73,11 +75,14 @@ def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl_s", [0, 35, 80, 300], ids=["deleted", "over", "expired", "alive"])
-def test_what_is_older_than_a_reaped_delete_goes_with_proof_or_was_superseded(
+def test_write_older_than_a_reaped_delete_is_removed_only_with_proof_or_as_superseded(
     seed: int, ttl_s: int
 ) -> None:
-    """An owner that was away has reaped the delete by the time that it hears of what is older. It
-    has yet to see what that covers: should it come from elsewhere, nobody else would tell."""
+    """An isolated replica has reaped the delete by the time it learns of older writes.
+
+    Its node clock must still come to cover them: if they arrived from elsewhere later, no other
+    replica could say that they are obsolete.
+    """
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     name = encode_key("default", b"k")
     a, b, away = owners = cluster.owners(name)
@@ -86,13 +91,13 @@ def test_what_is_older_than_a_reaped_delete_goes_with_proof_or_was_superseded(
     cluster.isolate(away)
     cluster.run(2 * S)
     last = b"older" if ttl_s else None
-    for number, value in enumerate((b"old", last)):  # by clocks that are behind
+    for number, value in enumerate((b"old", last)):  # from clients with slow clocks
         late = Client(cluster, 2 + number, lag_ms=30_000 - number, restamps=False)
         assert late.put(b"k", value, ttl_ms=1_000 * ttl_s, at=a).outcome == OK
     assert [len(held(cluster, node, name).versions) for node in (a, b, away)] == [2, 2, 1]
     cluster.run(90 * S)
     cluster.heal()
-    # The world fails a record that goes while the floors of an owner lack what it covers.
+    # The checker fails if a record is removed before every replica's node clock covers it.
     assert cluster.run(
         150 * S, until=lambda: all(held(cluster, each, name) == EMPTY for each in owners)
     )

@@ -1,7 +1,7 @@
-"""What the simulator found once, and no kept plan shows: told step by step.
+"""Step-by-step regression scenarios for bugs that the simulator found and no saved plan shows.
 
-Each holds of the store as it is, and fails of what it was before the fix (`BEFORE`). Those that a
-plan shows are in tests/sim/regressions.
+Each scenario passes on the current store, and fails when its fix is reverted (`BEFORE`). The bugs
+that a plan does show are in tests/sim/regressions.
 """
 
 from __future__ import annotations
@@ -49,27 +49,27 @@ SLOPPY_ONE = Keyspace(name="default", n=3, r=1, w=1)
 def cluster_of(
     seed: int, keyspace: Keyspace | None = None, limits: Limits | None = None
 ) -> Cluster:
-    """Return five nodes that have heard of each other; strict, if nothing else is asked for."""
+    """Return a cluster of five linked nodes, with a strict keyspace by default."""
     cluster = Cluster(seed, keyspace=keyspace, limits=limits)
     cluster.run(10_000)
     return cluster
 
 
 def must(is_so: bool) -> None:
-    """Without this a scenario shows nothing."""
+    """Require a precondition of a scenario. A failure raises LookupError, not AssertionError."""
     if not is_so:
         raise LookupError("the scenario does not come about")
 
 
 def apart(cluster: Cluster, *nodes: NodeNumber) -> None:
-    """Cut nodes off from all others, and wait until all know."""
+    """Isolate nodes, and wait until all nodes have noticed."""
     for node in nodes:
         cluster.isolate(node)
     cluster.run(3 * S)
 
 
 def heal(cluster: Cluster) -> None:
-    """Mend all links, and wait until all living nodes are linked again."""
+    """Restore all links, and wait until all running nodes are linked again."""
     cluster.heal()
     cluster.run(S)
     lives = [host.life for host in cluster.hosts.values() if host.life is not None]
@@ -94,8 +94,11 @@ def neighbour(cluster: Cluster) -> bytes:
 
 
 def a_put_over_an_old_read_makes_a_session_forget_nothing(seed: int) -> None:
-    """A stand-in hands a session's put over, and later takes one over an older read: the single dot
-    of that one does not stand for the put before it, which the next owner that is asked lacks."""
+    """A fallback node hands off a session's put, then accepts one with an older context.
+
+    The second put's single dot does not imply the first put, which the replica that is read next
+    does not have.
+    """
     cluster = cluster_of(seed, SLOPPY_ONE, QUIET)
     a, b, c = cluster.owners(NAME)
     stand_in, other = (node for node in cluster.hosts if node not in (a, b, c))
@@ -112,12 +115,15 @@ def a_put_over_an_old_read_makes_a_session_forget_nothing(seed: int) -> None:
     must(cluster.run(60 * S, until=lambda: not _hints(cluster, other)))
     holder = next(node for node in (b, c) if _has(cluster, node, b"second"))
     must(not _has(cluster, holder, b"first"))
-    assert client.get(KEY, at=holder).outcome == OK  # else: 5-session-goes-on
+    assert client.get(KEY, at=holder).outcome == OK  # or 5-session-goes-on fails
 
 
 def a_single_dot_asks_for_nothing_that_nobody_has(seed: int) -> None:
-    """Two answers cross; the later one lacks a single dot of the earlier one. What lies below that
-    dot is on a dead node alone, and none of the session's."""
+    """Two responses arrive out of order, and the later lacks a single dot of the earlier.
+
+    The counters below that dot exist only on a dead node and are not the session's, so the session
+    must not require them.
+    """
     cluster = cluster_of(seed, limits=QUIET)
     a, b, _ = cluster.owners(NAME)
     client, rival = Client(cluster, 0), Client(cluster, 1)
@@ -138,7 +144,10 @@ def a_single_dot_asks_for_nothing_that_nobody_has(seed: int) -> None:
 
 
 def what_finds_no_room_is_counted_as_forgotten(seed: int) -> None:
-    """Three answers cross, of three rivals; one pair is remembered beside a context, no more."""
+    """Three concurrent reads return three siblings, but the session has space for only two.
+
+    It can keep one context and one extra (actor, counter) pair.
+    """
     cluster = cluster_of(seed, ONE, QUIET)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0, bounds=Bounds(session_partition_pairs=1))
@@ -152,16 +161,16 @@ def what_finds_no_room_is_counted_as_forgotten(seed: int) -> None:
     for node, read in zip((a, b, c), reads, strict=True):
         client.mend(node)
         must(cluster.run(S // 10, until=lambda read=read: read.outcome == OK))  # type: ignore[misc]
-    # The third answer leads; beside it is the pair of the younger life of the other two.
+    # The session keeps the third context, plus the pair of the newer actor of the other two.
     lives = {node: cluster.hosts[node].life for node in (a, b)}
     kept = max((a, b), key=lambda node: lives[node].replica.actor)  # type: ignore[union-attr]
     cluster.mend(kept, c)
     cluster.run(3 * S)
-    assert client.get(KEY, at=c).outcome == OK  # else: 5-session-goes-on
+    assert client.get(KEY, at=c).outcome == OK  # or 5-session-goes-on fails
 
 
 def _answer_held_back(cluster: Cluster, client: Client, *, at: NodeNumber) -> Read:
-    """Begin a read of which the answer is on its way until the client is mended."""
+    """Start a read whose response is held until the client's link is restored."""
     read = client.get(KEY, at=at, wait=False)
     life = cluster.hosts[at].life
     assert life is not None
@@ -189,13 +198,13 @@ def a_node_whose_clock_is_off_tells_clients_no_time(seed: int) -> None:
     a, b, _ = cluster.owners(NAME)
     cluster.hosts[a].set_clock(300_000)
     client = Client(cluster, 0)
-    cluster.run(30 * S)  # what it was told first does not count any more
+    cluster.run(30 * S)  # the client's initial time sample has expired
     client.get(KEY, at=a)
     assert client.put(KEY, b"v", at=b).outcome == OK
 
 
 def a_client_that_one_node_dragged_ahead_is_set_right_by_two_others(seed: int) -> None:
-    """The node is cut off from those that would tell it that it is wrong."""
+    """The node is cut off from the peers that would show it that its clock is wrong."""
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     cluster.isolate(a)
@@ -251,7 +260,9 @@ def trees_that_outlived_their_records_are_not_believed(seed: int) -> None:
 
 
 def a_write_that_was_superseded_before_it_came_raises_floors(seed: int) -> None:
-    """The disk that had it is lost, and it is a single dot in the context of a tombstone."""
+    """The write's only disk is lost, and it remains only as a single dot in a tombstone's
+    context.
+    """
     cluster = cluster_of(seed, ONE)
     a, b, _ = cluster.owners(NAME)
     client, rival = Client(cluster, 0), Client(cluster, 1)
@@ -266,7 +277,7 @@ def a_write_that_was_superseded_before_it_came_raises_floors(seed: int) -> None:
     cluster.hosts[a].wipe()
     cluster.hosts[a].start()
     heal(cluster)
-    assert cluster.run(160 * S, until=lambda: not any(_records(cluster)))  # it is reaped
+    assert cluster.run(160 * S, until=lambda: not any(_records(cluster)))  # the tombstone is reaped
 
 
 def _records(cluster: Cluster) -> list[object]:
@@ -293,7 +304,7 @@ def _turns(cluster: Cluster) -> list[int]:
 
 
 def an_older_folder_that_was_started_often_is_doubted(seed: int) -> None:
-    """By its start number it is the newer one, when it meets those who know what it lacks."""
+    """When the old data directory meets its peers, its start number is higher than they know."""
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     host = cluster.hosts[a]
@@ -313,7 +324,7 @@ def an_older_folder_that_was_started_often_is_doubted(seed: int) -> None:
 
 
 def what_a_reaped_delete_merely_postdated_stays_superseded(seed: int) -> None:
-    """Stand-ins alone took it, on the other side of a cut: nobody who deleted had ever seen it."""
+    """Only partitioned fallback nodes have the old put, so the deleting client never saw it."""
     cluster = cluster_of(seed, Keyspace(name="default"))
     owners = cluster.owners(NAME)
     stand_ins = [node for node in cluster.hosts if node not in owners]
@@ -329,7 +340,7 @@ def what_a_reaped_delete_merely_postdated_stays_superseded(seed: int) -> None:
     assert cluster.run(30 * S, until=lambda: not any(_hints(cluster, node) for node in stand_ins))
     cluster.run(30 * S)
     assert not any(_records(cluster))
-    # Nobody keeps a hint any more, so that nothing of the key need be known.
+    # No hints are left, so the nodes may forget the key entirely.
     assert cluster.run(160 * S, until=lambda: not any(map(_graves, cluster.hosts.values())))
 
 
@@ -337,7 +348,7 @@ def _graves(host: Host) -> list[tuple[bytes, bytes]]:
     return host.engine.scan(Family.TOMBSTONES, b"", None, 1)
 
 
-# ---- what the code was like before each fix ------------------------------------------------------
+# ---- patches that revert each fix ----------------------------------------------------------
 
 
 _PAIR = Struct("<QQ")
@@ -443,12 +454,12 @@ BEFORE: dict[Scenario, Callable[[], list[Place]]] = {
 
 
 @pytest.mark.parametrize("scenario", BEFORE, ids=lambda each: each.__name__)
-def test_what_was_found_once_holds(scenario: Scenario, seed: int) -> None:
+def test_regression_scenario_passes(scenario: Scenario, seed: int) -> None:
     scenario(seed)
 
 
 @pytest.mark.parametrize("scenario", BEFORE, ids=lambda each: each.__name__)
-def test_without_its_fix_it_does_not_hold(scenario: Scenario, seed: int) -> None:
+def test_regression_scenario_fails_when_its_fix_is_reverted(scenario: Scenario, seed: int) -> None:
     bug = Mutant(scenario.__name__, "as before its fix", BEFORE[scenario])
     with planted(bug), pytest.raises(AssertionError):
         scenario(seed)

@@ -1,5 +1,7 @@
-"""Who is new hears whether its cluster lives before it serves anybody:
-kvnode.core.ring.bootstrap."""
+"""Bootstrap: a new node finds out whether its cluster already exists before it serves clients.
+
+The logic is in kvnode.core.ring.bootstrap.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ def cluster_of(seed: int, nodes: int = 3) -> Cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 4, 7])
-def test_nodes_that_were_only_added_to_the_file_serve_nobody_and_say_why(
+def test_nodes_only_added_to_cluster_toml_do_not_serve_and_report_why(
     seed: int, count: int
 ) -> None:
     world = cluster_of(seed)
@@ -38,7 +40,9 @@ def test_nodes_that_were_only_added_to_the_file_serve_nobody_and_say_why(
 
 
 @pytest.mark.slow
-def test_they_found_no_cluster_either_while_all_members_are_silent(seed: int) -> None:
+def test_added_nodes_do_not_bootstrap_a_second_cluster_while_all_members_are_down(
+    seed: int,
+) -> None:
     world = cluster_of(seed)
     for host in world.hosts.values():
         host.stop()
@@ -54,7 +58,7 @@ def test_they_found_no_cluster_either_while_all_members_are_silent(seed: int) ->
     assert Client(world, 1).get(KEY).value == b"v"
 
 
-def test_a_node_that_lost_its_disk_serves_once_it_has_heard_of_its_cluster(seed: int) -> None:
+def test_wiped_node_serves_only_after_it_has_reached_its_cluster(seed: int) -> None:
     world = cluster_of(seed)
     lost = world.hosts[3]
     lost.kill()
@@ -69,7 +73,7 @@ def test_a_node_that_lost_its_disk_serves_once_it_has_heard_of_its_cluster(seed:
     assert lost.identity.topology == world.topology
 
 
-def test_a_cluster_of_which_some_are_not_up_yet_is_founded_without_them(seed: int) -> None:
+def test_majority_bootstraps_the_cluster_before_the_other_nodes_start(seed: int) -> None:
     world = Cluster(seed, nodes=5)
     for host in world.hosts.values():
         host.kill()
@@ -92,7 +96,7 @@ def _planned(world: Cluster) -> list[bool]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_wiped", [False, True])
-def test_a_member_that_knows_none_of_the_others_any_more_is_told_by_them(
+def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
     seed: int, is_wiped: bool
 ) -> None:
     world = cluster_of(seed)
@@ -123,8 +127,8 @@ def test_a_member_that_knows_none_of_the_others_any_more_is_told_by_them(
     assert Client(world, 1).get(KEY).value == b"v"
 
 
-def test_a_member_without_its_disk_does_not_go_by_what_one_says_who_is_behind(seed: int) -> None:
-    """It would be taken for an owner by him alone, and both would acknowledge what nobody reads."""
+def test_wiped_member_does_not_adopt_the_topology_of_a_single_lagging_peer(seed: int) -> None:
+    """Otherwise the two could acknowledge writes, as outdated replicas, that no read sees."""
     world = cluster_of(seed, nodes=5)
     lost, followed = world.hosts[5], list[int]()
     lost.kill()

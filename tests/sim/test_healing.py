@@ -1,4 +1,4 @@
-"""What two full reads of a healed cluster must not say, and is found by its name."""
+"""The checks on the two final reads of each key in a healed cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAME = encode_key("default", b"k")
 
 
 class Told:
-    """A client that is told this, whatever it asks."""
+    """A fake client that always returns the same read result."""
 
     def __init__(
         self, value: bytes | None, *, outcome: str = OK, repaired: tuple[int, ...] = ()
@@ -38,7 +38,7 @@ class Told:
         (Told(b"a"), Told(b"a", repaired=(2,)), "8-no-repairs-left"),
     ],
 )
-def test_full_reads_that_find_something_amiss_are_a_violation(
+def test_final_reads_that_differ_fail_or_repair_are_a_violation(
     first: Told, second: Told, name: str, seed: int
 ) -> None:
     readers = cast("list[Client]", [first, second])
@@ -62,7 +62,7 @@ def test_a_value_may_expire_between_two_full_reads(seed: int) -> None:
     read_in_full(cluster, cast("list[Client]", [Told(b"v"), Later(None)]), "default", b"k")
 
 
-def test_a_read_that_finds_damage_may_fail_until_that_is_mended(seed: int) -> None:
+def test_final_read_that_discovers_damage_is_retried_after_the_repair(seed: int) -> None:
     cluster, outcomes = Cluster(seed), [OK, FAILED]
     life = cluster.hosts[1].life
     assert life is not None
@@ -76,7 +76,7 @@ def test_a_read_that_finds_damage_may_fail_until_that_is_mended(seed: int) -> No
     assert not outcomes
 
 
-def test_a_read_may_fail_while_damage_is_mended_that_was_found_before(seed: int) -> None:
+def test_final_read_is_retried_while_earlier_damage_is_being_repaired(seed: int) -> None:
     cluster, outcomes = Cluster(seed), [OK, FAILED]
     host = cluster.hosts[cluster.owners(NAME)[0]]
     assert host.life is not None
@@ -92,6 +92,6 @@ def test_a_read_may_fail_while_damage_is_mended_that_was_found_before(seed: int)
     assert host.life.integrity.recovery.recovered == 1
 
 
-def test_a_first_read_may_mend(seed: int) -> None:
+def test_first_of_the_two_final_reads_may_repair(seed: int) -> None:
     readers = cast("list[Client]", [Told(b"a", repaired=(2,)), Told(b"a")])
     read_in_full(Cluster(seed), readers, "default", b"k")

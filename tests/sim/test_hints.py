@@ -1,7 +1,4 @@
-"""Sloppy quorums in whole clusters: stand-ins take what absent owners miss, and hand it over.
-
-The numbers in comments are rows of the list of what goes wrong in stores of this kind.
-"""
+"""Sloppy quorums and hinted handoff in whole clusters."""
 
 from __future__ import annotations
 
@@ -23,20 +20,20 @@ A_WHILE_US = 30_000_000
 
 
 def cluster_of(seed: int, *, keyspace: Keyspace = SLOPPY, nodes: int = 5) -> Cluster:
-    """Return nodes that have heard of each other."""
+    """Return a cluster of linked nodes."""
     cluster = Cluster(seed, keyspace=keyspace, nodes=nodes)
     cluster.run(10_000)
     return cluster
 
 
 def places(cluster: Cluster) -> tuple[list[NodeNumber], list[NodeNumber]]:
-    """Return the key's owners, and its stand-ins."""
+    """Return the key's replicas and its fallback nodes."""
     owners = list(cluster.owners(NAME))
     return owners, [node for node in cluster.hosts if node not in owners]
 
 
 def held(cluster: Cluster, node: NodeNumber) -> Record:
-    """Return what an owner's store holds."""
+    """Return a replica's stored record of KEY."""
     (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [NAME])
     assert data is None or isinstance(data, bytes)
     return decode(NAME, data) if data else EMPTY
@@ -62,13 +59,13 @@ def values(record: Record) -> list[bytes]:
 
 
 def away(cluster: Cluster, *nodes: NodeNumber) -> None:
-    """Cut nodes off, and wait until all know."""
+    """Isolate nodes, and wait until all nodes have noticed."""
     for node in nodes:
         cluster.isolate(node)
     cluster.run(3_000_000)
 
 
-def test_a_write_goes_to_a_stand_in_for_each_absent_owner_and_comes_home(seed: int) -> None:
+def test_write_for_an_unreachable_replica_is_hinted_on_a_fallback_and_handed_off(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, b, c), stand_ins = places(cluster)
     away(cluster, c)
@@ -80,7 +77,7 @@ def test_a_write_goes_to_a_stand_in_for_each_absent_owner_and_comes_home(seed: i
     assert [values(held(cluster, node)) for node in (a, b, c)] == [[b"v"]] * 3
 
 
-def test_what_stand_ins_alone_acknowledged_survives_their_death(seed: int) -> None:  # row 1
+def test_hints_that_completed_a_quorum_survive_power_loss_on_the_fallbacks(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, b, c), stand_ins = places(cluster)
     away(cluster, b, c)
@@ -95,7 +92,7 @@ def test_what_stand_ins_alone_acknowledged_survives_their_death(seed: int) -> No
     assert [values(held(cluster, node)) for node in (a, b, c)] == [[b"v"]] * 3
 
 
-def test_with_every_owner_away_stand_ins_take_writes_and_answer_reads(seed: int) -> None:
+def test_fallbacks_serve_writes_and_reads_when_all_replicas_are_unreachable(seed: int) -> None:
     cluster = cluster_of(seed)
     owners, stand_ins = places(cluster)
     away(cluster, *owners)
@@ -108,10 +105,10 @@ def test_with_every_owner_away_stand_ins_take_writes_and_answer_reads(seed: int)
     assert Client(cluster, 3).get(KEY, r=3).value == b"v2"
 
 
-def test_what_a_stand_in_has_superseded_itself_leaves_no_gap_in_the_owners_floors(
+def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_replicas(
     seed: int,
 ) -> None:
-    """Else tombstones that name it are never reaped, and sessions that saw it are refused."""
+    """A gap would block reaping of tombstones that cover it, and fail sessions that saw it."""
     cluster = cluster_of(seed)
     owners, stand_ins = places(cluster)
     away(cluster, *owners)
@@ -131,7 +128,7 @@ def test_what_a_stand_in_has_superseded_itself_leaves_no_gap_in_the_owners_floor
     assert cluster.run(A_WHILE_US, until=lambda: floors() == [4, 4, 4]), floors()
 
 
-def test_a_strict_keyspace_refuses_at_once_what_owners_alone_cannot_do(seed: int) -> None:
+def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     (a, b, c), stand_ins = places(cluster)
     away(cluster, b, c)
@@ -141,7 +138,7 @@ def test_a_strict_keyspace_refuses_at_once_what_owners_alone_cannot_do(seed: int
     assert pending(cluster) == 0
 
 
-def test_a_stand_in_that_keeps_nothing_does_not_say_that_a_key_is_absent(seed: int) -> None:
+def test_fallback_without_a_hint_does_not_count_towards_the_read_quorum(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, b, c), _ = places(cluster)
     assert Client(cluster, 1).put(KEY, b"v", at=a).outcome == OK
@@ -149,7 +146,7 @@ def test_a_stand_in_that_keeps_nothing_does_not_say_that_a_key_is_absent(seed: i
     assert Client(cluster, 2).get(KEY, at=a).outcome != OK
 
 
-def test_a_lost_acknowledgement_of_a_hint_costs_a_second_delivery(seed: int) -> None:  # row 11
+def test_lost_acknowledgement_of_a_hint_causes_a_harmless_second_delivery(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, _, c), stand_ins = places(cluster)
     away(cluster, c)
@@ -168,7 +165,7 @@ def test_a_lost_acknowledgement_of_a_hint_costs_a_second_delivery(seed: int) -> 
     assert values(held(cluster, c)) == [b"v"]
 
 
-def test_a_newer_write_for_a_hint_under_delivery_is_delivered_too(seed: int) -> None:
+def test_write_hinted_during_the_delivery_of_an_older_hint_is_delivered_too(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, _, c), stand_ins = places(cluster)
     away(cluster, c)
@@ -190,7 +187,7 @@ def test_a_newer_write_for_a_hint_under_delivery_is_delivered_too(seed: int) -> 
     assert values(held(cluster, c)) == [b"v2"]
 
 
-def test_a_session_finds_its_write_at_a_stand_in_after_the_partition(seed: int) -> None:
+def test_session_reads_its_write_from_a_fallback_just_after_a_partition_heals(seed: int) -> None:
     cluster = cluster_of(seed)
     (a, b, c), stand_ins = places(cluster)
     assert Client(cluster, 1).put(KEY, b"old", at=a).outcome == OK

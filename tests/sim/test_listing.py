@@ -1,4 +1,4 @@
-"""Listings in the simulated cluster: what is there throughout is told once, whatever happens."""
+"""Scans in a simulated cluster: a key that exists throughout is returned once, despite faults."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def listing(cluster: Cluster, *, for_us: int = 30_000_000, **asked: Any) -> List
     return Listing(cluster, "test", kv_pb2.ListRequest(**asked), for_us=for_us)
 
 
-def test_what_stays_is_told_once_while_nodes_are_killed_and_paused(seed: int) -> None:
+def test_scan_returns_each_unchanged_key_once_while_nodes_are_killed_and_paused(seed: int) -> None:
     with knobs.tuned({"core SLICE_KEYS": 1, "core PAGE_KEYS": 2}):
         cluster, client = filled(seed)
         found = listing(cluster, what=kv_pb2.LIST_ITEMS)
@@ -58,7 +58,7 @@ def test_what_stays_is_told_once_while_nodes_are_killed_and_paused(seed: int) ->
     }
 
 
-def test_a_page_that_misses_what_was_acknowledged_is_noticed(seed: int) -> None:
+def test_checker_detects_a_scan_page_that_misses_an_acknowledged_key(seed: int) -> None:
     cluster, _ = filled(seed)
     front = cluster.front(1)
     assert front is not None
@@ -67,7 +67,7 @@ def test_a_page_that_misses_what_was_acknowledged_is_noticed(seed: int) -> None:
     assert broken.value.invariant == "11-listed-as-read"
 
 
-def test_a_page_with_keys_that_nobody_wrote_or_behind_its_place_is_noticed(seed: int) -> None:
+def test_checker_detects_a_scan_page_with_keys_never_written_or_past_its_cursor(seed: int) -> None:
     cluster, _ = filled(seed)
     front = cluster.front(1)
     assert front is not None
@@ -82,7 +82,7 @@ def test_a_page_with_keys_that_nobody_wrote_or_behind_its_place_is_noticed(seed:
 
 
 def tell(cluster: Cluster, front: Front, told: ListResult) -> None:
-    """Have a node tell a page that its core never made."""
+    """Make a node return a made-up page."""
     front.list_page(kv_pb2.ListRequest().SerializeToString(), lambda _: None)
     session = SessionId(front._last_session)
     assert cluster.now_us == Instant(cluster.now_us)
@@ -90,7 +90,7 @@ def tell(cluster: Cluster, front: Front, told: ListResult) -> None:
 
 
 @pytest.mark.parametrize("bug", ["", "one owner will do", "any digest will do"])
-def test_a_page_that_believes_the_first_owner_alone_is_noticed(
+def test_checker_detects_a_scan_that_trusts_one_stale_replica(
     seed: int, monkeypatch: pytest.MonkeyPatch, bug: str
 ) -> None:
     cluster = Cluster(seed, nodes=3, keyspace=STRICT)
@@ -121,7 +121,7 @@ def test_a_page_that_believes_the_first_owner_alone_is_noticed(
         assert broken.value.invariant == "11-listed-as-read"
 
 
-def test_a_listing_that_tells_a_key_twice_is_noticed(seed: int) -> None:
+def test_checker_detects_a_scan_that_returns_a_key_twice(seed: int) -> None:
     cluster, _ = filled(seed)
     found = listing(cluster, what=kv_pb2.LIST_KEYS)
     assert cluster.run(5_000_000, until=lambda: found.outcome is not None)

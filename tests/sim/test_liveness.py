@@ -1,7 +1,4 @@
-"""Who is taken to be up in whole clusters, how soon, and what operations do meanwhile.
-
-The numbers in comments are rows of the list of what goes wrong in stores of this kind.
-"""
+"""Failure detection in whole clusters: its speed, its stability, and operations meanwhile."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ NAME = encode_key("default", KEY)
 
 
 def cluster_of(seed: int, *, sloppy: bool = True) -> Cluster:
-    """Return five nodes that have been up and quiet for a while."""
+    """Return a cluster of five nodes that have been up and idle for a while."""
     cluster = Cluster(seed, keyspace=Keyspace(name="default", sloppy=sloppy))
     cluster.run(5 * S)
     assert all(standing is PeerState.UP for standing in standings(cluster).values())
@@ -35,7 +32,7 @@ def cluster_of(seed: int, *, sloppy: bool = True) -> Cluster:
 
 
 def standings(cluster: Cluster) -> dict[tuple[NodeNumber, NodeNumber], PeerState]:
-    """Return what each living node thinks of each other."""
+    """Return each running node's view of each peer."""
     return {
         (here, there): host.links.standing(there)
         for here, host in cluster.hosts.items()
@@ -45,7 +42,7 @@ def standings(cluster: Cluster) -> dict[tuple[NodeNumber, NodeNumber], PeerState
 
 
 def told(cluster: Cluster, here: NodeNumber, there: NodeNumber, since_us: int) -> list[str]:
-    """Return the names of what a node was told of a peer."""
+    """Return the names of the state changes that a node has seen for a peer."""
     return [
         type(change.event).__name__
         for at, who, change in cluster.changes
@@ -53,7 +50,7 @@ def told(cluster: Cluster, here: NodeNumber, there: NodeNumber, since_us: int) -
     ]
 
 
-def test_heartbeats_are_bytes_wherever_something_may_become_of_them(
+def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topology(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heard: list[int] = []
@@ -82,7 +79,7 @@ def test_heartbeats_are_bytes_wherever_something_may_become_of_them(
 
 
 def most_in_a_minute(cluster: Cluster, since_us: int) -> int:
-    """Return the most changes of one node's mind about one peer within any minute."""
+    """Return the most state changes that one node saw for one peer within any minute."""
     most = 0
     for pair in standings(cluster):
         instants = [
@@ -95,7 +92,7 @@ def most_in_a_minute(cluster: Cluster, since_us: int) -> int:
 
 
 def ask_until(cluster: Cluster, clients: list[Client], until_us: int) -> None:
-    """Read and write, a few times a second."""
+    """Read and write a few times a second until `until_us`."""
     number = 0
     while cluster.now_us < until_us:
         client, number = clients[number % len(clients)], number + 1
@@ -104,7 +101,7 @@ def ask_until(cluster: Cluster, clients: list[Client], until_us: int) -> None:
         cluster.run(200 * MS)
 
 
-def test_a_death_is_noticed_by_all_in_milliseconds(seed: int) -> None:
+def test_all_peers_notice_a_killed_node_within_milliseconds(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.hosts[3].kill()
     cluster.run(5 * MS)
@@ -114,9 +111,9 @@ def test_a_death_is_noticed_by_all_in_milliseconds(seed: int) -> None:
     )
 
 
-def test_a_node_that_is_started_again_is_back_in_milliseconds(seed: int) -> None:
+def test_restarted_node_is_marked_up_within_milliseconds(seed: int) -> None:
     cluster = cluster_of(seed)
-    for _ in range(5):  # however often: each life is a new one
+    for _ in range(5):  # repeats do not slow it: each is a new incarnation
         cluster.hosts[3].kill()
         cluster.run(5 * MS)
         cluster.hosts[3].start()
@@ -125,9 +122,7 @@ def test_a_node_that_is_started_again_is_back_in_milliseconds(seed: int) -> None
 
 
 @pytest.mark.parametrize("one_way", [False, True])
-def test_a_node_that_is_cut_off_is_down_for_all_within_two_seconds(
-    seed: int, one_way: bool
-) -> None:
+def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_way: bool) -> None:
     cluster = cluster_of(seed)
     for other in (1, 2, 4, 5):
         cluster.cut(3, other, one_way=one_way)
@@ -137,7 +132,7 @@ def test_a_node_that_is_cut_off_is_down_for_all_within_two_seconds(
     )
 
 
-def test_after_healing_all_are_up_within_a_second(seed: int) -> None:
+def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.isolate(3)
     cluster.run(10 * S)
@@ -147,8 +142,7 @@ def test_after_healing_all_are_up_within_a_second(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_one_way_cut_under_load_changes_minds_once_and_fails_nothing(seed: int) -> None:
-    # Row 20.
+def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed: int) -> None:
     cluster = cluster_of(seed)
     clients = [Client(cluster, number) for number in range(3)]
     cut_us = cluster.now_us
@@ -164,10 +158,10 @@ def test_a_one_way_cut_under_load_changes_minds_once_and_fails_nothing(seed: int
 
 @pytest.mark.slow
 @pytest.mark.parametrize("drops", [0.05, 0.2])
-def test_links_that_lose_messages_change_minds_at_most_three_times_a_minute(
+def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
     rng: random.Random, drops: float
 ) -> None:
-    # Harsher than TCP, which would only delay them.
+    # This is harsher than TCP, which would only delay the messages.
     for _ in range(scaled(1, soak=20)):
         cluster = cluster_of(rng.getrandbits(32))
         clients = [Client(cluster, number) for number in range(3)]
@@ -179,7 +173,7 @@ def test_links_that_lose_messages_change_minds_at_most_three_times_a_minute(
         assert most_in_a_minute(cluster, begun) <= 3, cluster.seed
 
 
-def test_what_a_silent_owner_owes_is_asked_of_others_after_failover_ms(seed: int) -> None:
+def test_requests_to_an_unresponsive_replica_fail_over_after_failover_ms(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     reader = Client(cluster, 1)
@@ -193,7 +187,9 @@ def test_what_a_silent_owner_owes_is_asked_of_others_after_failover_ms(seed: int
     assert cluster.now_us - begun <= 500 * MS
 
 
-def test_a_node_that_hears_nobody_gives_late_links_no_more_than_failover_ms(seed: int) -> None:
+def test_isolated_node_suspects_peers_after_failover_ms_despite_earlier_slow_links(
+    seed: int,
+) -> None:
     cluster = cluster_of(seed)
     a, *others = cluster.owners(NAME)
     usual = {pair: link.delay_us for pair, link in cluster.network.links.items()}
@@ -204,12 +200,12 @@ def test_a_node_that_hears_nobody_gives_late_links_no_more_than_failover_ms(seed
     cluster.isolate(a)
     cut_us = cluster.now_us
     Client(cluster, 1).put(KEY, b"v", at=a, wait=False)
-    cluster.run(320 * MS)  # with the patience that it has learnt: 400
+    cluster.run(320 * MS)  # the adaptive timeout would be 400 ms
     assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSuspect"]] * 2
 
 
 @pytest.mark.slow
-def test_with_the_same_seed_nodes_change_their_minds_alike(seed: int) -> None:
+def test_same_seed_gives_the_same_peer_state_changes(seed: int) -> None:
     def changes() -> list[tuple[int, NodeNumber, object]]:
         cluster = cluster_of(seed)
         for link in cluster.network.links.values():

@@ -1,4 +1,7 @@
-"""A key that is written in more lives of nodes than a context may name (decision 0020)."""
+"""A key that is written by more actors (node incarnations) than a context can hold.
+
+See decision 0020 in docs/decisions.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tests.sim.test_cluster import KEY, NAME, cluster_of, relink
 def written_in(
     cluster: Cluster, life: int, *, but: NodeNumber = 0, is_delete: bool = False
 ) -> None:
-    """Have the key written in another life of some node: its owners, but one, take it."""
+    """Write the key as the actor `life` to all its replicas except `but`."""
     version = seal(
         NAME,
         dot=Dot(life, 1),
@@ -41,10 +44,10 @@ def written_in(
 
 @pytest.fixture
 def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """Return a cluster that is not held to what only clients' writes keep to."""
-    monkeypatch.setattr(steps, "covers_all", lambda *_: True)  # contexts forget here
+    """Return a cluster without the checks that assume that all writes come from clients."""
+    monkeypatch.setattr(steps, "covers_all", lambda *_: True)  # contexts may shrink here
     made = cluster_of(seed)
-    made.lives = 2 * CONTEXT_ENTRIES_MAX  # as many as will have written
+    made.lives = 2 * CONTEXT_ENTRIES_MAX  # enough for all the actors that will write
     made.watch.answers.on_get_result = lambda *_: None  # type: ignore[method-assign]
     made.watch.answers.on_read = lambda *_: None  # type: ignore[method-assign]
     made.watch.check_read = lambda *_: None  # type: ignore[method-assign]
@@ -52,7 +55,9 @@ def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 @pytest.mark.slow
-def test_a_session_reads_on_while_the_oldest_lives_are_forgotten(cluster: Cluster) -> None:
+def test_session_keeps_reading_while_the_oldest_actors_are_pruned_from_the_context(
+    cluster: Cluster,
+) -> None:
     for life in range(1, CONTEXT_ENTRIES_MAX + 1):
         written_in(cluster, life)
     reader = Client(cluster, 1)
@@ -64,7 +69,7 @@ def test_a_session_reads_on_while_the_oldest_lives_are_forgotten(cluster: Cluste
 
 
 @pytest.mark.slow
-def test_an_owner_that_was_away_for_all_those_lives_becomes_equal(cluster: Cluster) -> None:
+def test_replica_that_missed_more_actors_than_a_context_holds_converges(cluster: Cluster) -> None:
     away = cluster.owners(NAME)[2]
     written_in(cluster, 1)
     cluster.isolate(away)

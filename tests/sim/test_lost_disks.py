@@ -1,7 +1,7 @@
-"""What a disk has lost is doubted, and what it had acknowledged does not count: step by step.
+"""Step-by-step scenarios of lost disks: the node becomes unproven and its acks stop counting.
 
-Each scenario holds of the store as it is, and fails where what it shows is planted as a bug. The
-same happens by chance in any plan (tests/sim/disk.py, mishaps.py), but seldom as plainly.
+Each scenario passes on the current store and fails with the corresponding bug planted. Random plans
+reach the same situations (tests/sim/disk.py, mishaps.py), but rarely as clearly.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ def _has(cluster: Cluster, node: int, key: bytes) -> bool:
 
 
 def an_acknowledgement_goes_with_the_disk_that_it_spoke_of(seed: int) -> None:
-    """One owner's disk is slow; another acknowledges at once, and is back on an empty disk when the
-    slow one is done."""
+    """One replica's disk is slow. Another acknowledges, and is wiped before the slow one is
+    done.
+    """
     cluster = Cluster(seed, nodes=3, keyspace=THREE)
     cluster.run(S)
     cluster.hosts[3].disk.sync_us = S
@@ -48,7 +49,7 @@ def an_acknowledgement_goes_with_the_disk_that_it_spoke_of(seed: int) -> None:
     lost = cluster.hosts[2]
     lost.kill()
     lost.wipe()
-    for other in (1, 3):  # no exchange brings back what it lacks
+    for other in (1, 3):  # keep anti-entropy from repairing it
         link = cluster.network.link(2, other)
         link.holds = lambda message: not isinstance(message, ReplicaWriteReply)
     lost.start()
@@ -60,7 +61,7 @@ def an_acknowledgement_goes_with_the_disk_that_it_spoke_of(seed: int) -> None:
 
 
 def what_an_older_log_has_lost_is_dropped_by_nobody(seed: int) -> None:
-    """Power is lost at a node whose older log has an unsynced end, and the newer is whole."""
+    """A node loses power. Its older log file loses its unsynced end; the newer is intact."""
     cluster = Cluster(seed, nodes=3, keyspace=THREE)
     cluster.run(S)
     host = cluster.hosts[3]
@@ -95,27 +96,27 @@ BUGS: dict[Scenario, Callable[[], list[Place]]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
-def test_it_holds(scenario: Scenario, seed: int) -> None:
+def test_lost_disk_scenario_passes(scenario: Scenario, seed: int) -> None:
     scenario(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
-def test_with_the_bug_it_does_not_hold(scenario: Scenario, seed: int) -> None:
+def test_lost_disk_scenario_fails_with_its_bug_planted(scenario: Scenario, seed: int) -> None:
     bug = Mutant(scenario.__name__, "as it was", BUGS[scenario])
     with planted(bug), pytest.raises(AssertionError):
         scenario(seed)
 
 
 @pytest.mark.slow
-def test_what_was_reaped_is_known_to_nobody_once_all_owners_are_in_doubt(seed: int) -> None:
+def test_reaped_key_stays_deleted_after_all_replicas_reset_their_node_clocks(seed: int) -> None:
     cluster = Cluster(seed, nodes=3, keyspace=replace(THREE, durability=Durability.PERIODIC))
     cluster.run(S)
     client = Client(cluster, 0)
     assert client.put(KEY, b"v", w=3).outcome == OK
     assert client.delete(KEY).outcome == OK
     assert cluster.run(REAP_US + CONVERGE_US, until=lambda: reaped_everywhere(cluster))
-    cluster.run(10 * S)  # it is durable by now
+    cluster.run(10 * S)  # until the reap is durable
     for host in cluster.hosts.values():
         host.kill()
     for host in cluster.hosts.values():

@@ -1,4 +1,4 @@
-"""Whoever changes the members asks until it is known what came of it, and spares the last disk."""
+"""The simulated operator retries changes until their result is known, and spares the last copy."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def run_until_still(world: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_each_change_is_made_and_its_nodes_serve(seed: int) -> None:
+def test_operator_adds_replaces_swaps_and_removes_nodes_without_data_loss(seed: int) -> None:
     world, operator, client = begin(seed)
     chance = random.Random(seed)
     for what in ("add", "replace", "swap", "remove"):
@@ -62,11 +62,11 @@ def test_each_change_is_made_and_its_nodes_serve(seed: int) -> None:
     end_well(world, [("default", key) for key in KEYS])
 
 
-def test_a_machine_that_is_gone_stays_dead_and_another_one_takes_its_place(seed: int) -> None:
+def test_lost_machine_stays_dead_and_is_replaced(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
     assert world.run(10 * S, until=world.are_owners_equal)
-    world.run(S)  # until that is durable
+    world.run(S)  # until the data is durable
     assert operator.begin("lose", {"node": 2, "is_replaced": True}, chance)
     assert not operator.begin("lose", {"node": 3, "is_replaced": True}, chance), "one at a time"
     names = [storage_key("default", key) for key in KEYS]
@@ -77,7 +77,7 @@ def test_a_machine_that_is_gone_stays_dead_and_another_one_takes_its_place(seed:
     end_well(world, [("default", key) for key in KEYS])
 
 
-def test_for_a_lost_machine_another_one_joins_also_while_a_member_is_leaving(seed: int) -> None:
+def test_operator_adds_a_node_for_a_lost_one_while_another_member_is_leaving(seed: int) -> None:
     world = Cluster(seed, nodes=4)
     assert Client(world, 0).put(b"key", b"v").outcome == OK
     operator = Operator(world, Atlas(world, is_unsafe=False), lambda: None)
@@ -96,7 +96,7 @@ def test_for_a_lost_machine_another_one_joins_also_while_a_member_is_leaving(see
     end_well(world, [("default", b"key")])
 
 
-def test_who_cannot_be_done_without_is_started_again(seed: int) -> None:
+def test_operator_restarts_a_lost_node_whose_removal_is_refused(seed: int) -> None:
     world = Cluster(seed, nodes=3)
     world.run(S)
     operator = Operator(world, Atlas(world, is_unsafe=False), lambda: world.hosts[2].start())
@@ -106,7 +106,7 @@ def test_who_cannot_be_done_without_is_started_again(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_paused_goes_on_in_the_end(seed: int) -> None:
+def test_operator_resumes_paused_rebalancing_in_the_healing_phase(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
     operator.begin("pause", {"node": 1}, chance)
@@ -119,7 +119,7 @@ def test_what_is_paused_goes_on_in_the_end(seed: int) -> None:
     assert world.topology.partitions_of(6)
 
 
-def test_copies_that_nobody_makes_since_that_was_cancelled_are_made_in_the_end(seed: int) -> None:
+def test_operator_restores_replicas_missing_after_a_cancel_in_the_healing_phase(seed: int) -> None:
     world = Cluster(seed, nodes=3)
     world.run(S)
     operator = Operator(world, Atlas(world, is_unsafe=False), lambda: None)
@@ -137,7 +137,7 @@ def test_copies_that_nobody_makes_since_that_was_cancelled_are_made_in_the_end(s
 
 
 @pytest.mark.slow
-def test_a_newcomer_is_named_by_one_change_at_a_time(seed: int) -> None:
+def test_operator_requests_only_one_change_with_a_joining_node_at_a_time(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
     for number in (2, 3, 4):
@@ -156,7 +156,7 @@ def test_a_newcomer_is_named_by_one_change_at_a_time(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_where_too_few_remember_what_they_promised_all_vote_again_in_the_end(seed: int) -> None:
+def test_operator_recovers_consensus_after_too_many_voters_are_wiped(seed: int) -> None:
     world = Cluster(seed, nodes=4)
     world.run(S)
     operator = Operator(world, Atlas(world, is_unsafe=False), lambda: None)

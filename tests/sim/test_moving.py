@@ -1,5 +1,7 @@
-"""Copies that move from node to node, while nodes die, lose disks or sleep through it: nothing is
-lost, nothing returns, and no copy is left where it is not owned."""
+"""Rebalancing while nodes die, lose disks or miss it entirely.
+
+No write may be lost, no deleted value may return, and no data may remain on a former replica.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ LATEST_US = 200 * SECOND_US
 STRICT = Keyspace(name="default", sloppy=False)
 KEYS = [b"key %d" % each for each in range(60)]
 WEIGHED = 5
-"""The node that loses its partitions and gets some again."""
+"""The node whose weight changes, so that it loses its partitions and gains some again."""
 
 
 def filled(seed: int, keyspace: Keyspace = STRICT) -> Cluster:
@@ -32,7 +34,7 @@ def filled(seed: int, keyspace: Keyspace = STRICT) -> Cluster:
 
 
 def weigh(cluster: Cluster, weight: float) -> None:
-    """Have an operator change a node's weight, at one that is up."""
+    """Change the weight of node `WEIGHED` through a running node."""
     asked = next(number for number, host in cluster.hosts.items() if host.life is not None)
     change = SetNode(f"n{WEIGHED}", weight=weight)
     (outcome,) = _waited(cluster, cluster.change(asked, b"%d" % cluster.now_us, change))
@@ -45,7 +47,7 @@ def _waited(cluster: Cluster, outcomes: list) -> list:  # type: ignore[type-arg]
 
 
 def until(cluster: Cluster, holds: Callable[[], bool]) -> None:
-    """Let time pass until something holds."""
+    """Run until a condition holds."""
     told = f"seed {cluster.seed}: {cluster.topology.transfers[:2]}, {cluster.topology.goals[:2]}"
     assert cluster.run(LATEST_US, until=holds), told
 
@@ -60,7 +62,7 @@ def check_well(cluster: Cluster) -> None:
 
 
 def newcomer_of(cluster: Cluster) -> int:
-    """Return who fills a partition, as soon as anybody does."""
+    """Wait until a partition is being filled, and return its pending replica."""
     until(
         cluster, lambda: any(t.stage is TransferStage.FILLING for t in cluster.topology.transfers)
     )
@@ -68,7 +70,7 @@ def newcomer_of(cluster: Cluster) -> int:
 
 
 @pytest.mark.slow
-def test_copies_move_and_none_is_left_where_it_is_not_owned(seed: int) -> None:
+def test_rebalancing_leaves_no_data_on_former_replicas(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
     until(cluster, lambda: has_moved(cluster))
@@ -80,7 +82,7 @@ def test_copies_move_and_none_is_left_where_it_is_not_owned(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_newcomer_that_dies_goes_on_where_it_was(seed: int) -> None:
+def test_transfer_resumes_after_its_pending_replica_is_killed_and_restarted(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
     newcomer = newcomer_of(cluster)
@@ -93,7 +95,7 @@ def test_a_newcomer_that_dies_goes_on_where_it_was(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_newcomer_that_loses_its_disk_begins_again(seed: int) -> None:
+def test_transfer_starts_over_after_its_pending_replica_is_wiped(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
     newcomer = newcomer_of(cluster)
@@ -105,7 +107,7 @@ def test_a_newcomer_that_loses_its_disk_begins_again(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_slept_through_losing_and_regaining_a_partition_is_new_there(
+def test_node_that_lost_and_regained_a_partition_while_down_starts_a_new_term(
     seed: int,
 ) -> None:
     cluster = filled(seed)
@@ -127,8 +129,8 @@ def test_a_node_that_slept_through_losing_and_regaining_a_partition_is_new_there
 
 
 @pytest.mark.slow
-def test_what_stand_ins_keep_finds_the_new_owners(seed: int) -> None:
-    """A former owner may have the only copy that is no hint of what was written meanwhile."""
+def test_hints_reach_the_new_replicas_after_rebalancing(seed: int) -> None:
+    """A former replica may hold the only copy of a write other than its hint."""
     cluster = filled(seed, Keyspace(name="default", sloppy=True))
     client = Client(cluster, 1)
     cluster.hosts[4].kill()
@@ -142,7 +144,7 @@ def test_what_stand_ins_keep_finds_the_new_owners(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_clients_read_and_write_while_copies_move_to_and_fro(seed: int) -> None:
+def test_no_operation_fails_during_repeated_rebalancing(seed: int) -> None:
     cluster = filled(seed)
     client, chance = Client(cluster, 1), cluster.chance("moving")
     for weight in (0.0, 1.0, 0.3, 2.0):

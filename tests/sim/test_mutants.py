@@ -1,4 +1,4 @@
-"""Bugs that are planted are found by plans as they come, and leave nothing behind."""
+"""Random plans detect the mutants, and removing a mutant restores the store's code."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from tests.support.seeds import run_seed
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/testing.md"
 IN_CI = 2
-"""How many mutants a run of CI looks for."""
+"""The number of mutants that a CI run searches for."""
 ALL = "KVNODE_MUTANTS"
-"""Set by `python -m tests.soak mutants`: look for every one."""
+"""The variable that `python -m tests.soak mutants` sets to search for all mutants."""
 
 
 def chosen() -> list[str]:
@@ -31,8 +31,10 @@ def chosen() -> list[str]:
 
 
 def seeds_for(names: tuple[str, ...]) -> list[int]:
-    """Return all seeds. Of a sample those come first that found it last, so that no run of CI waits
-    for the rare ones."""
+    """Return all seeds to try.
+
+    For a sample, the seeds that last found its mutants come first, so that CI stays fast.
+    """
     every = range(1, SEEDS + 1)
     first = [] if len(names) == len(MUTANTS) else sorted({MUTANTS[name].seed for name in names})
     return [*first, *(seed for seed in every if seed not in first)]
@@ -40,7 +42,7 @@ def seeds_for(names: tuple[str, ...]) -> list[int]:
 
 @cache
 def hunts(names: tuple[str, ...]) -> dict[str, Hunt]:
-    """Return what came of looking for these, by name: they share the runs without any mutant."""
+    """Return the search results by mutant name. The mutants share their baseline runs."""
     bugs = [MUTANTS[name] for name in names]
     return {found.name: found for found in hunt_all(bugs, seeds_for(names))}
 
@@ -61,7 +63,7 @@ def values(places: list[Place]) -> list[object]:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_what_is_planted_is_there_and_is_taken_out_again(name: str) -> None:
+def test_mutant_patches_are_applied_and_then_reverted(name: str) -> None:
     places = list(MUTANTS[name].places())
     before = values(places)
     with planted(MUTANTS[name]):
@@ -69,7 +71,7 @@ def test_what_is_planted_is_there_and_is_taken_out_again(name: str) -> None:
     assert values(places) == before
 
 
-def test_what_is_planted_is_taken_out_also_when_a_run_raises() -> None:
+def test_mutant_is_reverted_when_the_run_raises() -> None:
     before = PutOp._result_if_met
     with pytest.raises(KeyError), planted(MUTANTS["an owner and its stand-in count as two"]):
         assert PutOp._result_if_met is not before
@@ -88,7 +90,7 @@ def test_a_function_is_replaced_wherever_it_was_imported() -> None:
     assert not any(name.startswith("tests.") for name in owners)
 
 
-def test_a_mutant_matters_where_something_is_called_that_it_replaces() -> None:
+def test_mutant_is_relevant_only_if_a_function_that_it_replaces_is_called() -> None:
     called, idle = MUTANTS["a sibling dropped"], MUTANTS["expiry ignored"]
     with noted([called, idle]) as matter:
         assert matter == set()
@@ -96,7 +98,7 @@ def test_a_mutant_matters_where_something_is_called_that_it_replaces() -> None:
     assert matter == {called.name}
 
 
-def test_a_mutant_that_replaces_what_is_no_function_always_matters() -> None:
+def test_mutant_that_replaces_a_non_function_is_always_relevant() -> None:
     bug = MUTANTS["floors kept where records were lost"]
     with noted([bug]) as matter:
         assert matter == {bug.name}
@@ -107,16 +109,16 @@ HARMLESS = Mutant("harmless", "nothing", lambda: [(PutOp, "_uncertain", PutOp._u
 
 @pytest.mark.slow
 def test_a_mutant_that_breaks_nothing_is_not_found() -> None:
-    found = hunt(HARMLESS, [4, 77])  # it matters to the first plan alone
+    found = hunt(HARMLESS, [4, 77])  # only the first plan calls the patched code
     assert (found.seeds, found.seed, found.unsound) == (2, None, ())
     assert "not found" in found.row
 
 
 @pytest.mark.slow
-def test_a_plan_that_the_store_breaks_by_itself_finds_no_mutant(
+def test_plan_that_fails_without_the_mutant_does_not_count_as_finding_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with planted(MUTANTS["repair overwrites"]):  # by which the store itself is broken
+    with planted(MUTANTS["repair overwrites"]):  # plays a bug in the store itself
         found = hunt(HARMLESS, [MUTANTS["repair overwrites"].seed])
     assert found.seed is None
     assert found.unsound != ()
@@ -134,18 +136,18 @@ def test_a_mutant_that_is_not_found_fails_the_command(
     assert "no mutant 'armless'" in capsys.readouterr().err
 
 
-def test_a_row_says_what_broke_and_in_how_many_seeds() -> None:
+def test_result_row_shows_the_seed_count_and_the_broken_invariant() -> None:
     found = Hunt("a bug", 7, 7, "1-acknowledged-kept", took_s=3.2)
     assert found.row == "| a bug | 7 | 1-acknowledged-kept | 3 s |"
 
 
-def test_a_sample_is_of_the_list_and_in_its_order() -> None:
+def test_mutant_sample_keeps_the_order_of_the_list() -> None:
     some = sample(list(MUTANTS), 5, 1)
     assert some == [name for name in MUTANTS if name in some]
     assert len(some) == 5
 
 
-def test_the_page_has_every_mutant_beside_the_invariant_that_it_breaks() -> None:
+def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks() -> None:
     rows = re.findall(
         r"^\| (\d[^|]+|[a-z]+-[^|]+) \| [^|]+ \| ?([^|]*?) ?\|$", PAGE.read_text(), re.MULTILINE
     )
@@ -156,11 +158,11 @@ def test_the_page_has_every_mutant_beside_the_invariant_that_it_breaks() -> None
     assert [bug.name for bug in MUTANTS.values() if bug.breaks not in told[bug.name]] == []
 
 
-def test_every_mutant_was_found_within_the_seeds() -> None:
+def test_recorded_seed_of_every_mutant_is_within_the_seed_limit() -> None:
     assert max(bug.seed for bug in MUTANTS.values()) <= SEEDS
 
 
-def test_a_sample_is_looked_for_first_where_it_was_found() -> None:
+def test_sampled_mutant_is_first_tried_with_the_seed_that_last_found_it() -> None:
     rare = "an exchange that was broken off counts"
     seeds = seeds_for((rare,))
     assert seeds[0] == MUTANTS[rare].seed > 5

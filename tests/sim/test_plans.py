@@ -1,4 +1,4 @@
-"""Laws of plans: they survive their text, and items do not disturb one another."""
+"""Plans survive a JSON round trip, and their items are independent of each other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.sim.plan import Plan
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_a_plan_survives_its_text(seed: int) -> None:
+def test_plan_survives_a_json_round_trip(seed: int) -> None:
     plan = generate(seed)
 
     assert Plan.from_json(plan.to_json()) == plan
@@ -25,7 +25,7 @@ def test_the_same_seed_gives_the_same_plan_and_another_one_does_not() -> None:
     assert generate(7).operations != generate(8).operations
 
 
-def test_a_plan_may_be_asked_for_with_other_nodes_and_another_rate() -> None:
+def test_overriding_nodes_and_rate_keeps_the_duration_and_clients_of_a_plan() -> None:
     drawn, asked = generate(7), generate(7, nodes=5, rate=3)
 
     begun = [item for item in asked.operations if item.at_us < asked.safety_us]
@@ -33,7 +33,7 @@ def test_a_plan_may_be_asked_for_with_other_nodes_and_another_rate() -> None:
     assert (asked.safety_us, asked.clients) == (drawn.safety_us, drawn.clients)
 
 
-def test_a_plan_may_be_asked_for_with_usual_settings() -> None:
+def test_is_usual_only_resets_the_settings_of_a_plan_to_defaults() -> None:
     drawn, asked = generate(7), generate(7, is_usual=True)
 
     assert drawn.limits
@@ -45,7 +45,7 @@ def test_a_plan_of_another_format_is_refused() -> None:
         Plan.from_json('{"format": 99}')
 
 
-def test_items_are_left_out_by_name() -> None:
+def test_plan_items_can_be_removed_or_selected_by_id() -> None:
     plan = generate(7)
 
     fewer = plan.without(["o1", "f0"])
@@ -55,12 +55,12 @@ def test_items_are_left_out_by_name() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in knobs.OTHERS if name.startswith("core ")])
-def test_the_core_has_each_constant_that_is_tuned(name: str) -> None:
+def test_every_core_knob_names_an_existing_constant(name: str) -> None:
     with knobs.tuned({name: knobs.OTHERS[name][0]}):
         pass
 
 
-def test_a_knob_that_turns_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_knob_or_missing_constant_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="no knob"), knobs.tuned({"core NO_SUCH": 1}):
         pass
     monkeypatch.setitem(knobs.OTHERS, "core NO_SUCH", (1,))
@@ -74,6 +74,6 @@ def test_some_plans_put_and_get_several_keys_in_one_call() -> None:
     assert all(item.key not in item.beside for item in many)
 
 
-def test_some_plans_have_a_keyspace_in_which_nobody_waits_for_the_log() -> None:
+def test_some_plans_have_a_keyspace_with_periodic_durability() -> None:
     durabilities = {space.durability for seed in range(40) for space in generate(seed).keyspaces}
     assert durabilities == {*Durability}

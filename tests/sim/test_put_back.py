@@ -1,7 +1,7 @@
-"""What a session has seen and the cluster has no more: given up if it is nowhere, and only then.
+"""Sessions that have seen writes which the cluster has lost, as after a restore from backup.
 
-Row 40 of the list of what goes wrong in stores of this kind. That no store has what is given up is
-held by the simulated client itself, in every plan.
+A session gives up such writes only if no node has them. The simulated client checks that condition
+in every plan.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NEW = b"written since"
 
 
 def put_all_back(cluster: Cluster, since: Callable[[], None]) -> None:
-    """Have all nodes lose what has happened since now, by a backup of each."""
+    """Back up every node, run `since`, and then restore all the backups."""
     images = {}
     for node, host in cluster.hosts.items():
         host.stop()
@@ -42,7 +42,7 @@ def put_all_back(cluster: Cluster, since: Callable[[], None]) -> None:
     cluster.run(10_000_000)
 
 
-def test_after_all_nodes_were_put_back_a_session_reads_what_there_is(seed: int) -> None:
+def test_session_keeps_reading_after_all_nodes_are_restored_from_backup(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.watch.is_unsafe = True
     client = Client(cluster, 0)
@@ -65,26 +65,28 @@ def test_after_all_nodes_were_put_back_a_session_reads_what_there_is(seed: int) 
     assert client.get(NEW).value == b"y"
 
 
-def test_a_session_also_goes_on_with_a_key_that_it_no_longer_tracks(seed: int) -> None:
+def test_session_keeps_reading_an_untracked_key_after_a_restore_from_backup(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.watch.is_unsafe = True
     client = Client(cluster, 0, bounds=replace(BOUNDS, session_keys=1))
 
     def write() -> None:
         assert client.put(NEW, b"x").outcome == OK
-        assert client.put(KEY, b"1").outcome == OK  # of the other a watermark is left
+        assert client.put(KEY, b"1").outcome == OK  # reduces NEW to a watermark
 
     put_all_back(cluster, since=write)
     read = client.get(NEW)
     assert (read.outcome, read.value) == (OK, None)
     assert list(client.lost_us) == [read.key]
     assert client.engine.session is not None
-    assert client.engine.session.lost == 0  # for all it knows, another key had what is missing
+    assert client.engine.session.lost == 0  # the missing write may belong to another key
 
 
 def only_stand_ins_have_it(seed: int) -> Client:
-    """Return a client that reaches all owners of a key, and not what stand-ins keep for them: the
-    one owner that took its last write, too, has lost its disk."""
+    """Return a client whose last write survives only as hints on nodes that it cannot reach.
+
+    The client reaches all replicas, but the only one that had the write has been wiped.
+    """
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=True))
     cluster.watch.is_unsafe = True
     owner, *away = cluster.owners(NAME)
@@ -115,7 +117,7 @@ def only_stand_ins_have_it(seed: int) -> Client:
     return client
 
 
-def test_what_stand_ins_keep_is_not_given_up_while_nobody_can_ask_them(seed: int) -> None:
+def test_session_does_not_give_up_a_write_that_unreachable_fallbacks_may_hold(seed: int) -> None:
     client = only_stand_ins_have_it(seed)
     assert client.get(KEY).outcome == FAILED
     assert not client.lost_us
@@ -125,7 +127,7 @@ def test_what_stand_ins_keep_is_not_given_up_while_nobody_can_ask_them(seed: int
     assert client.get(KEY).value == b"2"
 
 
-def test_who_does_not_ask_for_hints_gives_up_what_they_hold(seed: int) -> None:
+def test_checker_detects_a_session_that_gives_up_a_write_still_held_as_a_hint(seed: int) -> None:
     client = only_stand_ins_have_it(seed)
     told = client.engine.on_hints
     client.engine.on_hints = lambda now, *, are_kept: told(now, are_kept=False)  # type: ignore[method-assign]
@@ -134,7 +136,7 @@ def test_who_does_not_ask_for_hints_gives_up_what_they_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_what_only_an_owner_that_leaves_has_is_not_given_up(seed: int) -> None:
+def test_session_does_not_give_up_a_write_that_only_a_leaving_replica_has(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     client = Client(cluster, 0)
     leaves, stays, _ = cluster.owners(NAME)

@@ -1,5 +1,8 @@
-"""Who reads, changes and puts back, in keyspaces that show one value of several: nothing that was
-acknowledged vanishes without a trace, and the writer sees the change."""
+"""Read-modify-write in keyspaces that return one of several siblings.
+
+Every acknowledged write must stay live, be superseded or reach the conflict log, and the writer
+must see its own change.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ ANY_RULE = pytest.mark.parametrize("resolve", [Resolve.MAJORITY, Resolve.NEWEST]
 def two_baskets(
     seed: int, resolve: Resolve = Resolve.MAJORITY, *, is_sloppy: bool = False
 ) -> Cluster:
-    """Two clients have read the key, and each has put with the context of that."""
+    """Return a cluster in which two clients have read the key and each put with that context."""
     keyspace = Keyspace(name="default", sloppy=is_sloppy, resolve=resolve)
     cluster = cluster_of(seed, keyspace=keyspace)
     assert Client(cluster, 0).put(KEY, b"eggs").outcome == OK
@@ -39,7 +42,7 @@ def two_baskets(
 
 
 def alive(cluster: Cluster) -> list[bytes]:
-    """Return the values that all owners hold."""
+    """Return the key's live values, asserting that all replicas have the same."""
     first, *others = [sorted(values(held(cluster, node))) for node in cluster.owners(NAME)]
     assert all(other == first for other in others)
     return first
@@ -47,7 +50,7 @@ def alive(cluster: Cluster) -> list[bytes]:
 
 @pytest.mark.slow
 @ANY_RULE
-def test_what_a_reader_was_not_shown_outlives_its_put_until_it_is_in_the_logs(
+def test_sibling_hidden_from_a_reader_survives_its_put_until_it_is_logged(
     seed: int, resolve: Resolve
 ) -> None:
     cluster = two_baskets(seed, resolve)
@@ -63,7 +66,7 @@ def test_what_a_reader_was_not_shown_outlives_its_put_until_it_is_in_the_logs(
     assert logged(cluster) == {node: [lost] for node in cluster.owners(NAME)}
 
 
-def test_who_has_merged_all_siblings_replaces_all(seed: int) -> None:
+def test_put_with_the_merged_context_replaces_all_siblings(seed: int) -> None:
     cluster = two_baskets(seed)
     reader = Client(cluster, 3)
     read = reader.get(KEY)
@@ -73,7 +76,7 @@ def test_who_has_merged_all_siblings_replaces_all(seed: int) -> None:
     assert alive(cluster) == [b"eggs, milk, rye"]
 
 
-def test_a_delete_with_a_context_leaves_what_its_reader_was_not_shown(seed: int) -> None:
+def test_delete_with_a_context_keeps_the_sibling_hidden_from_its_reader(seed: int) -> None:
     cluster = two_baskets(seed)
     reader = Client(cluster, 3)
     assert reader.put(KEY, None, context=reader.get(KEY)).outcome == OK
@@ -82,17 +85,17 @@ def test_a_delete_with_a_context_leaves_what_its_reader_was_not_shown(seed: int)
     assert answer(cluster) is None
 
 
-def test_a_blind_put_replaces_all_that_is_older(seed: int) -> None:
+def test_put_without_a_context_replaces_all_older_siblings(seed: int) -> None:
     cluster = two_baskets(seed)
     assert Client(cluster, 3).put(KEY, b"bread").outcome == OK
     cluster.run(1_000_000)
     assert alive(cluster) == [b"bread"]
 
 
-def test_what_was_hidden_before_an_outage_does_not_replace_what_was_written_during_it(
+def test_sibling_hidden_before_an_outage_does_not_outvote_a_write_made_during_it(
     seed: int,
 ) -> None:
-    """Two owners had voted for it, and one alone for what came when the others were away."""
+    """The old sibling has more votes than the write, which only one replica voted for."""
     cluster = two_baskets(seed, is_sloppy=True)
     reader = Client(cluster, 3)
     read = reader.get(KEY, r=3)
@@ -108,7 +111,7 @@ def test_what_was_hidden_before_an_outage_does_not_replace_what_was_written_duri
 
 
 def change_again_and_again(client: Client, times: int, writes: list[Write]) -> None:
-    """Read, and put back another value with the context of that, so many times in a row."""
+    """Read the key and put a new value with that context, `times` times in a row."""
 
     def change(read: Read) -> None:
         value = b"%d.%d" % (client.number, times)
@@ -120,7 +123,7 @@ def change_again_and_again(client: Client, times: int, writes: list[Write]) -> N
 
 
 @pytest.mark.slow
-def test_a_key_that_many_change_at_a_time_goes_on_and_every_change_leaves_a_trace(
+def test_contended_read_modify_write_succeeds_and_loses_no_write_silently(
     seed: int,
 ) -> None:
     cluster = two_baskets(seed)
@@ -136,8 +139,8 @@ def test_a_key_that_many_change_at_a_time_goes_on_and_every_change_leaves_a_trac
     assert len(alive(cluster)) == 1
 
 
-def test_a_context_that_covers_what_was_not_shown_loses_acknowledged_values(seed: int) -> None:
-    """What contexts once were: the check is worth something."""
+def test_checker_detects_writes_lost_by_a_context_that_covers_hidden_siblings(seed: int) -> None:
+    """Contexts once had this bug. Planting it again shows that the check is effective."""
 
     def too_large(op: object, decision: object, merged: object) -> object:
         heard, _ = contexts(op, decision, merged)  # type: ignore[arg-type]

@@ -1,9 +1,9 @@
-"""Plans that once broke an invariant, and led to a fix, break none any more.
+"""Replays the plans that once broke an invariant and led to a fix.
 
-Each is a JSON file in tests/sim/regressions, made short by tests/sim/shrink.py. Its comment says
-what it found, and what mended that. A plan stays as it was when it was found: what is drawn anew
-for seeds does not touch it. Each breaks the same invariant again while what mended it is taken out:
-one that no longer does shows nothing, and goes.
+Each plan is a JSON file in tests/sim/regressions, shrunk by tests/sim/shrink.py. Its comment
+describes the bug and the fix. Changes to the plan generator do not affect saved plans. Each plan
+must break the same invariant again when its fix is reverted; one that no longer does proves nothing
+and should be deleted.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ FOLDER = Path(__file__).parent / "regressions"
 PLANS = sorted(FOLDER.glob("*.json"))
 
 
-def test_there_are_plans_to_replay() -> None:
+def test_regression_plans_exist() -> None:
     assert PLANS
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_what_was_found_once_is_found_no_more(path: Path) -> None:
+def test_regression_plan_breaks_no_invariant(path: Path) -> None:
     violation = run(Plan.from_json(path.read_text())).violation
     assert violation is None, f"{path.name}: {violation.invariant}: {violation.message}"
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_each_plan_says_what_it_found_and_is_short(path: Path) -> None:
+def test_regression_plan_is_short_commented_and_in_canonical_form(path: Path) -> None:
     plan = Plan.from_json(path.read_text())
     assert len(plan.comment) > 40
     assert len(plan.items()) <= 60
     assert plan.to_json() == path.read_text()
 
 
-# ---- what the code was like before each fix ------------------------------------------------------
+# ---- patches that revert each fix ----------------------------------------------------------
 
 
 def _any_report_is_taken_over() -> list[Place]:
@@ -147,7 +147,7 @@ BEFORE: dict[str, Callable[[], list[Place]]] = {
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_what_was_found_once_is_found_again_without_its_fix(path: Path) -> None:
+def test_regression_plan_fails_when_its_fix_is_reverted(path: Path) -> None:
     plan = Plan.from_json(path.read_text())
     with planted(Mutant(path.stem, "as before its fix", BEFORE[path.stem])):
         violation = run(plan).violation

@@ -1,4 +1,4 @@
-"""A write that comes while a conflict is settled leaves what it has not seen."""
+"""A write that races with conflict resolution must not remove siblings that it has not seen."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BUG = MUTANTS["settling without the fence"]
 
 
 @pytest.mark.slow
-def test_somebody_writes_while_losers_are_logged_and_a_plan_without_the_knob_has_none() -> None:
+def test_writes_race_with_conflict_resolution_only_with_the_rivals_knob() -> None:
     plan = generate(BUG.seed)
     running = Running(plan)
     running.go()
@@ -26,7 +26,7 @@ def test_somebody_writes_while_losers_are_logged_and_a_plan_without_the_knob_has
 
 
 @pytest.mark.slow
-def test_who_prunes_what_it_has_not_told_of_is_found_by_that() -> None:
+def test_racing_writes_detect_a_prune_without_the_fence() -> None:
     plan = generate(BUG.seed)
     assert run(plan).violation is None
     with planted(BUG):

@@ -1,4 +1,4 @@
-"""Seeded random plans, run to their checked end; and phases that find what is wrong."""
+"""Runs seeded random plans to completion, and tests that each phase detects its failures."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
 _PARTS = 20
-"""Tests among which the random plans are divided, so that several processes share them."""
+"""The number of tests that the random plans are divided into, so that they can run in parallel."""
 _QUICK_PARTS = 1
-"""How many of them are in the quick tier."""
+"""The number of parts in the quick tier."""
 _EACH = scaled(3, soak=100)
-"""Plans of each."""
+"""The number of plans per part."""
 _MOVES = scaled(1, soak=25)
-"""Of these, those in which members change. Chance alone would have a quarter."""
+"""The plans per part that have membership changes. A quarter would have them by chance."""
 
 
 def _first() -> int:
@@ -41,7 +41,7 @@ def _first() -> int:
 
 
 def plans(part: int) -> Iterator[Plan]:
-    """Yield one part's: first those in which members change."""
+    """Yield the plans of one part, first those with membership changes."""
     drawn = map(generate, count(_first() + part * 10 * _EACH))
     yield from islice(filter(_has_moves, drawn), _MOVES)
     yield from islice(filterfalse(_has_moves, drawn), _EACH - _MOVES)
@@ -53,7 +53,7 @@ def _has_moves(plan: Plan) -> bool:
 
 
 def quiet_plan(**changes: object) -> Plan:
-    """A plan of some puts and gets, without faults."""
+    """Return a plan with some puts and gets, and no faults."""
     kinds = ("put", "get", "edit")
     operations = tuple(
         Operation(
@@ -94,7 +94,7 @@ def test_without_faults_every_operation_succeeds() -> None:
     assert {name.split()[1] for name in verdict.operations} == {"ok"}
 
 
-def test_a_core_that_could_serve_and_does_not_is_a_violation(
+def test_failed_operation_that_the_healthy_nodes_could_serve_is_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     late = replace(quiet_plan().operations[0], at_us=12_000_000)
@@ -110,7 +110,7 @@ def test_a_core_that_could_serve_and_does_not_is_a_violation(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"operations_running": 1, "operations_waiting": 0}])
-def test_stand_ins_of_the_core_must_serve_puts_of_a_sloppy_keyspace(
+def test_liveness_check_requires_fallbacks_to_serve_puts_in_a_sloppy_keyspace(
     limits: dict[str, float],
 ) -> None:
     late = replace(quiet_plan().operations[0], at_us=12_000_000)
@@ -131,7 +131,7 @@ def test_stand_ins_of_the_core_must_serve_puts_of_a_sloppy_keyspace(
 
 
 @pytest.mark.parametrize("w", [2, 3])
-def test_a_change_while_an_operation_runs_excuses_it_if_the_core_is_too_small_for_that(
+def test_concurrent_change_of_w_excuses_a_failure_only_if_too_few_nodes_are_healthy(
     w: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     late = replace(quiet_plan().operations[0], at_us=12_000_000)
@@ -149,12 +149,12 @@ def test_a_change_while_an_operation_runs_excuses_it_if_the_core_is_too_small_fo
 
 
 def _core_with_one_owner(item: Operation) -> tuple[int, ...]:
-    """Return three of five nodes, of which one owns the key."""
+    """Return three of five nodes, of which exactly one is a replica of the key."""
     owners = Cluster(1).owners(encode_key(item.keyspace, item.key.encode()))
     return tuple(sorted({1, 2, 3, 4, 5} - {*owners[1:]}))
 
 
-def test_an_error_that_nobody_caught_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     def break_down(self: Host) -> None:
         raise KeyError("a bug")
 

@@ -1,6 +1,7 @@
-"""Settling in whole clusters: losers leave the record, no value and no answer does.
+"""Conflict resolution in whole clusters.
 
-The numbers in comments are rows of the list of what goes wrong in stores of this kind.
+Losing siblings move from the record to the conflict log. No value is lost, and no read changes its
+result.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ NEWEST = Keyspace(name="default", sloppy=False, resolve=Resolve.NEWEST)
 
 
 def answer(cluster: Cluster, *, at: NodeNumber | None = None) -> bytes | None:
-    """Return what a full read says; it must say something."""
+    """Return the value of a read from all replicas, which must succeed."""
     read = Client(cluster, 80).get(KEY, at=at, r=3)
     assert read.outcome == OK
     return read.value
 
 
 def logged(cluster: Cluster) -> dict[NodeNumber, list[bytes]]:
-    """Return the values in the owners' conflict logs."""
+    """Return the values in each replica's conflict log."""
     return {
         node: sorted({entry.loser.versions[0].value for entry in cluster.hosts[node].entries()})
         for node in cluster.owners(NAME)
@@ -81,7 +82,7 @@ def is_prune(message: PeerMessage) -> bool:
 
 
 def hold(cluster: Cluster, source: NodeNumber, which: Callable[[PeerMessage], bool]) -> None:
-    """Keep such messages of a node back, but for those to itself."""
+    """Hold a node's matching messages to other nodes."""
     for other in cluster.hosts:
         cluster.network.links[source, other].holds = which
 
@@ -95,7 +96,7 @@ def count_held(cluster: Cluster) -> int:
     return sum(len(link.held) for link in cluster.network.links.values())
 
 
-def test_the_loser_of_a_conflict_goes_to_the_logs_and_the_answer_stays(seed: int) -> None:  # row 2
+def test_losing_sibling_moves_to_the_conflict_logs_and_reads_are_unchanged(seed: int) -> None:
     cluster, owners = conflicted(seed)
     assert [answer(cluster, at=node) for node in owners] == [b"A"] * 3
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -108,9 +109,8 @@ def test_the_loser_of_a_conflict_goes_to_the_logs_and_the_answer_stays(seed: int
         assert (life.replica.conflicts.open, life.background.settling.under_way) == (0, 0)
 
 
-def test_of_equal_values_that_expire_at_different_times_one_goes_to_the_logs(seed: int) -> None:
-    """Else a lasting value could be hidden for ever by its expired duplicate, and no log would
-    tell."""
+def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(seed: int) -> None:
+    """Otherwise an expired duplicate could hide a permanent value forever, with no log entry."""
     cluster = cluster_of(seed)
     one, other = Client(cluster, 0), Client(cluster, 1)
     seen = one.get(KEY), other.get(KEY)
@@ -126,7 +126,7 @@ def test_of_equal_values_that_expire_at_different_times_one_goes_to_the_logs(see
 
 
 @pytest.mark.slow
-def test_conflicts_of_a_backup_are_told_to_be_there_once_no_crash_takes_them(seed: int) -> None:
+def test_conflicts_restored_from_a_backup_are_acknowledged_only_once_durable(seed: int) -> None:
     cluster, (a, *_) = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
     host = cluster.hosts[a]
@@ -140,14 +140,14 @@ def test_conflicts_of_a_backup_are_told_to_be_there_once_no_crash_takes_them(see
     assert host.entries() == [older, entry]
 
 
-def test_what_was_never_read_is_settled_too(seed: int) -> None:
+def test_conflict_that_was_never_read_is_resolved_too(seed: int) -> None:
     cluster, _ = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
     assert {node: found for node, found in logged(cluster).items() if found} != {}
 
 
 @pytest.mark.slow
-def test_with_an_owner_away_a_conflict_stays_open_until_it_is_back(seed: int) -> None:
+def test_conflict_stays_open_while_a_replica_is_down(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
     cluster.hosts[b].kill()
@@ -158,7 +158,7 @@ def test_with_an_owner_away_a_conflict_stays_open_until_it_is_back(seed: int) ->
 
 
 @pytest.mark.slow
-def test_a_loser_that_comes_late_as_a_repair_or_from_a_stand_in_stays_covered(seed: int) -> None:
+def test_pruned_sibling_is_not_revived_by_a_late_repair_hint_or_write(seed: int) -> None:
     cluster, owners = conflicted(seed)
     answer(cluster)
     before = held(cluster, owners[2])
@@ -188,7 +188,7 @@ KINDS = (StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedRe
 @pytest.mark.parametrize("keeps", [True, False], ids=["torn log", "lost log"])
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_a_kill_at_any_step_loses_no_value_and_no_answer(
+def test_kill_at_any_step_of_conflict_resolution_loses_no_value_and_changes_no_read(
     seed: int, kind: type, victim: int, keeps: bool
 ) -> None:
     cluster, owners = conflicted(seed)
@@ -213,12 +213,12 @@ def test_a_kill_at_any_step_loses_no_value_and_no_answer(
 
 
 def nothing_is_lost(cluster: Cluster) -> bool:
-    """Say whether A is live, and B is live at some owner or logged by w."""
+    """Return whether A is live, and B is either live on some replica or logged by w."""
     times = sum(found == [b"B"] for found in logged(cluster).values())
     return b"A" in live(cluster) and (b"B" in live(cluster) or times >= cluster.keyspace.w)
 
 
-def test_a_prune_for_an_earlier_life_does_nothing(seed: int) -> None:
+def test_prune_addressed_to_an_earlier_incarnation_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
     for node in (b, c):
@@ -228,7 +228,7 @@ def test_a_prune_for_an_earlier_life_does_nothing(seed: int) -> None:
     cluster.run(1_000)
     state = held(cluster, c)
     cluster.hosts[c].start()
-    cluster.hosts[a].kill()  # or it would mend c
+    cluster.hosts[a].kill()  # otherwise it would repair c
     release(cluster, a)
     cluster.run(10_000)
     assert values(held(cluster, b)) == [b"A"]
@@ -237,7 +237,7 @@ def test_a_prune_for_an_earlier_life_does_nothing(seed: int) -> None:
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
 
 
-def test_a_prune_from_before_owners_have_changed_does_nothing(seed: int) -> None:
+def test_prune_sent_before_the_replicas_changed_is_ignored(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
     for node in (b, c):
@@ -255,16 +255,18 @@ def test_a_prune_from_before_owners_have_changed_does_nothing(seed: int) -> None
     assert held(cluster, c) == state
 
 
-# --- several settlers -----------------------------------------------------------------------------
+# ---- several resolving nodes ---------------------------------------------------------------
 
 
 def all_settle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have every owner of a key take itself for its settler."""
+    """Make every replica of a key try to resolve its conflicts."""
     monkeypatch.setattr(Settler, "_is_settler", lambda self, owners: True)
 
 
 @pytest.mark.slow
-def test_two_settlers_at_once_do_no_harm(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_nodes_resolving_one_conflict_concurrently_is_harmless(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     all_settle(monkeypatch)
     cluster, _ = conflicted(seed)
     answer(cluster)
@@ -274,11 +276,11 @@ def test_two_settlers_at_once_do_no_harm(seed: int, monkeypatch: pytest.MonkeyPa
     assert all(found == [b"B"] for found in logged(cluster).values())
 
 
-# --- any history -------------------------------------------------------------------------------
+# ---- random histories ----------------------------------------------------------------------
 
 
 def conflicting_cluster(seed: int) -> Cluster:
-    """Return a cluster in which clients that see nothing of one another wrote a key."""
+    """Return a cluster in which independent clients wrote one key during random link cuts."""
     cluster = Cluster(seed, keyspace=Keyspace(name="default", sloppy=False))
     cluster.run(10_000)
     chance = cluster.chance("workload")
@@ -307,7 +309,7 @@ def start_all(cluster: Cluster) -> None:
 
 
 def disturb(cluster: Cluster) -> None:
-    """Do something to the cluster that is no write."""
+    """Randomly kill or start nodes, or cut or restore links, and let some time pass."""
     chance = cluster.chance("disturbance")
     a, b = chance.sample(list(cluster.hosts), 2)
     acts: tuple[Callable[[], None], ...] = (
@@ -323,14 +325,14 @@ def disturb(cluster: Cluster) -> None:
 
 
 def full_answer(cluster: Cluster) -> tuple[bytes | None] | None:
-    """Return what a full read says, if all owners can be asked."""
+    """Return the value of a read from all replicas in a tuple, or None if the read fails."""
     read = Client(cluster, 81).get(KEY, r=3)
     return (read.value,) if read.outcome == OK else None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settlers", ["one settler", "all settle"])
-def test_settling_changes_no_answer_in_any_history(
+def test_conflict_resolution_changes_no_read_result_in_random_histories(
     rng: random.Random, settlers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if settlers == "all settle":
@@ -364,7 +366,7 @@ def still_open(cluster: Cluster) -> bool:
 
 
 def check_all_found(cluster: Cluster) -> None:
-    """Every acknowledged write is live, superseded or in the logs of w owners."""
+    """Check that every acknowledged write is live, superseded or logged by w replicas."""
     check_kept(cluster, NAME)
 
 
@@ -372,10 +374,10 @@ def check_all_found(cluster: Cluster) -> None:
 
 
 def stale_prunes(seed: int) -> tuple[Cluster, list[NodeNumber]]:
-    """Return a cluster where prunes of an older value are under way, while by now it is the answer.
+    """Return a cluster with prunes of A in flight, although A has become the winner.
 
-    A is older than B, so B wins by its stamp and A is to be pruned. The settler dies before its own
-    prune is durable. Then somebody supersedes B alone, with a clock that lags behind A.
+    A is older than B, so B wins by timestamp and A is to be pruned. The resolving node dies before
+    its own prune is durable. A client whose clock is behind A's timestamp then supersedes only B.
     """
     cluster, owners = newest_conflict(seed)
     settler, *others = owners
@@ -395,7 +397,7 @@ def stale_prunes(seed: int) -> tuple[Cluster, list[NodeNumber]]:
 
 
 def newest_conflict(seed: int) -> tuple[Cluster, list[NodeNumber]]:
-    """Return a cluster of a keyspace that decides by stamp, where all owners hold A and B."""
+    """Return a cluster that resolves by timestamp, and in which all replicas hold A and B."""
     cluster = Cluster(seed, keyspace=NEWEST)
     cluster.run(10_000)
     owners = list(cluster.owners(NAME))
@@ -418,7 +420,7 @@ def newest_conflict(seed: int) -> tuple[Cluster, list[NodeNumber]]:
     return cluster, owners
 
 
-def test_prunes_that_were_overtaken_by_a_write_change_nothing(seed: int) -> None:
+def test_prunes_overtaken_by_a_write_are_ignored(seed: int) -> None:
     cluster, owners = stale_prunes(seed)
     assert answer(cluster) == b"A"
     release(cluster, owners[0])
@@ -426,11 +428,11 @@ def test_prunes_that_were_overtaken_by_a_write_change_nothing(seed: int) -> None
     assert answer(cluster) == b"A"
 
 
-# --- the log --------------------------------------------------------------------------------------
+# ---- the conflict log ----------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_a_log_that_is_full_leaves_conflicts_open(seed: int) -> None:
+def test_conflicts_stay_open_when_the_conflict_log_is_full(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_bytes=10))
     assert answer(cluster) == b"A"
     cluster.run(A_WHILE_US)
@@ -439,7 +441,7 @@ def test_a_log_that_is_full_leaves_conflicts_open(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_entries_outlive_their_node_and_are_purged_in_their_time(seed: int) -> None:
+def test_conflict_log_entries_survive_restarts_and_expire_after_their_retention(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_ms=120_000))
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
     cluster.run(1_000_000)
@@ -452,7 +454,7 @@ def test_entries_outlive_their_node_and_are_purged_in_their_time(seed: int) -> N
 
 
 @pytest.mark.slow
-def test_the_log_outlives_all_nodes_that_wrote_it(seed: int) -> None:
+def test_conflict_log_survives_the_replacement_of_all_its_replicas(seed: int) -> None:
     cluster, owners = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
     for old in owners:

@@ -1,4 +1,4 @@
-"""A plan that breaks an invariant is made as short as it can be, and still breaks the same one."""
+"""Shrinking makes a failing plan as short as possible while it breaks the same invariant."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def a_plan(items: int = ITEMS) -> Plan:
 
 
 class Store:
-    """Stands for the code under test: breaks an invariant where a plan has all of some items."""
+    """A fake runner that reports a violation if a plan contains all of the `needed` items."""
 
     def __init__(
         self, *needed: str, name: str = "1-kept", also: Callable[[Plan], bool] | None = None
@@ -63,12 +63,12 @@ def shortest(store: Store, plan: Plan) -> Plan:
     return shrink(plan, within_s=AN_HOUR_S, runs=store)
 
 
-def test_what_is_not_needed_is_left_out() -> None:
+def test_shrinking_removes_the_items_that_the_violation_does_not_need() -> None:
     found = shortest(Store("o7", "f30", "o50"), a_plan())
     assert found.items() == ["o7", "o50", "f30"]
 
 
-def test_all_else_is_made_plain() -> None:
+def test_shrinking_simplifies_settings_nodes_keyspaces_and_durations() -> None:
     found = shortest(Store("f3"), a_plan())
     assert (found.knobs, found.limits, found.liveness_us) == ({}, {}, 0)
     assert [each.name for each in found.keyspaces] == ["unused"] or len(found.keyspaces) == 1
@@ -78,13 +78,13 @@ def test_all_else_is_made_plain() -> None:
     assert found.safety_us < 1_000_000
 
 
-def test_what_is_needed_besides_items_stays() -> None:
+def test_shrinking_keeps_the_settings_and_nodes_that_the_violation_needs() -> None:
     store = Store("o3", also=lambda plan: plan.limits.get("hint_bytes") == 5 and plan.nodes > 5)
     found = shortest(store, a_plan())
     assert (found.items(), found.limits, found.nodes) == (["o3"], {"hint_bytes": 5.0}, 6)
 
 
-def test_another_violation_is_none() -> None:
+def test_shrinking_rejects_plans_that_break_a_different_invariant() -> None:
     def runs(plan: Plan) -> Verdict:
         verdict = Store("o5", "o6")(plan)
         if verdict.violation is None and len(plan.operations) < 10:
@@ -98,13 +98,13 @@ def test_another_violation_is_none() -> None:
     assert verdict.violation.invariant == "1-kept"
 
 
-def test_a_plan_that_breaks_nothing_is_returned_as_it_is() -> None:
+def test_shrinking_returns_a_passing_plan_unchanged() -> None:
     store = Store("nothing like this")
     assert shortest(store, a_plan()) == a_plan()
     assert store.runs == 1
 
 
-def test_when_the_time_is_up_the_shortest_so_far_is_returned() -> None:
+def test_shrinking_returns_the_shortest_plan_so_far_on_timeout() -> None:
     seconds = iter(range(1_000_000))
     store = Store("o7", "f30")
     shrinking = Shrinking(a_plan(), within_s=12, runs=store, now=lambda: float(next(seconds)))
@@ -114,7 +114,7 @@ def test_when_the_time_is_up_the_shortest_so_far_is_returned() -> None:
     assert shrinking.tried <= 12
 
 
-def test_no_single_item_can_be_left_out_of_what_is_minimal(rng: random.Random) -> None:
+def test_minimal_returns_exactly_the_needed_items(rng: random.Random) -> None:
     for _ in range(50):
         needed = frozenset(rng.sample(range(40), rng.randint(0, 6)))
 
@@ -126,7 +126,7 @@ def test_no_single_item_can_be_left_out_of_what_is_minimal(rng: random.Random) -
         assert minimal(range(40), is_enough) == sorted(needed)
 
 
-def test_few_questions_are_asked_where_few_items_are_needed() -> None:
+def test_shrinking_needs_few_runs_when_few_items_matter() -> None:
     store = Store("o7")
     shrinking = Shrinking(a_plan(500), within_s=AN_HOUR_S, runs=store)
     shrinking.go()

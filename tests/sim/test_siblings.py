@@ -1,4 +1,4 @@
-"""Where clients merge: what they are given of concurrent versions, through the real codec."""
+"""Siblings as the application receives them, through the real client codec."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from tests.sim.test_cluster import KEY, SIBLINGS, cluster_of
 
 SECOND_US = 1_000_000
 LATER_US = 10_000
-"""After so long a stamp is newer, whoever gives it."""
+"""A delay after which any client's timestamp is newer."""
 
 
 def two_who_have_read(cluster: Cluster) -> list[tuple[Client, Read]]:
-    """Return two clients, each with what it has read of the key."""
+    """Return two clients, each with its read of the key."""
     assert Client(cluster, 0).put(KEY, b"base").outcome == OK
     clients = Client(cluster, 1), Client(cluster, 2)
     return [(client, client.get(KEY, r=3)) for client in clients]
 
 
 def got(client: Client) -> bytes | tuple[bytes, ...] | None:
-    """Return what `Client.get` returns, or the values that it raises."""
+    """Return the result of `Client.get`, or the values of the MultipleValues that it raises."""
     assert client.get(KEY, r=3).outcome == OK
     assert client.answered is not None
     try:
@@ -42,8 +42,8 @@ def record_of(client: Client) -> Record:
     return record
 
 
-def test_merging_large_values_loses_none(seed: int) -> None:
-    """One was told as empty, and the merged value replaced it for good."""
+def test_merging_large_siblings_loses_no_value(seed: int) -> None:
+    """Regression: one sibling was returned as empty, and the merged value then replaced it."""
     cluster = cluster_of(seed, keyspace=SIBLINGS, limits=Limits(explain_bytes=1 << 10))
     written = {b"a" * 1_000, b"b" * 1_000}
     for (client, before), value in zip(two_who_have_read(cluster), sorted(written), strict=True):
@@ -57,8 +57,8 @@ def test_merging_large_values_loses_none(seed: int) -> None:
     assert got(Client(cluster, 4)) == merged
 
 
-def test_a_rival_whose_value_is_left_out_is_told_of_all_the_same(seed: int) -> None:
-    """It was taken for an empty one, and what was written for lost."""
+def test_sibling_whose_large_value_is_omitted_is_still_listed(seed: int) -> None:
+    """Regression: the sibling was treated as empty, and its write as lost."""
     cluster = cluster_of(seed, limits=Limits(explain_bytes=1 << 10))
     written = b"a" * 1_000, b"b" * 1_000
     for (client, before), value in zip(two_who_have_read(cluster), written, strict=True):
@@ -71,8 +71,8 @@ def test_a_rival_whose_value_is_left_out_is_told_of_all_the_same(seed: int) -> N
     assert sorted(one.left_out for one in detail.siblings) == [False, True]
 
 
-def test_a_newer_delete_beside_a_value_does_not_hide_it(seed: int) -> None:
-    """`get` returned None, and a cart with an acknowledged item looked empty."""
+def test_newer_concurrent_delete_does_not_hide_a_sibling_value(seed: int) -> None:
+    """Regression: `get` returned None, so a cart with an acknowledged item looked empty."""
     cluster = cluster_of(seed, keyspace=SIBLINGS)
     (writer, before), (deleter, also_before) = two_who_have_read(cluster)
     assert writer.put(KEY, b"shoes", context=before).outcome == OK
@@ -87,7 +87,7 @@ def test_a_newer_delete_beside_a_value_does_not_hide_it(seed: int) -> None:
     }  # fmt: skip
 
 
-def test_a_sibling_that_has_expired_is_not_merged(seed: int) -> None:
+def test_expired_sibling_is_not_returned_for_merging(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=SIBLINGS)
     (one, before), (other, also_before) = two_who_have_read(cluster)
     assert one.put(KEY, b"kept", context=before).outcome == OK

@@ -1,4 +1,4 @@
-"""An owner and its stand-ins fill one slot, in each attempt its own; what is unknown counts."""
+"""Quorum slots: in each attempt, a replica and its fallback nodes together fill one slot."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def attempt(
     kind: WriteKind = WriteKind.WRITE,
     **stand_ins: int,
 ) -> None:
-    """Have a coordinator ask owners, and stand-ins for others (n4=2: node 4 for owner 2)."""
+    """Record a write sent to replicas and fallbacks (`n4=2`: node 4 is a fallback for 2)."""
     asked = dict.fromkeys(nodes, 0) | {int(k[1:]): v for k, v in stand_ins.items()}
     for node, owner in asked.items():
         message = ReplicaWrite(number, NAME, Encoded(b""), Instant(1), kind, 0, owner)
         slots.on_message(coordinator, node, message)
 
 
-def test_owners_fill_a_slot_each() -> None:
+def test_each_replica_fills_one_slot() -> None:
     slots = Slots()
     slots.on_put(1, put())
     attempt(slots, 1, 7, 2, 3)
@@ -45,7 +45,7 @@ def test_owners_fill_a_slot_each() -> None:
     assert slots.filled(NAME, W1, OWNERS, (2,)) == 1
 
 
-def test_an_owner_and_its_stand_ins_fill_one() -> None:
+def test_replica_and_its_fallbacks_fill_one_slot_together() -> None:
     slots = Slots()
     slots.on_put(1, put())
     attempt(slots, 1, 7, 2, 3, n4=2, n5=2)
@@ -54,24 +54,25 @@ def test_an_owner_and_its_stand_ins_fill_one() -> None:
     assert slots.filled(NAME, W1, OWNERS, (1, 4, 3)) == 3
 
 
-def test_stand_ins_for_different_owners_fill_theirs() -> None:
+def test_fallbacks_for_different_replicas_fill_different_slots() -> None:
     slots = Slots()
     slots.on_put(1, put())
     attempt(slots, 1, 7, 2, 3, n4=2, n5=3)
     assert slots.filled(NAME, W1, OWNERS, (1, 4, 5)) == 3
 
 
-def test_each_attempt_has_stand_ins_of_its_own() -> None:
+def test_each_attempt_has_its_own_fallback_assignment() -> None:
     slots = Slots()
     slots.on_put(1, put())
     slots.on_put(2, put())
     attempt(slots, 1, 7, 2, 3, n4=2)
     assert slots.filled(NAME, W1, OWNERS, (2, 4)) == 1
-    attempt(slots, 2, 7, 1, 3, kind=WriteKind.REPAIR, n4=1)  # it was superseded there already
+    # already superseded at that coordinator
+    attempt(slots, 2, 7, 1, 3, kind=WriteKind.REPAIR, n4=1)
     assert slots.filled(NAME, W1, OWNERS, (2, 4)) == 2
 
 
-def test_what_others_asked_for_another_write_does_not_count() -> None:
+def test_requests_for_other_writes_and_handoffs_fill_no_slots() -> None:
     slots = Slots()
     slots.on_put(1, put())
     slots.on_put(2, put("b1"))
@@ -82,7 +83,7 @@ def test_what_others_asked_for_another_write_does_not_count() -> None:
 
 
 def of_one_dot(*asked: tuple[int, int, int]) -> Slots:
-    """Have node 1 ask for one dot to be held: under which number, by whom, for which owner."""
+    """Record node 1 sending one dot, once for each (operation id, fallback, replica)."""
     slots = Slots()
     slots.on_put(1, put())
     written = encode(NAME, record(version("a1", key=NAME)))
@@ -92,28 +93,28 @@ def of_one_dot(*asked: tuple[int, int, int]) -> Slots:
     return slots
 
 
-def test_an_operation_goes_on_under_another_number_with_those_it_has_heard() -> None:
-    """Node 4 stands in for 2, and 5 for 3, in whose place 6 comes."""
+def test_operation_keeps_its_acknowledgements_when_it_continues_under_a_new_id() -> None:
+    """Node 4 is the fallback for 2, and node 5 for 3, which node 6 then replaces."""
     slots = of_one_dot((7, 4, 2), (7, 5, 3), (8, 5, 6))
     assert slots.filled(NAME, W1, (1, 2, 6), (4, 1, 5)) == 3
     assert slots.filled(NAME, W1, (1, 3, 6), (4, 1, 5)) == 2
 
 
-def test_a_retry_at_the_same_coordinator_takes_no_slot_from_the_attempt_before() -> None:
+def test_retry_at_the_same_coordinator_keeps_the_slots_of_the_earlier_attempt() -> None:
     slots = of_one_dot((7, 4, 2), (7, 5, 3), (8, 4, 3))
     assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 3
     assert slots.filled(NAME, W1, OWNERS, (4, 1, 2)) == 3
     assert slots.filled(NAME, W1, OWNERS, (5, 1, 3)) == 2
 
 
-def test_whose_slot_is_not_known_counts() -> None:
+def test_node_whose_slot_is_unknown_counts_as_filling_one() -> None:
     slots = Slots()
     slots.on_put(4, put())
     attempt(slots, 4, 7, 1, 2, 3, n5=1)
-    assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 2  # 4 stands in for one that is away
-    attempt(slots, 4, 7, n5=2)  # the same number, in another life
+    assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 2  # 4 replaces some unreachable replica
+    attempt(slots, 4, 7, n5=2)  # the same operation id in another incarnation
     assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 3
 
 
-def test_of_an_attempt_that_nobody_saw_nothing_is_said() -> None:
+def test_unobserved_attempt_counts_every_acknowledgement_as_a_slot() -> None:
     assert Slots().filled(NAME, W1, OWNERS, (1, 4)) == 2

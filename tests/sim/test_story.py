@@ -1,4 +1,4 @@
-"""A violation is told with the story of its key."""
+"""The per-key event log that is printed with a violation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim.story import KEPT
 from tests.unit.core.builders import record, version
 
 
-def test_a_story_tells_every_event_in_order(seed: int) -> None:
+def test_event_log_lists_every_event_in_order(seed: int) -> None:
     world = World(seed)
     world.writes("a1")
     world.holds(world.owners[0], record(version("a2", ms=1, key=NAME)))
@@ -20,7 +20,7 @@ def test_a_story_tells_every_event_in_order(seed: int) -> None:
     assert "0001:1=b'a1'" in lines[0] and "0001:2=b'a2'" in lines[-1]
 
 
-def test_a_story_tells_what_was_answered_and_by_whom(seed: int) -> None:
+def test_event_log_shows_each_response_and_its_sender(seed: int) -> None:
     world = World(seed)
     client = Client(world.cluster, 1)
     client.put(b"k", b"v", at=world.owners[0])
@@ -35,7 +35,7 @@ def test_a_story_tells_what_was_answered_and_by_whom(seed: int) -> None:
     assert told[-1] == "end of client 1: ok, b'v'"
 
 
-def test_a_story_tells_what_became_of_the_machines_that_it_concerns(seed: int) -> None:
+def test_event_log_includes_machine_events_of_the_replicas_of_its_key(seed: int) -> None:
     world = World(seed)
     cluster = world.cluster
     other = next(node for node in cluster.hosts if node not in world.owners)
@@ -49,7 +49,7 @@ def test_a_story_tells_what_became_of_the_machines_that_it_concerns(seed: int) -
     assert [line.split()[2] for line in lines] == ["kill", "wipe", "start", "cut", "store", "end"]
 
 
-def test_a_long_story_says_what_it_leaves_out(seed: int) -> None:
+def test_truncated_event_log_says_how_many_events_were_dropped(seed: int) -> None:
     world = World(seed)
     for _ in range(KEPT + 100):
         world.cluster.stories.note(NAME, 1, "event", ("again",))

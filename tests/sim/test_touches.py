@@ -1,4 +1,4 @@
-"""Touches in whole clusters: a value lives on as it was touched last, and is what it was."""
+"""Touches in whole clusters: the latest touch sets a value's expiry and leaves it unchanged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sim.touching import touch
 SECOND_US = 1_000_000
 
 
-def test_a_value_lives_as_long_as_the_last_touch_says() -> None:
+def test_latest_touch_determines_when_a_value_expires() -> None:
     world = Cluster(1, nodes=5)
     ada, bob = Client(world, 1), Client(world, 2)
     ada.put(b"k", b"v", ttl_ms=1_000)
@@ -33,7 +33,7 @@ def test_a_value_lives_as_long_as_the_last_touch_says() -> None:
 
 
 @pytest.mark.parametrize(("attempts", "expiries"), [(1, {0}), (2, {0, 500})])
-def test_a_touch_that_found_nothing_in_the_end_may_have_met_the_value_before(
+def test_retried_touch_that_found_no_value_may_have_applied_in_an_earlier_attempt(
     attempts: int, expiries: set[int]
 ) -> None:
     write = Write(encode_key("default", b"k"), b"v", False, NOTHING_SEEN, 0, stamps=[1], outcome=OK)
@@ -46,7 +46,9 @@ def test_a_touch_that_found_nothing_in_the_end_may_have_met_the_value_before(
     ("own_ms", "is_explicit", "expiries"),
     [(100, True, {100, 500}), (100, False, {500}), (300, True, {500})],
 )
-def test_a_touch_may_miss_only_what_had_expired_beside_a_rival(own_ms, is_explicit, expiries):
+def test_touch_may_miss_a_value_only_if_it_had_expired_and_had_a_sibling(
+    own_ms, is_explicit, expiries
+):
     key, history = encode_key("default", b"k"), KeyHistory()
     history.add(Write(key, b"rival", False, NOTHING_SEEN, 0, stamps=[1], ended_us=1, outcome=OK))
     write = Write(key, b"v", is_explicit, NOTHING_SEEN, 2, stamps=[2], ended_us=3, outcome=OK)
@@ -63,8 +65,8 @@ def test_the_first_attempt_of_a_retried_touch_counts_until_the_touch_is_acknowle
     assert history.expiries(write, 0, known_by_us=6) == {900}
 
 
-def test_whoever_changes_what_was_touched_meanwhile_replaces_it() -> None:
-    """Two requests of one session: one renews it, the other puts back what it had read."""
+def test_put_with_a_context_read_before_a_touch_replaces_the_touched_value() -> None:
+    """Two requests race: one renews a value, and the other rewrites what it had read before."""
     world = Cluster(2, nodes=5)
     ada, bob = Client(world, 1), Client(world, 2)
     ada.put(b"k", b"old", ttl_ms=60_000)
@@ -75,7 +77,7 @@ def test_whoever_changes_what_was_touched_meanwhile_replaces_it() -> None:
     assert (told.value, told.values) == (b"new", frozenset((b"new",)))
 
 
-def test_votes_stay_with_what_was_touched_however_often_others_were_tried_meanwhile() -> None:
+def test_checker_accepts_the_votes_of_a_touched_version_after_many_other_attempts() -> None:
     world = Cluster(1, nodes=5)
     ada = Client(world, 1)
     name = encode_key("default", b"k")
@@ -88,8 +90,8 @@ def test_votes_stay_with_what_was_touched_however_often_others_were_tried_meanwh
     assert touch(ada, b"k", 10_000, at=second).outcome == OK
 
 
-def test_two_touches_that_both_stay_are_found() -> None:
-    """Once the one has ended the value would be there and not."""
+def test_checker_detects_two_concurrent_touches_that_both_survive() -> None:
+    """After the shorter TTL has passed, the value would be both expired and live."""
     both_stay = Mutant("", "", lambda: everywhere(leave_latest, lambda kept, held: {}), "")
     world = Cluster(2, nodes=5, keyspaces=[Keyspace(name="default", sloppy=False)])
     ada, bob = Client(world, 1), Client(world, 2)
@@ -107,7 +109,7 @@ def test_two_touches_that_both_stay_are_found() -> None:
             ada.get(key)
 
 
-def test_a_touch_in_the_other_half_brings_nothing_back_that_was_deleted() -> None:
+def test_touch_across_a_network_partition_does_not_resurrect_a_deleted_value() -> None:
     world = Cluster(3, nodes=5, keyspaces=[Keyspace(name="default", sloppy=True)])
     ada, bob = Client(world, 1), Client(world, 2)
     ada.put(b"k", b"v")
@@ -123,7 +125,7 @@ def test_a_touch_in_the_other_half_brings_nothing_back_that_was_deleted() -> Non
     world.run(3 * SECOND_US)
     ada.delete(b"k")
     alone = touch(bob, b"k", 90_000)
-    assert alone.outcome in (NOT_APPLIED, "uncertain")  # one owner is not enough
+    assert alone.outcome in (NOT_APPLIED, "uncertain")  # one replica is no quorum
     world.heal()
     for node in world.hosts:
         ada.mend(node)
@@ -132,7 +134,7 @@ def test_a_touch_in_the_other_half_brings_nothing_back_that_was_deleted() -> Non
     assert reader.get(b"k").value is None
 
 
-def test_a_touch_is_made_once_whatever_node_is_asked() -> None:
+def test_touch_succeeds_through_any_node() -> None:
     world = Cluster(4, nodes=5)
     ada = Client(world, 1)
     ada.put(b"k", b"v", ttl_ms=1_000)

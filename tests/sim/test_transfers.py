@@ -1,4 +1,4 @@
-"""Copies move from node to node while clients read and write, and some die."""
+"""Partition transfers between nodes under load, with nodes that join, leave or die."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LATEST_S = 120
 
 
 def newest(cluster: Cluster) -> Topology:
-    """Return the topology that most of a calm cluster follow."""
+    """Return the newest topology on any running node."""
     known = [host.identity.topology for host in cluster.hosts.values() if host.identity]
     return max(known, key=lambda each: each.epoch)
 
@@ -36,7 +36,7 @@ def write(cluster: Cluster, keys: range, value: bytes = b"v") -> Client:
 
 
 def run_until_still(cluster: Cluster, client: Client | None = None) -> Topology:
-    """Have time pass until nothing moves any more; a client reads and writes all the while."""
+    """Run until rebalancing is finished, with `client` reading and writing meanwhile."""
     for second in range(LATEST_S):
         if client is not None:
             assert client.put(b"now", b"%d" % second).outcome == OK
@@ -48,7 +48,7 @@ def run_until_still(cluster: Cluster, client: Client | None = None) -> Topology:
 
 
 def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
-    """Every owner counts, and all owners of a partition hold the same."""
+    """Assert that all replicas of each partition are proven and hold the same data."""
     for partition in map(Partition, range(topology.partitions)):
         roots = set()
         for number in topology.row(partition, 3):
@@ -73,7 +73,7 @@ def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_joins_and_gets_its_share(seed: int) -> None:
+def test_joining_node_receives_its_share_of_partitions(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))
     (joining,) = cluster.add_strangers(1)
@@ -87,7 +87,7 @@ def test_a_node_joins_and_gets_its_share(seed: int) -> None:
     assert_owners_hold(cluster, topology)
 
 
-def test_a_node_that_is_gone_for_good_is_replaced(seed: int) -> None:
+def test_permanently_lost_node_is_replaced(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))
     cluster.hosts[2].kill()
@@ -101,7 +101,7 @@ def test_a_node_that_is_gone_for_good_is_replaced(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_removed_node_leaves_once_others_have_what_it_held(seed: int) -> None:
+def test_removed_node_leaves_once_other_nodes_have_its_data(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))
     cluster.change(1, b"id", RemoveNode("n5"))
@@ -113,7 +113,9 @@ def test_a_removed_node_leaves_once_others_have_what_it_held(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [2, 4])
-def test_a_node_that_dies_meanwhile_holds_nobody_up_for_good(seed: int, victim: int) -> None:
+def test_rebalancing_completes_after_a_node_is_killed_and_restarted_during_it(
+    seed: int, victim: int
+) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(30))
     cluster.change(1, b"id", SetNode("n3", weight=0))

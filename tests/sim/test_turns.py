@@ -1,4 +1,4 @@
-"""A turn that does more than what it was told is worth is noticed."""
+"""The checker detects a turn that does more work than its input justifies."""
 
 from __future__ import annotations
 
@@ -67,12 +67,12 @@ def check(
     )
 
 
-def test_what_came_is_counted() -> None:
+def test_items_of_counts_the_requests_and_scan_results_in_events() -> None:
     requests = PeerRequests(1, reads=[READ, READ])
     assert items_of([requests, PeerReplies(1), Scanned(1, [(b"", b"")]), Scanned(2, None)]) == 5
 
 
-def test_each_loser_that_is_to_be_logged_is_worth_an_entry() -> None:
+def test_each_losing_sibling_to_log_counts_as_one_input_item() -> None:
     dots = tuple(Dot(7, counter) for counter in range(1, 128))
     ask = LogLosers(1, KEY, Fence(1, 7, b"digest"), 0, Dot(7, 128), dots, "votes")
     logged = turn_of(entries=len(dots))
@@ -83,24 +83,24 @@ def test_each_loser_that_is_to_be_logged_is_worth_an_entry() -> None:
         check(logged, items=items_of([BackgroundRequests(2, [ask._replace(losers=dots[:1])])]))
 
 
-def test_each_entry_that_an_operator_brings_back_is_worth_one() -> None:
+def test_each_restored_conflict_log_entry_counts_as_one_input_item() -> None:
     assert items_of([ConflictsRestored([(b"", b"")] * 127, 1)]) == 128
 
 
-def test_each_record_that_is_sent_whole_is_worth_an_entry() -> None:
+def test_each_streamed_record_counts_as_one_input_item() -> None:
     copies = KeysResponse(1, True, (KEY,) * 127, (), True, b"", (Encoded(b"record"),) * 127)
     assert items_of([BackgroundResponses(2, [copies])]) == 128
     assert items_of([BackgroundResponses(2, [copies._replace(records=())])]) == 1
 
 
-def test_a_doubt_may_drop_the_floors_of_all_partitions_and_lives() -> None:
-    dropped = turn_of(entries=1, floors=21 * TOPOLOGY.partitions)  # and of their terms
+def test_turn_may_reset_the_floors_of_all_partitions_and_incarnations() -> None:
+    dropped = turn_of(entries=1, floors=21 * TOPOLOGY.partitions)  # plus the entries of their terms
     check(dropped, lives=20)
     with pytest.raises(Broken, match="168 floors written in one turn, the bound is 160"):
         check(dropped, lives=19)
 
 
-def test_a_turn_may_do_what_it_was_told() -> None:
+def test_turn_within_the_bounds_of_its_input_passes() -> None:
     check(turn_of(messages=12, entries=20, slices=2, limit=64), items=2, fetched=2)
 
 
@@ -115,10 +115,10 @@ def test_a_turn_may_do_what_it_was_told() -> None:
     ],
     ids=["messages", "entries", "slices", "a long slice", "keys"],
 )
-def test_a_turn_that_does_more_is_noticed(turn: Turn, fetched: int, what: str) -> None:
+def test_checker_detects_a_turn_that_exceeds_a_bound(turn: Turn, fetched: int, what: str) -> None:
     with pytest.raises(Broken, match=rf"9-turns-are-bounded: [\d,]+ {what} in one turn"):
         check(turn, fetched=fetched)
 
 
-def test_what_waits_may_all_move_at_once() -> None:
+def test_operations_in_flight_raise_the_message_bound_of_a_turn() -> None:
     check(turn_of(messages=30), waiting=5)

@@ -1,4 +1,4 @@
-"""Voters that take something back are found."""
+"""The checker detects Paxos acceptors that go back on a promise or an acceptance."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def promised(number: Round, accepted: Round = NO_ROUND, voter: int = 0) -> Ballo
     return Ballot(BallotKind.PROMISED, 1, number, voter, accepted)
 
 
-def test_who_has_promised_takes_part_in_no_earlier_round() -> None:
+def test_checker_detects_an_acceptor_that_votes_below_its_promised_round() -> None:
     votes = Votes(1)
     votes.on_ballot(3, promised(SECOND))
     votes.on_ballot(3, promised(SECOND))
-    votes.on_ballot(3, promised(FIRST, voter=9))  # a store that began anew
+    votes.on_ballot(3, promised(FIRST, voter=9))  # a new store, with a new voter id
     with pytest.raises(Broken, match="had promised"):
         votes.on_ballot(3, promised(FIRST))
 
 
-def test_who_has_accepted_tells_of_it() -> None:
+def test_checker_detects_a_promise_that_omits_an_accepted_round() -> None:
     votes = Votes(1)
     votes.on_ballot(3, Ballot(BallotKind.ACCEPTED, 1, FIRST, 0))
     votes.on_ballot(3, promised(SECOND, FIRST))
@@ -43,8 +43,8 @@ def test_who_has_accepted_tells_of_it() -> None:
         votes.on_ballot(3, promised(SECOND))
 
 
-def test_votes_that_leave_at_once_may_overtake_each_other(seed: int) -> None:
-    """One turn hears two rounds of one member, and in between one of another."""
+def test_votes_sent_in_one_turn_to_different_nodes_may_be_out_of_order(seed: int) -> None:
+    """One turn handles two rounds of one proposer, and a round of another in between."""
     cluster = cluster_of(seed)
     for number, proposer in enumerate((1, 2, 1), start=1):
         ask = Ballot(BallotKind.PREPARE, 1, Round(number, proposer), 0)
@@ -54,7 +54,7 @@ def test_votes_that_leave_at_once_may_overtake_each_other(seed: int) -> None:
         cluster.votes.on_ballot(3, promised(FIRST))
 
 
-def test_of_votes_that_leave_at_once_the_later_round_tells_of_the_earlier() -> None:
+def test_votes_sent_in_one_turn_are_checked_in_the_order_of_their_rounds() -> None:
     accepted = Ballot(BallotKind.ACCEPTED, 1, FIRST, 0)
     Votes(1).on_ballots(3, [[promised(SECOND, FIRST)], [accepted]])
     with pytest.raises(Broken, match="had accepted"):
@@ -63,10 +63,10 @@ def test_of_votes_that_leave_at_once_the_later_round_tells_of_the_earlier() -> N
         Votes(1).on_ballots(3, [[promised(SECOND), promised(FIRST)], []])
 
 
-def test_a_voter_that_lost_its_disk_is_found_if_it_votes_on(
+def test_checker_detects_a_wiped_acceptor_that_keeps_voting(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that has promised a round which nobody else knows of loses its disk."""
+    """The acceptor loses its disk after promising a round that no other node knows of."""
     cluster = cluster_of(seed)
     cluster.change(1, b"zero", CreateKeyspace("first", {}))
     cluster.run(2 * S)
@@ -86,8 +86,8 @@ def test_a_voter_that_lost_its_disk_is_found_if_it_votes_on(
     assert broken.value.invariant == "10-a-vote-is-remembered"
 
 
-def test_a_newcomer_that_proposes_goes_by_what_it_has_not_told_yet(seed: int) -> None:
-    """It is the first in line, and tells nothing before its disk has synced it."""
+def test_pending_replica_may_propose_based_on_its_own_unreported_status(seed: int) -> None:
+    """The node is the preferred proposer, and reports its status only after a slow sync."""
     cluster = cluster_of(seed)
     for weight in (0.0, 1.0):
         cluster.change(2, b"%f" % weight, SetNode("n1", weight=weight))
@@ -98,7 +98,9 @@ def test_a_newcomer_that_proposes_goes_by_what_it_has_not_told_yet(seed: int) ->
 
 
 @pytest.mark.parametrize("epoch", [8, 9], ids=["before its term", "in it"])
-def test_a_newcomer_is_read_once_it_has_told_that_it_is_proven(epoch: int) -> None:
+def test_pending_replica_may_serve_reads_only_after_reporting_proven_in_its_term(
+    epoch: int,
+) -> None:
     read, goal = (1, 2, 3), (1, 2, 4)
     before = replace(
         born(4, partitions=4),

@@ -1,7 +1,7 @@
-"""Nobody waits for long while nodes come and go, and one at a time is killed, paused or cut off.
+"""Latency stays low during membership changes, with one node killed, paused or isolated.
 
-The short form, in virtual time, of `python -m tests.soak changes`: there processors have a part in
-what operations take, here only the order of events.
+This is the short, virtual-time form of `python -m tests.soak changes`. There latency also depends
+on CPU time; here it depends only on the order of events.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.sim.history import OK, Read, Write
 from tests.sim.test_liveness import MS, S, cluster_of
 
 LONGEST_US = 600 * MS
-"""A silent node is noticed within 400 ms, and given 100 more where nobody else is left."""
+"""An unresponsive node is suspected within 400 ms, and gets 100 ms more if no other is left."""
 CHANGES = (AddNode("n6", "sim:6"), RemoveNode("n2"), SetNode("n3", weight=2.0))
 
 Act = Callable[[Cluster, NodeNumber], None]
@@ -34,7 +34,7 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_no_operation_takes_long_while_copies_move_and_a_node_is_away(
+def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
     seed: int, fault: str
 ) -> None:
     cluster = cluster_of(seed)

@@ -1,4 +1,4 @@
-"""What the kinds of operations do, and that a lost element of a set is noticed."""
+"""Each kind of workload operation, and the check for lost set elements."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def workloads_of(seed: int) -> tuple[Cluster, Workloads]:
 
 
 def sizes_of_bundles(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return where it is noted, from now on, how many writes leave together."""
+    """Return a list that collects the size of every write batch sent from now on."""
     sizes: list[int] = []
     send_out = BatchingCoordinator._send_out
 
@@ -46,9 +46,9 @@ def item(name: str, kind: str, client: int = 0) -> Operation:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
-def test_every_kind_ends_well_in_a_cluster_that_is_well(seed: int, kind: str) -> None:
+def test_every_kind_of_operation_succeeds_in_a_healthy_cluster(seed: int, kind: str) -> None:
     cluster, workloads = workloads_of(seed)
-    if kind == "touch":  # needs something to be there
+    if kind == "touch":  # needs an existing value
         workloads.begin(item("o1", "put"))
         cluster.run(1_000_000)
     workloads.begin(item("o0", kind))
@@ -57,7 +57,7 @@ def test_every_kind_ends_well_in_a_cluster_that_is_well(seed: int, kind: str) ->
     assert workloads.outcomes().total() == len(workloads.calls) >= 1
 
 
-def test_the_keys_of_one_call_are_written_together(
+def test_put_many_writes_the_keys_of_a_collection_as_one_batch(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = sizes_of_bundles(monkeypatch)
@@ -73,7 +73,7 @@ def test_the_keys_of_one_call_are_written_together(
     assert sizes == [5]
 
 
-def test_elements_that_were_added_at_one_time_are_all_in_the_set(seed: int) -> None:
+def test_concurrently_added_elements_are_all_in_the_set(seed: int) -> None:
     cluster, workloads = workloads_of(seed)
     for number in range(6):
         workloads.begin(item(f"o{number}", "add", number % 2))
@@ -87,14 +87,14 @@ def test_elements_that_were_added_at_one_time_are_all_in_the_set(seed: int) -> N
 
 
 @pytest.mark.parametrize("key", ["k", "room/k"])
-def test_an_acknowledged_element_that_is_missing_is_told(seed: int, key: str) -> None:
+def test_checker_detects_a_missing_acknowledged_set_element(seed: int, key: str) -> None:
     cluster, workloads = workloads_of(seed)
     workloads.begin(replace(item("o0", "add"), key=key))
     cluster.run(1_000_000)
     workloads.calls.append((replace(item("o1", "add"), key=key), workloads.calls[-1][1]))
     with pytest.raises(Broken, match=r"1-set-is-complete.*o1"):
         workloads.check_sets(Client(cluster, 9))
-    # Where nobody waits for the log, lost power may take it.
+    # With periodic durability, a power loss may legitimately lose the element.
     history = cluster.watch.of(storage_key("default", key.encode()))
     history.unsynced_lost.update(history.writes)
     workloads.check_sets(Client(cluster, 10))

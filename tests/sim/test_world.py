@@ -64,7 +64,7 @@ def test_the_same_seed_gives_the_same_trace_in_any_process(seed: int) -> None:
 # --- processes ----------------------------------------------------------------------------------
 
 
-def test_a_paused_node_is_silent_and_goes_on_where_it_was(seed: int) -> None:
+def test_paused_node_is_marked_down_and_resumes_as_the_same_incarnation(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     life = cluster.hosts[a].life
@@ -79,7 +79,7 @@ def test_a_paused_node_is_silent_and_goes_on_where_it_was(seed: int) -> None:
     assert standing(cluster, b, a) is PeerState.UP
 
 
-def test_what_waited_for_a_process_that_was_away_for_long_is_not_read(seed: int) -> None:
+def test_node_closes_its_accepted_streams_after_a_long_pause(seed: int) -> None:
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     cluster.hosts[a].pause()
@@ -95,7 +95,9 @@ def test_what_waited_for_a_process_that_was_away_for_long_is_not_read(seed: int)
     assert set(links.accepted) == before
 
 
-def test_a_process_that_is_killed_loses_nothing_and_a_stopped_one_says_so(seed: int) -> None:
+def test_killed_process_keeps_unsynced_writes_and_only_a_stop_marks_the_disk_clean(
+    seed: int,
+) -> None:
     for ends in ("end", "stop"):
         cluster = cluster_of(seed)
         a, _, _ = cluster.owners(NAME)
@@ -110,7 +112,7 @@ def test_a_process_that_is_killed_loses_nothing_and_a_stopped_one_says_so(seed: 
         assert unproven(cluster, a) == 0
 
 
-def test_a_node_that_is_told_of_a_later_life_of_its_own_must_doubt_its_store(seed: int) -> None:
+def test_checker_detects_a_wiped_node_that_stays_proven_after_meeting_its_peers(seed: int) -> None:
     with planted(MUTANTS["a lost life is not admitted"]):
         cluster = cluster_of(seed)
         host = cluster.hosts[1]
@@ -122,7 +124,9 @@ def test_a_node_that_is_told_of_a_later_life_of_its_own_must_doubt_its_store(see
     assert broken.value.invariant == "5-lost-life-is-doubted"
 
 
-def test_a_store_that_lost_the_end_of_its_log_must_be_doubted(seed: int) -> None:
+def test_checker_detects_a_node_that_stays_proven_after_losing_the_end_of_its_log(
+    seed: int,
+) -> None:
     with planted(MUTANTS["lost ends of the log are not told"]):
         cluster = cluster_of(seed)
         host = cluster.hosts[1]
@@ -137,7 +141,9 @@ def test_a_store_that_lost_the_end_of_its_log_must_be_doubted(seed: int) -> None
 
 
 @pytest.mark.parametrize("how", ["wiped", "restored"])
-def test_a_node_whose_disk_is_older_learns_so_from_its_peers(seed: int, how: str) -> None:
+def test_wiped_or_restored_node_learns_from_its_peers_that_it_is_unproven(
+    seed: int, how: str
+) -> None:
     cluster = cluster_of(seed)
     host = cluster.hosts[cluster.owners(NAME)[0]]
     image = host.disk.image()
@@ -159,7 +165,7 @@ def test_a_node_whose_disk_is_older_learns_so_from_its_peers(seed: int, how: str
     assert unproven(cluster, host.number) == 0
 
 
-def test_a_failed_sync_ends_the_node_and_others_serve(seed: int) -> None:
+def test_failed_sync_stops_the_node_and_other_nodes_serve_the_write(seed: int) -> None:
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     cluster.hosts[a].disk.fails_next_sync = True
@@ -172,7 +178,7 @@ def test_a_failed_sync_ends_the_node_and_others_serve(seed: int) -> None:
     assert Client(cluster, 1).get(KEY, at=a).value == b"v"
 
 
-def test_a_node_that_meets_damage_begins_anew_rebuilt_and_unproven(seed: int) -> None:
+def test_node_that_finds_damage_restarts_rebuilds_and_catches_up(seed: int) -> None:
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
@@ -187,7 +193,7 @@ def test_a_node_that_meets_damage_begins_anew_rebuilt_and_unproven(seed: int) ->
     assert holds(cluster, a, b"v")
 
 
-def test_a_node_whose_first_sync_fails_does_not_begin_and_may_be_started_again(seed: int) -> None:
+def test_node_whose_first_sync_fails_does_not_start_but_can_be_started_again(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.hosts[1].kill()
     for damaged in (False, True):
@@ -201,7 +207,7 @@ def test_a_node_whose_first_sync_fails_does_not_begin_and_may_be_started_again(s
     assert cluster.hosts[1].life is not None
 
 
-def test_a_node_that_is_to_stay_down_does_not_begin_anew(seed: int) -> None:
+def test_node_held_down_does_not_restart_to_rebuild(seed: int) -> None:
     cluster = cluster_of(seed)
     a, _, _ = cluster.owners(NAME)
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
@@ -213,7 +219,7 @@ def test_a_node_that_is_to_stay_down_does_not_begin_anew(seed: int) -> None:
     assert cluster.hosts[a].life is None
 
 
-def test_a_node_without_room_waits_and_goes_on(seed: int) -> None:
+def test_node_with_a_full_disk_catches_up_once_space_is_free(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     cluster.hosts[a].disk.is_exhausted = True
@@ -226,7 +232,7 @@ def test_a_node_without_room_waits_and_goes_on(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["is_exhausted", "is_stalled"])
-def test_a_node_that_can_store_nothing_holds_up_nobody(seed: int, trouble: str) -> None:
+def test_node_that_can_store_nothing_does_not_delay_operations(seed: int, trouble: str) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -248,7 +254,7 @@ def test_a_node_that_can_store_nothing_holds_up_nobody(seed: int, trouble: str) 
 # --- clocks -------------------------------------------------------------------------------------
 
 
-def test_peers_hear_of_a_clock_that_jumps(seed: int) -> None:
+def test_node_detects_its_own_clock_jump_and_its_correction(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.hosts[2].set_clock(120_000)
     cluster.run(S)
@@ -264,7 +270,7 @@ def test_peers_hear_of_a_clock_that_jumps(seed: int) -> None:
 # --- streams ------------------------------------------------------------------------------------
 
 
-def test_a_clogged_link_delivers_all_of_it_when_it_is_free(seed: int) -> None:
+def test_clogged_link_delivers_its_frames_when_the_clog_ends(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     cluster.cut(a, c)
@@ -278,7 +284,7 @@ def test_a_clogged_link_delivers_all_of_it_when_it_is_free(seed: int) -> None:
     assert write.outcome == OK
 
 
-def test_what_is_stuck_arrives_once_all_links_are_free(seed: int) -> None:
+def test_unclog_all_delivers_the_waiting_frames(seed: int) -> None:
     cluster = Cluster(seed)
     heard: list[int] = []
     cluster.network.clog(1, 2, 10 * S)
@@ -296,7 +302,7 @@ def test_what_is_stuck_arrives_once_all_links_are_free(seed: int) -> None:
     assert heard[-1] == 3
 
 
-def test_a_connection_that_breaks_often_is_dialled_no_more_often_for_it(
+def test_repeated_connection_resets_do_not_raise_the_redial_rate(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster(seed)
@@ -319,7 +325,7 @@ def test_a_connection_that_breaks_often_is_dialled_no_more_often_for_it(
     assert 0 < len(looked) <= S // (1_000 * cluster.limits.reconnect_ms) + 1
 
 
-def test_frames_keep_their_order_where_nothing_overtakes(seed: int) -> None:
+def test_frames_keep_their_order_when_reordering_is_off(seed: int) -> None:
     def arrivals(reorders: float) -> list[int]:
         cluster = Cluster(seed)
         link = cluster.network.link(1, 2)
@@ -335,7 +341,7 @@ def test_frames_keep_their_order_where_nothing_overtakes(seed: int) -> None:
     assert arrivals(1.0) != list(range(50))
 
 
-def test_a_hello_that_comes_late_leaves_no_stream_of_which_one_end_knows_nothing(
+def test_late_hello_leaves_no_half_open_stream(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
@@ -346,7 +352,7 @@ def test_a_hello_that_comes_late_leaves_no_stream_of_which_one_end_knows_nothing
     usual, link.delay_us = link.delay_us, (50 * MS, 50 * MS)
     here.reset(2)
     link.delay_us = usual
-    here.lose(2)  # another attempt, whose hello overtakes the first one's
+    here.lose(2)  # a second attempt, whose hello overtakes the first
     here.dial(2)
     cluster.run(S)
     assert here.peers[2].stream is there.accepted[1].stream
@@ -361,7 +367,7 @@ def test_large_values_go_on_the_bulk_stream_and_arrive(seed: int) -> None:
     assert Client(cluster, 1).get(KEY).value == value
 
 
-def test_a_newer_topology_reaches_all_by_frames_and_older_requests_are_refused(seed: int) -> None:
+def test_newer_topology_spreads_to_all_nodes_in_frames_without_failing_puts(seed: int) -> None:
     cluster = cluster_of(seed)
     cluster.follow(2, cluster.topology.with_members(cluster.topology.members))
     client = Client(cluster, 0)
@@ -376,8 +382,7 @@ def test_a_newer_topology_reaches_all_by_frames_and_older_requests_are_refused(s
 # --- identities ---------------------------------------------------------------------------------
 
 
-def test_a_copied_identity_goes_while_the_first_lives(seed: int) -> None:
-    # Row 9.
+def test_copy_of_a_running_node_exits(seed: int) -> None:
     cluster = cluster_of(seed)
     first = cluster.hosts[3].life
     ghost = cluster.copy_identity(3)
@@ -387,15 +392,15 @@ def test_a_copied_identity_goes_while_the_first_lives(seed: int) -> None:
     assert cluster.hosts[3].life is first
 
 
-def test_of_a_copy_and_a_first_that_was_down_the_later_claimant_goes(seed: int) -> None:
-    # Row 9: peers remember.
+def test_original_node_exits_if_its_copy_started_while_it_was_down(seed: int) -> None:
+    # Peers remember on which machine the node last ran.
     cluster = Cluster(seed, keyspace=Keyspace(name="default"))
     cluster.run(S)
     cluster.hosts[3].stop()
     cluster.run(S)
     ghost = cluster.copy_identity(3)
     cluster.run(5 * S)
-    assert ghost.life is not None  # a move, as far as anybody can know
+    assert ghost.life is not None  # indistinguishable from a move to another machine
     cluster.hosts[3].start()
     cluster.run(5 * S)
     assert cluster.hosts[3].life is None

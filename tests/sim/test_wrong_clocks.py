@@ -1,4 +1,4 @@
-"""Clocks that are wrong by far, and are set right again: what goes by the time goes rightly."""
+"""Expiry, purging and write order when a clock is far off and then corrected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ cut_or_not = pytest.mark.parametrize("is_cut", [False, True], ids=["linked", "cu
 
 
 def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: int) -> None:
-    """Let one node's clock be a year ahead for so long, and then be right again."""
+    """Set one node's clock a year ahead for `us` microseconds, then correct it."""
     if is_cut:
         cluster.isolate(node)
         cluster.run(5 * S)
@@ -32,7 +32,7 @@ def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: 
 @pytest.mark.slow
 @cut_or_not
 @pytest.mark.parametrize("owner", [0, 1, 2])
-def test_a_clock_that_jumps_ahead_expires_nothing_for_the_others(
+def test_clock_that_jumps_ahead_does_not_expire_values_on_other_nodes(
     seed: int, owner: int, is_cut: bool
 ) -> None:
     cluster = cluster_of(seed)
@@ -61,13 +61,15 @@ def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool
 
 @pytest.mark.slow
 @cut_or_not
-def test_a_clock_that_was_set_right_judges_expiry_rightly(seed: int, is_cut: bool) -> None:
+def test_node_evaluates_expiry_correctly_after_its_clock_is_corrected(
+    seed: int, is_cut: bool
+) -> None:
     cluster = cluster_of(seed)
     (a, b, _), _ = places(cluster)
     writer = Client(cluster, 1)
     assert writer.put(b"other", b"x", at=a).outcome == OK
     assert writer.delete(b"other", at=a).outcome == OK
-    cluster.run(25 * S)  # something was reaped, so that members are asked
+    cluster.run(25 * S)  # after a reap, the node queries the other members
     have_a_wrong_clock(cluster, a, is_cut=is_cut, us=15 * S)
     cluster.run(5 * S)
     assert writer.put(KEY, b"v", at=b, ttl_ms=DAY_MS).outcome == OK
@@ -78,7 +80,7 @@ def test_a_clock_that_was_set_right_judges_expiry_rightly(seed: int, is_cut: boo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [30_000, 300_000, YEAR_MS])
-def test_what_expires_soon_is_there_until_then_though_another_node_is_ahead(
+def test_short_ttl_does_not_expire_early_when_another_node_has_a_fast_clock(
     seed: int, ahead_ms: int
 ) -> None:
     cluster = cluster_of(seed)
@@ -99,16 +101,16 @@ def test_what_expires_soon_is_there_until_then_though_another_node_is_ahead(
 @pytest.mark.parametrize(
     ("clock_ms", "lag_ms"), [(40_000, 0), (0, 40_000)], ids=["a node ahead", "a client behind"]
 )
-def test_a_put_after_a_delete_by_a_clock_that_is_ahead_is_not_lost(
+def test_put_after_a_delete_with_a_future_timestamp_is_not_lost(
     seed: int, clock_ms: int, lag_ms: int, patience_s: int
 ) -> None:
-    """One owner misses the put, gets it by an exchange, and may remember the later delete."""
+    """One replica gets the put only by anti-entropy, and may remember the newer-looking delete."""
     cluster = cluster_of(seed)
     (a, b, c), _ = places(cluster)
     late = Client(cluster, 1, lag_ms=lag_ms)
     cluster.hosts[a].set_clock(clock_ms)
     cluster.run(2 * S)
-    other = Client(cluster, 2, lag_ms=-clock_ms)  # it went by the clock of a
+    other = Client(cluster, 2, lag_ms=-clock_ms)  # this client follows the clock of node a
     assert other.put(KEY, b"old", at=a).outcome == OK
     assert other.delete(KEY, at=a).outcome == OK
     cluster.run(patience_s * S, until=lambda: not any(held(cluster, o).versions for o in (a, b, c)))

@@ -1,8 +1,7 @@
-"""Touches in the simulated world: clients give values another expiry.
+"""Touch operations of simulated clients, which change a value's expiry.
 
-What it decides: nothing. What they come to is judged with each read (tests/sim/answers.py): a value
-is there until the latest touch that met it ends, and no longer. Its tests are
-tests/sim/test_touches.py.
+Their effect is checked with each read (tests/sim/answers.py): a value exists until the expiry set
+by the latest touch that applied to it, and no longer.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.sim.keys import name_of, storage_key
 
 
 class _Touching(Call):
-    """A touch on its way."""
+    """A touch in flight."""
 
     def __init__(self, client: Client, operation: Operation, key: StorageKey, touch: Touch) -> None:
         super().__init__(client, operation)
@@ -32,7 +31,7 @@ class _Touching(Call):
         self._touch.attempts += 1
 
     def on_acknowledged(self) -> None:
-        """An attempt was acknowledged, perhaps only to be stamped anew."""
+        """Ignore an acknowledged attempt; the client may still repeat it with a new timestamp."""
 
     def set_result(self, result: Operation, /) -> None:
         touch, client, error = self._touch, self._client, result.error
@@ -55,7 +54,7 @@ def touch(
     timeout_us: int = DEADLINE_US,
     wait: bool = True,
 ) -> Touch:
-    """Have a client touch a key. `at`: the node that is asked first; `wait`: until it ends."""
+    """Touch a key, first through node `at`. With `wait`, run until the touch completes."""
     keyspace = keyspace or client.cluster.keyspace.name
     operation = Operation(
         keyspace, name_of(key), is_put=True, flags=kv_pb2.PUT_TOUCH, ttl_ms=ttl_ms

@@ -1,14 +1,13 @@
-"""What one turn may cost, and leave behind: as much as what came is worth, never as much as what is
-stored.
+"""Bounds on the work of one turn, and on a node's queues after it.
 
-What it decides: the bounds of a turn, by what it was told, what waits at its node, and `Limits`.
+The bounds depend on the turn's input, the operations in flight and `Limits`, never on the number of
+stored records.
 
-    9-turns-are-bounded     keys fetched, entries written, messages sent and slices asked for
-    9-within-bounds         what a node holds after each turn, for clients, others and itself
+- 9-turns-are-bounded: keys fetched, entries written, messages sent and scans requested.
+- 9-within-bounds: the size of each queue after every turn.
 
-Laws: nothing here changes what happens; nothing here grows with the number of records.
-Source: docs/internals/testing.md. Its tests are tests/sim/test_turns.py.
-Left out: time; a node that works on nothing is 9-timers-rest (tests/sim/driver.py).
+The checks do not affect the simulation, and do not measure time. Busy loops are caught by
+9-timers-rest (tests/sim/driver.py).
 """
 
 from __future__ import annotations
@@ -42,17 +41,21 @@ from kvnode.core.settings import Limits
 from tests.sim.story import Broken
 
 _SLICE_MAX = 512
-"""Entries that one scan may ask for, or one answer may list."""
+"""The maximum number of entries that one scan may request, or one response may list."""
 _SCANS = 6
-"""Kinds of scans that may begin in one turn, whatever it was told; and one of hints for a node."""
+"""The kinds of scan that any turn may start, in addition to one hint scan per node."""
 _ENTRIES = 8
-"""Entries of all families that belong to one operation; and of trees, to a partition. Floors are of
-a partition and a life: a doubt drops all of them."""
+"""The entries allowed per operation (in all families), and per partition (for hash trees).
+
+Floors have their own bound, per partition and incarnation, since a reset removes them all.
+"""
 
 
 def items_of(events: Iterable[Event]) -> int:
-    """Return how many requests, answers, stored entries and other news are in some events; each
-    loser that is to be logged is one, and each record that is sent whole."""
+    """Count the input items in some events: requests, responses, scanned entries and the rest.
+
+    Each losing sibling to log counts as one item, and so does each streamed record.
+    """
     count = 0
     for event in events:
         match event:
@@ -62,7 +65,7 @@ def items_of(events: Iterable[Event]) -> int:
                 count += len(event.gets) + len(event.puts) + len(event.digests)
             case BackgroundRequests():
                 count += len(event.asks)
-                # One conflict may be of as many versions as a record holds: each becomes an entry.
+                # Each losing sibling becomes a log entry, and a record may hold many.
                 count += sum(len(ask.losers) for ask in event.asks if type(ask) is LogLosers)
             case BackgroundResponses():
                 count += len(event.tells)
@@ -70,7 +73,7 @@ def items_of(events: Iterable[Event]) -> int:
                     len(tell.records) for tell in event.tells if type(tell) is KeysResponse
                 )
             case Scanned(number, pairs):
-                # What was looked for in the conflict log, and is not there, is written.
+                # Handed-off conflict log entries that the scan does not find are written.
                 count += 1 + (LOG_HANDOFF_ENTRIES if is_log_handoff(number) else len(pairs or ()))
             case ConflictsRestored():
                 count += 1 + len(event.entries)
@@ -80,7 +83,7 @@ def items_of(events: Iterable[Event]) -> int:
 
 
 def vouched_for(events: Iterable[Event], out: Outbox) -> list[StorageKey]:
-    """Return the keys of which a turn has told clients digests."""
+    """Return the keys for which a turn sent digests to clients."""
     asked = {
         (event.session, each.id): each.key
         for event in events
@@ -106,16 +109,16 @@ def check_turn(
     topology: Topology,
     lives: int,
 ) -> None:
-    """Check what a turn did. Raises: Broken.
+    """Check that a turn's work is within bounds, raising `Broken` if not.
 
     Args:
-        turn: what it decided.
-        items: what it was told (`items_of`).
-        waiting: operations that were under way: news of a peer may concern all of them.
-        fetched: keys that it asked for.
-        limits: of the node.
-        topology: that it knows.
-        lives: that nodes have begun so far, all together.
+        turn: The turn's output.
+        items: The size of its input (`items_of`).
+        waiting: The operations in flight, all of which a peer's state change may affect.
+        fetched: The number of keys that it fetched.
+        limits: The node's limits.
+        topology: The node's topology.
+        lives: The number of incarnations started so far, over all nodes.
     """
     nodes, out = len(topology.members), turn.out
     work = items + waiting + 2
@@ -140,7 +143,7 @@ def check_turn(
 
 
 def check_queues(life: Node, *, nodes: int, seed: int) -> None:
-    """Check what a node holds between two turns, in a cluster of so many. Raises: Broken."""
+    """Check a node's queues between turns, raising `Broken` if one exceeds its limit."""
     limits, upkeep = life.limits, life.background
     in_hints = sum([ledger.bytes for ledger in life.hints.ledgers.values()])
     for what, size, bound in (

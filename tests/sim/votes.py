@@ -1,16 +1,15 @@
-"""What members have said of the next topology, and of themselves while copies move.
+"""Invariants of topology consensus (Paxos), and of the handover of a partition.
 
-    10-a-vote-is-remembered  who has promised a round takes part in no earlier one, and tells of
-                             what it has accepted; a store that may have forgotten has no vote
-    10-proven-before-read    a row that was filled is read once each newcomer has told that it is
-                             proven, in the term that it has then, or goes by that as it
-                             proposes
+- 10-a-vote-is-remembered: an acceptor that has promised a round takes part in no earlier one, and
+  reports what it has accepted. A store that may have forgotten its promises has no vote.
+- 10-proven-before-read: a new preference list serves reads only after each pending replica has
+  reported that it is proven in its current term, or has proposed the change on that basis.
 
-Laws: judged is what leaves a node, by the life of the store that it goes by; what leaves for
-several nodes at once has no order but that of its rounds. Source: docs/internals/testing.md. Its
-tests are tests/sim/test_votes.py and tests/sim/test_broken_moves.py. Left out: recoveries; that no
-two topologies have one number (tests/sim/cluster.py); who takes the place of a lost owner is read
-at once, and doubts itself.
+The checks apply to the messages that a node sends, per voter id of its store. Votes sent to several
+nodes at once are ordered only by their rounds.
+
+Recoveries are not checked, nor is the replacement of a lost replica, which serves reads at once but
+is unproven. tests/sim/cluster.py checks that each epoch has one topology.
 """
 
 from __future__ import annotations
@@ -26,27 +25,27 @@ from kvnode.core.ring.topology import Topology, TransferStage
 from tests.sim.story import Broken
 
 _Vote = tuple[NodeNumber, int, int]
-"""Of a member, by a life of its store, on what follows an epoch."""
+"""A member, the voter id of its store, and the epoch whose successor is voted on."""
 
 
 class Votes:
-    """All that members have said."""
+    """Records and checks the votes and status reports of all members."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._promised: dict[_Vote, Round] = {}
         self._accepted: dict[_Vote, Round] = {}
         self._proven: dict[tuple[Partition, NodeNumber], int] = {}
-        """The latest epoch in which a newcomer was, by what it has told."""
+        """The latest epoch in which each node reported being proven in each partition."""
 
     def on_ballots(self, node: NodeNumber, told: Iterable[Iterable[Ballot]]) -> None:
-        """A member tells several others at once, each of them in the order in which it voted."""
+        """Check the ballots that a member sends to several nodes at once, each list in order."""
         votes = ([ballot for ballot in ballots if _is_vote(ballot)] for ballots in told)
         for ballot in merge(*votes, key=lambda vote: (vote.epoch, vote.round)):
             self.on_ballot(node, ballot)
 
     def on_ballot(self, node: NodeNumber, ballot: Ballot) -> None:
-        """A member tells another one how it votes."""
+        """Check one vote that a member sends."""
         vote = node, ballot.voter, ballot.epoch
         promised = self._promised.get(vote, NO_ROUND)
         if ballot.round < promised:
@@ -59,12 +58,12 @@ class Votes:
             self._fail(node, f"tells of {ballot.accepted}, and had accepted {accepted}")
 
     def on_standing(self, node: NodeNumber, standing: MemberStatus) -> None:
-        """A member tells another one how it stands, or proposes what follows by that."""
+        """Record a status that a member reports to a peer or bases a proposal on."""
         for partition in map(Partition, standing.proven):
             self._proven[partition, node] = standing.epoch
 
     def on_topology(self, before: Topology, now: Topology) -> None:
-        """A topology is in force for the first time, after another one."""
+        """Check a topology that is applied for the first time against its predecessor."""
         for transfer in before.transfers:
             partition = Partition(transfer.partition)
             was, reads = before.owner_numbers[partition], now.owner_numbers[partition]

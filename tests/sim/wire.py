@@ -1,10 +1,10 @@
-"""Frames between simulated nodes, as bytes, by the runtime's own codecs.
+"""Encodes the frames between simulated nodes with the runtime's own codecs.
 
-What it decides: nothing of its own. One of these serves one life: what leaves is encoded and what
-comes is decoded as kvnode.runtime.peers.link and kvnode.runtime.peers.service do it.
-Laws: nothing reaches a node but what its frames say. Its tests are tests/sim/test_world.py.
-Left out: frames that wait for company (a turn's messages for one node are one frame, but for large
-ones, which go alone on the bulk stream).
+Each incarnation has one `Wire`, which mirrors kvnode.runtime.peers.link and
+kvnode.runtime.peers.service. Nodes learn about each other only from these frames.
+
+Frame coalescing is not simulated: a turn's messages for one node form one frame, except that large
+messages go separately on the bulk stream.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from kvproto import peer_pb2
 REQUESTS = frozenset(
     (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
 )
-"""What goes on its sender's own stream; all else, on its receiver's."""
+"""The messages sent on the stream that their sender dialled. All others use the receiver's."""
 
 
 class Wire:
-    """Encodes and decodes for one life of a node."""
+    """Encodes and decodes frames for one incarnation of a node."""
 
     def __init__(
         self,
@@ -45,11 +45,11 @@ class Wire:
         self._identity = identity
 
     def header(self) -> Header:
-        """Return what a frame that leaves now says first."""
+        """Return the header of a frame sent now."""
         return self._identity.header()
 
     def begin(self, *, with_topology: bool = False) -> peer_pb2.PeerFrame:
-        """Return a frame with its head."""
+        """Return a new frame with its header filled in."""
         return self._identity.begin_frame(with_topology=with_topology)
 
     def hello(self, to: str, *, with_topology: bool) -> bytes:

@@ -1,17 +1,17 @@
-"""What clients do: each kind of operation, as calls of a simulated client.
+"""Executes a plan's operations as calls of simulated clients.
 
-What it decides: nothing; it carries out the operations of a plan.
-    put, delete       blind, with what the session has seen
-    get
-    edit, erase       read, then put or delete with the context of that read, explicitly
-    put_over          put with the context of the client's last read of the key, however old
-    add               read, then put the union of what was read and one element more
-    incr              add to a counter
-    touch             give what is there another expiry
-    list              all keys of the keyspace, or of the collection that the key is in
-    put_many, get_many    several keys in one call
-Laws: no two operations write the same value; an operation that names a read which failed ends with
-it. Its tests are tests/sim/test_workloads.py. Left out: when and how often (tests/sim/generate.py).
+- put, delete: a plain write, with only the session's context.
+- get: a read.
+- edit, erase: a read, then a put or delete with that read's context.
+- put_over: a put with the context of the client's last read of the key, however old.
+- add: a read, then a put of the union of the sets read plus one new element.
+- incr: a counter increment.
+- touch: a change of the value's expiry.
+- list: a scan of the keyspace, or of the key's collection.
+- put_many, get_many: several keys in one call.
+
+No two operations write the same value. An operation that begins with a read ends if that read
+fails. tests/sim/generate.py chooses the operations and their times.
 """
 
 from __future__ import annotations
@@ -37,13 +37,15 @@ _BETWEEN = b","
 
 
 class Workloads:
-    """The operations of one run: those that began, and what became of them."""
+    """Starts the operations of one run, and records their results."""
 
     def __init__(self, world: Cluster, clients: Sequence[Client]) -> None:
         self.clients = clients
-        """Whom the places in a plan stand for: others may take them meanwhile."""
+        """The client for each index in the plan. The list's entries may be replaced during a
+        run.
+        """
         self.calls: list[tuple[Operation, Read | Write | Listing | Added | Touch]] = []
-        """Every call that was made, in order; one that reads first makes two."""
+        """Every call in order. An operation that reads and then writes makes two."""
         self._world = world
         self.counters = Counters(world)
         self._last_read: dict[tuple[int, str, str], Read] = {}
@@ -53,19 +55,18 @@ class Workloads:
         KINDS[item.kind](self, item)
 
     def are_over(self) -> bool:
-        """Say whether every call has ended."""
+        """Return whether every call has completed."""
         return all(call.outcome is not None for _, call in self.calls)
 
     def outcomes(self) -> Counter[str]:
-        """Return how many calls ended how, by kind."""
+        """Return the number of calls by kind and outcome."""
         return Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
 
     def check_sets(self, reader: Client) -> None:
-        """Assert that every element that was acknowledged is in its set, and every increment in its
-        counter, as a healed cluster has it for a session that has seen nothing.
+        """Assert that a healed cluster has every acknowledged set element and increment.
 
-        Sets only where siblings are merged by clients: elsewhere of two sets that were written at a
-        time one wins.
+        `reader` must be a fresh session. Sets exist only in keyspaces whose clients merge siblings,
+        because elsewhere one of two concurrent sets wins.
         """
         self.counters.check(reader)
         sets: dict[tuple[str, str], list[tuple[str, Write]]] = {}
@@ -211,12 +212,12 @@ class Workloads:
 
 
 def _each(item: Operation) -> list[Operation]:
-    """Return a call for several keys as one for each."""
+    """Split a multi-key operation into one operation per key."""
     return [replace(item, key=key) for key in (item.key, *item.beside)]
 
 
 def _elements(read: Read) -> set[bytes]:
-    """Return the union of all sets that a read tells of."""
+    """Return the union of the sets in all siblings of a read."""
     values = [value for value in read.values if value]
     return {element for value in values for element in value.split(_BETWEEN)}
 

@@ -1,10 +1,11 @@
-"""Bugs of a store of this kind, each as somebody might really write it.
+"""Realistic bugs (mutants) that the simulator must detect.
 
-What it decides: what is broken, and which plan showed it last (`breaks`: the invariant, `seed`: the
-plan); nothing of how it is looked for (tests/sim/mutants.py).
-Its tests are tests/sim/test_mutants.py. Left out, with tests of their own: an acknowledgement that
-outlives its disk (tests/sim/test_lost_disks.py), a put that is stamped anew after a retry
-(tests/sim/test_cluster.py), no new stamp at all (tests/property/test_restamping.py).
+Each mutant records the invariant that it last broke (`breaks`) and the plan that showed it
+(`seed`). tests/sim/mutants.py runs the search.
+
+Three bugs have their own tests instead: an acknowledgement that still counts after its disk is lost
+(tests/sim/test_lost_disks.py), a put that gets a new timestamp after a retry
+(tests/sim/test_cluster.py), and a put that never gets one (tests/property/test_restamping.py).
 """
 
 from tests.sim.bugs import changes, disks, lives, mending, operations, versions  # noqa: F401

@@ -1,7 +1,4 @@
-"""Bugs in how members agree on a topology, and copies move.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of topology consensus and rebalancing."""
 
 from __future__ import annotations
 

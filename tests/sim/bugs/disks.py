@@ -1,7 +1,4 @@
-"""Bugs in what is taken for durable, and in what becomes of damage.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of durability and of the handling of disk damage."""
 
 from __future__ import annotations
 
@@ -93,7 +90,7 @@ _IN_TEXT = [
     (module, name, lambda *_: None)
     for module, name in ((encoded, "_taken"), (encoded, "_renewed"), (records, "_is_sound"))
 ]
-"""Nothing is left to what is compiled, which cannot be broken."""
+"""Patches that disable the C fast paths, which a mutant cannot modify."""
 
 
 @mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)

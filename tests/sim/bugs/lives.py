@@ -1,7 +1,4 @@
-"""Bugs in who a node is taken for, and which epoch it goes by.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of node identity and epoch checks."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ def _old_epoch() -> Sequence[Place]:
 def _lives_alike() -> Sequence[Place]:
     """A keyspace that is made again under the name of one that was dropped finds what that held."""
     unmarked = everywhere(keys.stored_name, lambda keyspace, life: keyspace)
-    # What encodes that name remembers it, also beyond the mutant's time.
+    # The encoder caches names, and its cache would outlive the mutant.
     unmarked += everywhere(keys._stored_bytes, lambda keyspace, life: keyspace.encode() + keys._END)
     return [*unmarked, (Fetched, "is_dropped", lambda self, key: False)]
 

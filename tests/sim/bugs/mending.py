@@ -1,7 +1,4 @@
-"""Bugs in how owners become equal again: trees, tombstones, hints.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of anti-entropy, tombstone reaping and hinted handoff."""
 
 from __future__ import annotations
 
@@ -47,7 +44,7 @@ def _reaped_alone() -> Sequence[Place]:
 
 
 def _is_deleted(key: StorageKey, data: bytes) -> bool:
-    is_absence = absent_from(data) is not None  # of nearly nothing: few need to be decoded
+    is_absence = absent_from(data) is not None  # rarely true, so few records need decoding
     return is_absence and all(version.is_tombstone for version in decode(key, data).versions)
 
 

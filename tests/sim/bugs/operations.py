@@ -1,7 +1,4 @@
-"""Bugs in what clients are told, and when they are heard.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of client operations: their outcomes, retries and scheduling."""
 
 from __future__ import annotations
 
@@ -84,7 +81,7 @@ def _session_forgets() -> Sequence[Place]:
     return [(client_session.Session, "recall", lambda self, *place: (b"", b""))]
 
 
-# ---- reads in one hop ----------------------------------------------------------------------------
+# ---- direct (one-hop) reads ----------------------------------------------------------------
 
 
 @mutant("one owner's word is the answer", breaks="5-direct-is-agreed", seed=1)

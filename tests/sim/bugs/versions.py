@@ -1,7 +1,4 @@
-"""Bugs in what a record keeps: versions, votes, and the losers of conflicts.
-
-Its tests are tests/sim/test_mutants.py.
-"""
+"""Mutants of version merging, votes and conflict resolution."""
 
 from __future__ import annotations
 
@@ -132,7 +129,7 @@ def _age(version: Version) -> tuple[int, Dot]:
     return version.timestamp, version.dot
 
 
-# ---- settling ------------------------------------------------------------------------------------
+# ---- conflict resolution -------------------------------------------------------------------
 
 
 @mutant("settling before the log", breaks="1-nothing-vanishes", seed=3)
@@ -161,7 +158,7 @@ def _settles_unfenced() -> Sequence[Place]:
     return [(Pruner, "_fenced", broken)]
 
 
-# ---- siblings that are not shown -----------------------------------------------------------------
+# ---- siblings that a read does not return --------------------------------------------------
 
 
 @mutant("a context covers what its reader was not shown", breaks="1-nothing-vanishes", seed=5)
