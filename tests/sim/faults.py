@@ -233,7 +233,7 @@ class Faults:
     _sync_us = 3_000
 
     def set_usual_sync(self, sync_us: int) -> None:
-        """Say how long a flush takes where no fault makes it longer."""
+        """Set the duration of a flush when no fault slows it down."""
         self._sync_us = sync_us
         self._settle_disks()
 

@@ -236,11 +236,11 @@ class Fates:
     def __init__(self) -> None:
         self._why: dict[bytes, dict[bytes, None]] = {}
         self.dots: dict[bytes, dict[Dot, None]] = {}
-        """The versions of each write."""
+        """The dots of each write's versions, by write id."""
         self._noted: dict[StorageKey, dict[Dot, tuple[bytes, bytes]]] = {}
         """Each recorded version's write id and extension, so that repeats can be skipped."""
         self._names: dict[tuple[StorageKey, bytes], _Names] = {}
-        """By key and client."""
+        """The index of replaced writes for each key and client."""
 
     def note_version(self, key: StorageKey, version: Version) -> None:
         """Record an observed version."""
