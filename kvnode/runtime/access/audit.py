@@ -19,7 +19,10 @@ from google.protobuf.message import Message
 from kvnode.runtime.access.principals import CALLER, Principal
 
 _CHARS_MAX = 16_384
-"""The approximate size limit for the request in one entry. Unauthorized callers are logged too."""
+"""The approximate limit, in characters, on the request that one audit entry records.
+
+The limit is needed because requests from unauthorized callers are logged too.
+"""
 
 log = logging.getLogger("kvnode.audit")
 
@@ -27,7 +30,9 @@ log = logging.getLogger("kvnode.audit")
 def note(
     what: str, outcome: str, request: Message | None = None, *, caller: Principal | None = None
 ) -> None:
-    """Log an action of `caller` or the current caller, with its outcome and its request."""
+    """Write an audit entry for an action and its outcome. `caller` defaults to the current
+    caller.
+    """
     caller, converter = caller or CALLER.get(), _Converter()
     entry: dict[str, object] = {
         "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -61,11 +66,12 @@ class _Converter:
         self.is_truncated = False
 
     def message(self, message: Message) -> dict[str, object]:
-        """Return the fields that are set."""
+        """Return a message's populated fields as a JSON object, with passwords masked."""
         fields: dict[str, object] = {}
         for field, value in message.ListFields():
             self._chars_left -= len(field.name)
-            if field.name == "password":  # An empty one is no secret: it removes the password.
+            # An empty password is not a secret: it means "remove the password".
+            if field.name == "password":
                 fields[field.name] = "***" if value else ""
             elif field.is_repeated:
                 fields[field.name] = self._list(field, value)

@@ -106,7 +106,7 @@ def check_identity(file: Path, certificate: x509.Certificate, uri: str) -> None:
 def identity(certificate: x509.Certificate) -> str:
     """Return the URI of the node or user that a certificate names, or "" if it names neither.
 
-    Of several this returns the first. `check_identity` refuses such a certificate.
+    If it names several, return the first. `check_identity` rejects such a certificate.
     """
     return next(iter(_identities(certificate)), "")
 
@@ -143,7 +143,8 @@ def read_certificates(file: Path) -> list[x509.Certificate]:
         # A bundle may hold old roots that OpenSSL accepts and this stricter parser does not.
         with suppress(ValueError, x509.InvalidVersion, x509.DuplicateExtension):
             certificate = x509.load_pem_x509_certificate(block)
-            alternative_names(certificate)  # Extensions are parsed on first use.
+            # Force the lazy parsing of X.509 extensions, so that errors surface here.
+            alternative_names(certificate)
             found.append(certificate)
     if not found:
         raise ValueError(f"{file} is not a certificate in PEM format")
@@ -160,13 +161,16 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 
 
 def _issuers(leaf: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-    """Return the chain above a certificate, as far as `known` has it."""
+    """Return a certificate's chain of issuers, as far as they are among the `known`
+    certificates.
+    """
     chain, now = [leaf], datetime.now(UTC)
     while not is_issued_by(chain[-1], chain[-1]):
         found = [each for each in known if each not in chain and is_issued_by(chain[-1], each)]
         if not found:
             break
-        # An authority that was extended under the same key can be present twice.
+        # A CA that was renewed with the same key can appear twice. Prefer a certificate that is
+        # already valid, and then the one that expires last.
         chain.append(
             max(found, key=lambda one: (one.not_valid_before_utc <= now, one.not_valid_after_utc))
         )
@@ -195,7 +199,10 @@ def _check_usages(file: Path, leaf: x509.Certificate, *, is_node: bool) -> None:
 
 
 def _handshake(files: Sequence[Path], host: str | None) -> None:
-    """Connect a certificate to itself. Without `host`, verify it as a client certificate only."""
+    """Run an in-memory TLS handshake in which both ends use the same certificate.
+
+    Without `host`, the certificate is verified only as a client certificate.
+    """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     load(server, files)

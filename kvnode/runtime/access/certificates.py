@@ -42,7 +42,9 @@ _ROTATE = "rotate the authority as docs/certificates.md describes"
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """Everything that was built from one version of the files."""
+    """The TLS contexts and expiry dates that were built from one version of the certificate
+    files.
+    """
 
     streams: ssl.SSLContext
     pages: ssl.SSLContext
@@ -70,7 +72,9 @@ class Certificates:
         self._lock = threading.Lock()
         self._fresh = Reloadable(self._load, self._files, self._on_fault)
         self._fault = ""
-        """Why the files on disk are not in use; empty if they are."""
+        """The error that keeps the certificate files on disk from being used; empty if they are in
+        use.
+        """
         self._announced: _Loaded | None = None
         self._alarmed_at: dict[str, float] = {}
         self.alarms = 0
@@ -92,7 +96,7 @@ class Certificates:
         return self._current().pages
 
     def seconds_left(self) -> float:
-        """Return the time until the certificate in use expires; negative once it has."""
+        """Return the seconds until the certificate in use expires; negative if it has expired."""
         return _seconds_until(self._current().expires)
 
     def metrics(self) -> Iterator[tuple[str, str, str, float]]:
@@ -126,7 +130,8 @@ class Certificates:
     def poll(self, now: float) -> None:
         """Reload changed files, and log the expiry alarms that are due at monotonic time `now`."""
         with self._lock:
-            if self._fault:  # A certificate that was not valid yet becomes valid without a change.
+            # Retry unchanged files too: a not-yet-valid certificate becomes valid with time.
+            if self._fault:
                 self._fresh.invalidate()
             loaded = self._fresh()
             if loaded is not self._announced:
@@ -162,13 +167,17 @@ class Certificates:
             expiry.authority,
             covers_host=self._host is None or checks.covers(files, self._host),
         )
-        if stamps(files) != before:  # The contexts may hold other files than those checked.
+        # The files changed after the check, so the contexts may hold unchecked ones.
+        if stamps(files) != before:
             raise ValueError(f"the files in {files[1].parent} changed while they were read")
         self._fault = ""
         return loaded
 
     def _announce(self, loaded: _Loaded) -> None:
-        """Log new files. `_load` cannot, because its first call precedes the node's log."""
+        """Log that new certificate files are in use.
+
+        `_load` cannot do this, because it first runs before logging is set up.
+        """
         self._announced = loaded
         log.info(
             "certificate_loaded file=%s ends=%s authority_ends=%s",

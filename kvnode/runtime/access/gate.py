@@ -47,8 +47,9 @@ class CallerConnection:
         certificate: The caller's verified certificate.
         host: The caller's address.
         hang_up: Closes the connection.
-        ticket: Its account as an unauthenticated connection, released when it authenticates.
-        holder: The owner of the certificate, once a call has needed it.
+        ticket: Counts the connection towards the limits on unauthenticated callers, until it
+            authenticates.
+        holder: The node or user that the certificate identifies, cached on first use.
         logins: By user name, the password accepted on this connection and the hash that it matched.
     """
 
@@ -68,7 +69,7 @@ STARTING: Final = "the node is starting and does not know the current users yet:
 _LOG_REPEAT_S = 60.0
 _TOLD_MAX = 256
 _LOGGED_CHARS_MAX = 300
-"""Logged reasons are truncated, because they may quote text that the caller chooses."""
+"""The length limit for a logged denial reason, which may quote text chosen by the caller."""
 PASSWORD_CHARS_MAX = 1_024
 
 
@@ -84,8 +85,9 @@ class Gate:
     """Authenticates and authorizes every caller of a node that uses TLS."""
 
     def __init__(self, certificates: Certificates, find: Find | None = None) -> None:
-        """`find` looks up a user by name. If it is None, no user is known until `follow` is
-        called.
+        """Create the authentication gate. `find` looks up a user by name.
+
+        If `find` is None, no user is known until `follow` supplies a topology.
         """
         from kvnode.runtime.access.passwords import Passwords  # noqa: PLC0415  # noqa: PLC0415
 
@@ -94,7 +96,7 @@ class Gate:
         self._find = find
         self._fetch_newer_topology = _never
         self._is_open = asyncio.Event()
-        """Set once users are served. Other event loops may only call `is_set`."""
+        """Set when the node starts accepting users. Other threads may only call `is_set` on it."""
         if find is not None:
             self.open()
         self.refused = 0
@@ -102,7 +104,9 @@ class Gate:
         self.denied = 0
         """The number of calls denied to unauthenticated or unauthorized callers."""
         self.relayed: dict[int, CallerConnection] = {}
-        """The connections relayed to the grpcio server, by the relay's local port."""
+        """Client connections that are proxied to the internal grpcio server, by the proxy's local
+        port.
+        """
         self._logged: dict[tuple[str, str], float] = {}
 
     def context(self) -> ssl.SSLContext:
@@ -115,7 +119,10 @@ class Gate:
         self._log_denial("connection_refused", host, why)
 
     def follow(self, node: HasTopology, catch_up: Callable[[int], Awaitable[None]]) -> None:
-        """Look up users in a node's topology from now on. `catch_up` waits briefly for an epoch."""
+        """Look up users in this node's current topology from now on.
+
+        `catch_up(epoch)` waits briefly for the node to receive the topology with that epoch.
+        """
 
         def find(name: str) -> User | None:
             return node.topology.user(name)
@@ -128,10 +135,11 @@ class Gate:
         self._find, self._fetch_newer_topology = find, fetch_newer_topology
 
     def open(self) -> None:
-        """Begin to serve users.
+        """Start accepting requests from users.
 
-        A starting node has the users and rights from before it stopped, so it calls this when it
-        becomes ready: its peers have sent their topology by then, unless they are unreachable.
+        A starting node knows only the users and permissions from before it stopped. It therefore
+        calls this when it becomes ready: by then its reachable peers have sent the current
+        topology.
         """
         self._is_open.set()
 
@@ -169,7 +177,9 @@ class Gate:
         )
 
     async def identify(self, connection: CallerConnection, authorization: str) -> Principal:
-        """Like `authenticate`, but for any event loop, and without waiting for a topology."""
+        """Like `authenticate`, but callable from any event loop, and without waiting for new
+        users.
+        """
         if self._must_wait(connection, authorization):
             raise StreamEnded(Code.UNAVAILABLE, STARTING)
         if authorization:
@@ -201,7 +211,8 @@ class Gate:
             accepted, stored = connection.logins[name]
             if stored == user.password and compare_digest(accepted, given):
                 return user
-        # A proxy's connection is shared. Its callers must not guess against `logins` without limit.
+        # Forget the cached password after a mismatch. Callers behind a proxy share one connection,
+        # and could otherwise guess against the cache without any rate limit.
         connection.logins.pop(name, None)
         try:
             user = await self.passwords.check(name, password, connection.host)

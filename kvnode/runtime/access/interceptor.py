@@ -22,14 +22,16 @@ Admit = Callable[[Any], Awaitable[None]]
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):
-    """Runs the gate's checks before every method of the server."""
+    """Authenticates and authorizes the caller before every method of the grpcio server."""
 
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._guarded: dict[str, Any] = {}
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
-        """Return the handler of the requested method, wrapped in the gate's checks."""
+        """Return the requested method's handler, wrapped in authentication and permission
+        checks.
+        """
         path = handler_call_details.method
         if path not in self._guarded:
             handler = await continuation(handler_call_details)
@@ -99,5 +101,5 @@ def _word(is_stream: bool) -> str:
 
 
 def interceptors(gate: Gate | None) -> list[Any]:
-    """Return the interceptors for the grpcio server. There are none without a gate."""
+    """Return the interceptors for the grpcio server: none if authentication (`gate`) is off."""
     return [] if gate is None else [AuthInterceptor(gate)]

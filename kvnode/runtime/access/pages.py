@@ -23,10 +23,10 @@ _CHALLENGE = ("WWW-Authenticate", 'Basic realm="kvnode", charset="UTF-8"')
 async def authorize(
     gate: Gate, connection: CallerConnection, path: str, authorization: str
 ) -> None:
-    """Check that a caller may request a path. Probes are open to all, and cost no password check.
+    """Check that a caller may request an HTTP path. Health probes need no authentication.
 
     Raises:
-        StreamEnded: the request is refused; `refusal` translates the code.
+        StreamEnded: The request is denied. `refusal` converts the code to an HTTP status.
     """
     need = HTTP_ROUTES.get(path)
     if need is not Requirement.ANYONE:

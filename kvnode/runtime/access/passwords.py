@@ -39,7 +39,10 @@ _WINDOW_S = 60.0
 _KNOWN_MAX = 10_000
 _HOSTS_MAX = 10_000
 _WAITING_MAX = 256
-"""Queued checks. At 50 ms each, more could not finish before their connections' deadline."""
+"""The most password checks that may be queued.
+
+At 50 ms each, more could not finish before their connections' authentication deadline.
+"""
 WRONG = "wrong name or password"
 
 _WRONG = Status(Code.UNAUTHENTICATED, WRONG)
@@ -47,16 +50,16 @@ _BUSY = Status(Code.RESOURCE_EXHAUSTED, "too many logins are waiting: try again"
 
 FindUser = Callable[[str], User | None]
 _Outcome = User | Status
-"""The user, or the reason for a refusal."""
+"""The result of a password check: the authenticated user, or the reason for the rejection."""
 
 
 @dataclass(slots=True)
 class _Check:
-    """One set of credentials from one host, and the callers that wait for the outcome."""
+    """A pending check of one name and password from one host, and the callers waiting for it."""
 
     host: str
     name: bytes
-    """A digest, because the caller chooses the length of a name."""
+    """A digest of the user name, so that a very long name cannot use up memory."""
     mark: bytes
     password: str = field(repr=False)
     user: User | None
@@ -82,20 +85,26 @@ class Passwords:
         self._now = now
         self._hasher = PasswordHasher()
         self._nobody = _unmatchable(self._hasher)
-        """A hash that matches no password. Unknown users are checked against it, to take as
-        long.
+        """A hash that matches no password.
+
+        Unknown users are checked against it, so that timing does not reveal which users exist.
         """
         self._secret = secrets.token_bytes(32)
         self._known: OrderedDict[bytes, bool] = OrderedDict()
         self._wrong: OrderedDict[tuple[str, bytes], deque[float]] = OrderedDict()
         self._queues: dict[str, dict[bytes, _Check]] = {}
-        """Undecided checks by host and mark. The first check of the first host is decided next."""
+        """Pending password checks, by host and digest of the credentials.
+
+        The first check of the first host runs next.
+        """
         self._is_working = False
         self._lock = Lock()
         self._thread = ThreadPoolExecutor(1, "passwords")
 
     async def hash(self, password: str) -> str:
-        """Return the form in which a password is stored. It takes its turn among the checks."""
+        """Return a password's Argon2 hash for storage, computed in the thread that checks
+        logins.
+        """
         return await asyncio.wrap_future(self._thread.submit(self._hasher.hash, password))
 
     async def check(self, name: str, password: str, host: str) -> User:
@@ -117,7 +126,7 @@ class Passwords:
             try:
                 outcome = await asyncio.wrap_future(waiter)
             finally:
-                # The check stays queued: a caller that hangs up has guessed nevertheless.
+                # Leave the check queued, so that the guess counts even if its caller disconnects.
                 with self._lock:
                     check.waiters.discard(waiter)
         if isinstance(outcome, Status):
@@ -149,7 +158,8 @@ class Passwords:
                     self._spend(check)
             self._finish(check, outcome)
             if check.host in self._queues:
-                self._queues[check.host] = self._queues.pop(check.host)  # the next host's turn
+                # round-robin: move this host to the back
+                self._queues[check.host] = self._queues.pop(check.host)
             self._is_working = False
             self._work()
 
@@ -161,10 +171,14 @@ class Passwords:
             return _WRONG
         return user if is_right and user is not None else _WRONG
 
-    # ---- under the lock ------------------------------------------------------------------
+    # ---- methods that require the lock ---------------------------------------------------
 
     def _without_hashing(self, check: _Check, *, ahead: dict[bytes, _Check]) -> _Outcome | None:
-        """Return the outcome if it is known already. `ahead` are the host's undecided checks."""
+        """Return the result of a password check if the rate limit or the cache decides it, else
+        None.
+
+        `ahead` holds the checks from the same host that are queued before this one.
+        """
         of_name = _TRIES - self._recently_wrong(check.host, check.name)
         of_host = _TRIES_OF_HOST - self._recently_wrong(check.host, b"")
         if of_name <= 0 or of_host <= 0:
@@ -173,21 +187,25 @@ class Passwords:
         is_right = self._known.get(check.mark)
         if is_right is None:
             return None
-        # A remembered password must not overtake the guesses that would have used up the limit.
+        # Do not answer from the cache while the guesses queued ahead could still use up the limit.
         if len(ahead) >= of_host or sum(c.name == check.name for c in ahead.values()) >= of_name:
             return None
         self._known.move_to_end(check.mark)
         return check.user if is_right and check.user is not None else _WRONG
 
     def _enqueue(self, check: _Check, waiter: Future[_Outcome]) -> _Check:
-        """Queue a check, or join an equal one. Return the check that `waiter` belongs to."""
+        """Queue a password check unless an identical one is queued. Return the one that is
+        queued.
+        """
         check = self._queues.setdefault(check.host, {}).setdefault(check.mark, check)
         check.waiters.add(waiter)
         if sum(map(len, self._queues.values())) > _WAITING_MAX:
-            # Among equals the last host is chosen, so never the check that is being hashed.
+            # Drop the newest check of the longest queue. Ties go to the last host, so the check
+            # that is being hashed is never dropped.
             longest = max(reversed(self._queues.values()), key=len)
             dropped = next(reversed(longest.values()))
-            # Its caller has learned that this is not a remembered password, so it was a guess.
+            # Count the dropped check as a wrong guess: its caller has learned that it is not
+            # cached.
             self._spend(dropped)
             self._finish(dropped, _BUSY)
         self._work()

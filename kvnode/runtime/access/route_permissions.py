@@ -13,7 +13,7 @@ class Requirement(Enum):
     """The kind of caller that a path requires. The values appear in error messages."""
 
     ANYONE = "no authentication"
-    """Only for health checks."""
+    """Open to unauthenticated callers. This is used only for health checks."""
     KNOWN = "any user or node"
     CHECKED_BY_HANDLER = "a user with permission for the requested keys"
     """The handler checks the permission, because it depends on the request."""
@@ -36,7 +36,8 @@ METHODS: Final[dict[str, Requirement]] = {
     _CLUSTER + "GetTopology": Requirement.KNOWN,
     _CLUSTER + "GetStatus": Requirement.KNOWN,
     _CLUSTER + "GetHints": Requirement.KNOWN,
-    _CLUSTER + "GetConvergence": Requirement.KNOWN,  # Its handler checks the right to `kick`.
+    # The handler checks the permission to trigger repair (`kick`).
+    _CLUSTER + "GetConvergence": Requirement.KNOWN,
     _CLUSTER + "GetRepair": Requirement.KNOWN,
     _CLUSTER + "PlanTopology": Requirement.CHECKED_BY_HANDLER,
     _CLUSTER + "ListConflicts": Requirement.CHECKED_BY_HANDLER,
@@ -56,7 +57,7 @@ METHODS: Final[dict[str, Requirement]] = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
 }
 AUDITED: Final = {_CLUSTER + "StartRepair": "repair", _CLUSTER + "CancelRepair": "repair"}
-"""The audit log's action for methods whose handler never sees a denied call."""
+"""The audit action to log when one of these methods is denied before its handler runs."""
 HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/live": Requirement.ANYONE,
     "/livez": Requirement.ANYONE,

@@ -41,21 +41,30 @@ CONNECTION_BYTES_MAX: Final = 1 << 20
 TOTAL_BYTES_MAX: Final = 32 << 20
 """The bytes that may be buffered for all unauthenticated connections together."""
 DEADLINE_S: Final = 10.0
-"""The time from accepting a connection until it must have authenticated."""
+"""The seconds that a new connection has to authenticate before it is closed."""
 _FILES_PER_CONNECTION = 8
-"""Under a low limit on open files, one connection is admitted for this many files. A connection
-takes up to three, and the store and authenticated callers need the rest."""
+"""Under a low open-file limit, one unauthenticated connection is allowed per this many files.
+
+A connection uses up to three descriptors, and the store and authenticated callers need the rest.
+"""
 
 Close = Callable[[str], None]
 """Closes a connection without waiting for the other side. The argument is the reason, for logs."""
 
 
 class Ticket:
-    """The account of one unauthenticated connection. Use it on that connection's event loop."""
+    """Tracks the buffered bytes and the deadline of one connection until it authenticates.
+
+    Use it only on that connection's event loop.
+    """
 
     def __init__(self, owner: Unauthenticated, close: Close) -> None:
         self.close = close
-        """Called at most once, on the connection's loop. A protocol that takes over replaces it."""
+        """The callback that closes the connection. It is called at most once, on the connection's
+        loop.
+
+        A protocol that takes over the connection replaces the callback.
+        """
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self.deadline = self._loop.time() + DEADLINE_S
@@ -64,7 +73,9 @@ class Ticket:
         self.is_released = False
         """Whether the connection has authenticated or ended, so that no limit applies to it."""
         self.on_release: Callable[[], None] | None = None
-        """Called on release, for a protocol that holds input back until then."""
+        """Called when the limits are lifted, so that a protocol can process the input that it held
+        back.
+        """
 
     def hold(self, size: int) -> bool:
         """Record that `size` bytes are now buffered for this connection, in total.
@@ -76,7 +87,7 @@ class Ticket:
         return self.is_released or self._owner.resize(self, size)
 
     def release(self) -> None:
-        """Stop accounting for a connection that has authenticated or ended. May be repeated."""
+        """Stop applying the limits to a connection that has authenticated or ended. Idempotent."""
         # An evicted connection may have lost input, so it is closed even if it authenticates now.
         if not self.is_released and self._owner.remove(self):
             self.is_released = True
@@ -107,15 +118,15 @@ class Unauthenticated:
     def __init__(self) -> None:
         self._lock = Lock()
         self._held: dict[Ticket, int] = {}
-        """The bytes of each ticket, oldest first."""
+        """The bytes buffered for each unauthenticated connection, oldest connection first."""
         self.buffered_bytes = 0
-        """The sum over all tickets."""
+        """The bytes buffered for all unauthenticated connections together."""
         self.evictions = 0
         """How many connections were closed because of a limit."""
 
     @property
     def connections(self) -> int:
-        """How many connections have a ticket."""
+        """The number of open connections that have not authenticated yet."""
         return len(self._held)
 
     def admit(self, close: Close) -> Ticket:
@@ -137,13 +148,15 @@ class Unauthenticated:
             return oldest is not None
 
     def evict(self, ticket: Ticket, reason: str) -> None:
-        """Close a connection, if it still has its ticket."""
+        """Close a connection, unless it has already authenticated, ended or been evicted."""
         with self._lock:
             if ticket in self._held:
                 self._evict(ticket, reason)
 
     def resize(self, ticket: Ticket, size: int) -> bool:
-        """Implement `Ticket.hold`."""
+        """Record a connection's buffered bytes and enforce the limits. Return False if it is
+        evicted.
+        """
         with self._lock:
             if ticket not in self._held:
                 return False
@@ -153,15 +166,15 @@ class Unauthenticated:
             self.buffered_bytes += size - self._held[ticket]
             self._held[ticket] = size
             while self.buffered_bytes > TOTAL_BYTES_MAX:
-                # Evicting a connection that holds little would free nothing, and would let a few
-                # large senders interrupt everybody's handshakes.
+                # Evict the oldest connection of at least average size. Evicting small ones would
+                # free little, and would let a few large senders interrupt everybody's handshakes.
                 average = self.buffered_bytes // len(self._held)
                 oldest = next(each for each, held in self._held.items() if held >= average)
                 self._evict(oldest, "unauthenticated connections hold too much memory")
             return ticket in self._held
 
     def remove(self, ticket: Ticket) -> bool:
-        """Implement `Ticket.release`. Return False if the ticket was evicted before."""
+        """Stop tracking a connection. Return False if it had already been evicted."""
         with self._lock:
             held = self._held.pop(ticket, None)
             self.buffered_bytes -= held or 0

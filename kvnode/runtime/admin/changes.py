@@ -42,7 +42,7 @@ Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 _ID_BYTES = 16
 _USUAL_S = 10.0
 _SPARE_S = 0.2
-"""The part of the caller's timeout that is reserved for sending the response."""
+"""The seconds of the caller's timeout that are reserved for sending the response."""
 _CODES = {
     ProposalResult.IMPOSSIBLE: grpc.StatusCode.INVALID_ARGUMENT,
     ProposalResult.UNKNOWN: grpc.StatusCode.NOT_FOUND,
@@ -66,9 +66,9 @@ class ChangeCalls:
         """Create the handlers.
 
         Args:
-            node: The core.
+            node: The node's core state machine.
             why_isolated: Returns why this node is not part of a live cluster, or "".
-            wake: Schedules a turn of the core.
+            wake: Schedules an iteration of the node's main loop.
             gate: Provides the certificate for connecting to joining nodes. None without TLS.
         """
         self._users = UserCalls(node, gate)
@@ -87,7 +87,8 @@ class ChangeCalls:
     async def _change(self, data: bytes, context: Context) -> bytes:
         request = await self._parse(data, context)
         for made in self._node.topology.made:
-            # This is a retry, and the change may have removed the caller's permission.
+            # Answer a retry of an applied change before the permission check, because the change
+            # may have removed the caller's permission.
             if made.id == request.id:
                 return kv_pb2.ChangeTopologyResponse(epoch=made.epoch).SerializeToString()
         if not is_own_password(request.changes):
@@ -133,10 +134,14 @@ class ChangeCalls:
             note(action, "denied", request)
             await context.abort(STATUSES[refused.code], str(refused))
 
-    # ---- plans ---------------------------------------------------------------------------
+    # ---- dry runs (PlanTopology) ---------------------------------------------------------
 
     async def _plan(self, data: bytes, context: Context) -> bytes:
-        """Return what the changes would move, or without changes what is left to move and why."""
+        """Serve PlanTopology: return how much data the changes would move, without applying them.
+
+        For a request without changes, return the remaining rebalancing work and what it is waiting
+        for.
+        """
         request = await self._parse(data, context)
         await self._require_right("plan", request, context)
         changes = await self._read(request, context) if request.changes else ()
@@ -163,7 +168,7 @@ class ChangeCalls:
         return answer.SerializeToString()
 
     def _view(self, changes: Sequence[Change]) -> ClusterView:
-        """Return the cluster view, with each joining node under the number that it will get."""
+        """Return the status of all members, plus each joining node under its future numeric id."""
         view, number = self._node.moving.view, self._node.topology.next_number
         pending = {
             number + at: self._joining[address]
@@ -178,8 +183,8 @@ class ChangeCalls:
         )
 
     def _copy_s(self) -> float:
-        """Estimate the seconds of per-record work to transfer one of this node's partition
-        replicas.
+        """Estimate the per-record processing time, in seconds, of streaming one partition
+        replica.
         """
         node = self._node
         copies = sum(node.replica.number in row for row in node.topology.owner_numbers)

@@ -1,6 +1,7 @@
 """Lists a node's conflicts, and restores its conflict log from a backup.
 
-A listing returns the open conflicts first, then the settled ones from the conflict log.
+A listing first returns the open conflicts: keys that still have concurrent versions. It then
+returns the settled (resolved) ones, whose losing versions are in the conflict log.
 
     page token   empty: start at the beginning
                  'o' and a storage key: the open conflicts after that key
@@ -73,7 +74,10 @@ _ENTRIES_MAX = 64
 _OPEN, _SETTLED = b"o", b"s"
 _FAMILIES = {_OPEN: Family.CONFLICTS, _SETTLED: Family.CONFLICT_LOG}
 _KEY_AT = {_OPEN: 0, _SETTLED: 8}
-"""The offset of the storage key in an entry's name. A log entry's name starts with its time."""
+"""The byte offset of the record's key within a key of the conflict index or the conflict log.
+
+A key of the conflict log starts with an 8-byte time.
+"""
 _PURPOSE = b"conflicts"
 _STATES = ("", "open", "settled")
 _INVALID = grpc.StatusCode.INVALID_ARGUMENT
@@ -89,8 +93,9 @@ class Conflicts:
     def __init__(
         self, node: Node, validator: Validator, engine: Engine, submit: Callable[[Event], None]
     ) -> None:
-        """`submit` sends an event to the core. The caller must route the result to
-        `on_restored`.
+        """Create the handlers. `submit` sends an event to the core.
+
+        The caller must pass the core's result for each restore request to `on_restored`.
         """
         self._node = node
         self._validator = validator
@@ -130,10 +135,11 @@ class Conflicts:
         return self._validator.cursors.seal(token, purpose=_PURPOSE, min_bytes=head_at + len(head))
 
     async def _skip_other_keyspaces(self, request: kv_pb2.ListConflictsRequest) -> bytes:
-        """Return a plaintext token, advanced to just before the next conflict that it asks for.
+        """Return an unencrypted page token, advanced to just before the requested keyspace's next
+        conflict.
 
-        Anyone can forge such a token. If the page began exactly there, the number of pages would
-        show how the token compares with the keys of other keyspaces.
+        Anyone can forge such a token. If the page began exactly at the token, the number of pages
+        would reveal how the token compares with the keys of other keyspaces.
 
         Raises:
             InvalidOperation: The token does not belong to the requested state.
@@ -152,7 +158,7 @@ class Conflicts:
             await asyncio.sleep(0)
 
     def _head(self, request: kv_pb2.ListConflictsRequest) -> bytes:
-        """Return the bytes that follow the token in every storage key that a request asks for."""
+        """Return the keyspace prefix that follows the hash token in the requested storage keys."""
         if not request.keyspace:
             return b""
         keyspace = self._node.topology.keyspace(request.keyspace)
@@ -215,7 +221,7 @@ class Conflicts:
             float(settling.walks),
         )
 
-    # ---- open ----------------------------------------------------------------------------
+    # ---- unresolved conflicts ------------------------------------------------------------
 
     def _open(
         self, request: kv_pb2.ListConflictsRequest, start: bytes
@@ -244,7 +250,7 @@ class Conflicts:
         if keyspace is None:
             return
         partition, now_ms = partition_of_key(key, topology.partition_bits), wall_ms()
-        # This uses only the votes known locally. A read would ask every replica.
+        # Pick the winning sibling from this node's record alone. A read would ask every replica.
         decision = decide(
             record,
             owners=topology.owner_numbers[partition][: keyspace.n],
@@ -256,7 +262,7 @@ class Conflicts:
         conflict.siblings.extend(map(encode_sibling, sibling_reports(record, decision, now_ms)))
         response.conflicts.append(conflict)
 
-    # ---- settled -------------------------------------------------------------------------
+    # ---- resolved conflicts, from the conflict log ---------------------------------------
 
     def _settled(
         self, request: kv_pb2.ListConflictsRequest, start: bytes
@@ -305,7 +311,7 @@ class Conflicts:
         response.conflicts.append(conflict)
 
     def _entries_of(self, conflict: kv_pb2.Conflict) -> Iterator[ConflictLogEntry]:
-        """Yield the log entries for a settled conflict, one per losing version.
+        """Yield the conflict log entries for a resolved conflict, one per losing version.
 
         Raises:
             InvalidOperation: The conflict is invalid, or the caller lacks permission.
@@ -360,7 +366,7 @@ class Conflicts:
         if future is not None and not future.done():  # otherwise the call was cancelled
             future.set_result(has_room)
 
-    # ---- both ----------------------------------------------------------------------------
+    # ---- helpers for both kinds of conflict ----------------------------------------------
 
     def _is_requested(self, request: kv_pb2.ListConflictsRequest, key: StorageKey) -> bool:
         """Return whether a key is in a keyspace that still exists and that the request covers."""
@@ -368,7 +374,10 @@ class Conflicts:
         return keyspace is not None and request.keyspace in ("", keyspace.name)
 
     def _conflict(self, key: StorageKey, record: Record) -> kv_pb2.Conflict:
-        """Return a conflict with the votes of a record, and no siblings yet."""
+        """Return a Conflict message with the key and the replicas' votes, but no siblings yet.
+
+        A vote records which sibling a replica accepted directly from the coordinator.
+        """
         keyspace, first, second = decode_key(key)
         index = {version.dot: at for at, version in enumerate(record.versions)}
         return kv_pb2.Conflict(
@@ -382,10 +391,9 @@ class Conflicts:
         )
 
     def _record(self, key: StorageKey) -> Record:
-        """Read a record. A damaged record counts as empty here; client reads raise the alarm for
-        it.
+        """Read a record, or return an empty one if it is damaged. Client reads report such damage.
 
-        Records are read one at a time, because one may hold many megabytes and blocks the event
+        Records are read one at a time, because one may hold many megabytes and block the event
         loop.
         """
         (data,) = self._engine.multi_get(Family.RECORDS, [key])
@@ -396,8 +404,9 @@ class Conflicts:
 
 
 def _written_at(record: Record, timestamp: int) -> Version | None:
-    """Return the version with this timestamp. Its dot is of no use, because a restore changes
-    it.
+    """Return the record's version with this timestamp, or None.
+
+    The version id (dot) cannot be used for this, because a restore from backup changes it.
     """
     return next((one for one in record.versions if one.timestamp == timestamp), None)
 
@@ -410,4 +419,4 @@ def _entry(name: bytes, value: bytes) -> ConflictLogEntry | None:
     try:
         return decode_entry(name, value)
     except DamagedEntry:
-        return None  # the scrub reports it
+        return None  # the background checksum scan (scrub) reports the damage

@@ -1,6 +1,6 @@
 """The GetHints call of `kvnode.v1.Cluster`, and the metrics of hinted handoff.
 
-Both report this node's own view at one instant, and need no turn of the core. See
+Both read this node's current state directly, without queuing an event for the core. See
 docs/internals/hinted-handoff.md.
 """
 
@@ -67,7 +67,7 @@ class ConvergenceCalls:
     def metrics(self) -> Iterable[Metric]:
         """Yield the hint metrics. This runs outside the node's thread."""
         node = self._node
-        # Copy in one step, because the node's thread may add a ledger concurrently.
+        # Copy in one step, because the node's thread may add another target's hint statistics.
         ledgers = [*node.hints.ledgers.values()]
         total = {
             name: float(sum(getattr(ledger, name) for ledger in ledgers))

@@ -14,7 +14,7 @@ from kvproto import kv_pb2
 
 
 def failed_jobs(failures: JobFailures, now: Instant) -> list[kv_pb2.FailedJob]:
-    """Return the jobs that are paused, or that have resumed only recently."""
+    """Return the background jobs that are paused after a failure, or have only recently resumed."""
     return [
         kv_pb2.FailedJob(
             job=name,

@@ -31,8 +31,9 @@ from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
 from kvproto.status import StreamEnded
 
 _SCRAPES_MAX = 4
-"""Concurrent scrapes. Each uses a worker thread, because querying the store may wait for the
-disk.
+"""The most concurrent scrapes of /metrics.
+
+Each uses a worker thread, because querying the store may wait for the disk.
 """
 _METHODS = ("GET", "HEAD")
 _LIVE, _READY = ("/live", "/livez", "/healthz"), ("/ready", "/readyz")
@@ -90,7 +91,11 @@ class HttpServer(Collector):
         """Yields the node's metrics. It yields nothing until the node has started."""
         self.readiness = readiness
         self.cluster_json: Callable[[int], Awaitable[bytes]] | None = None
-        """Returns the web UI's JSON. The ring is omitted if the given epoch is the current one."""
+        """Returns the cluster overview as JSON for the web UI, given the topology epoch that the UI
+        has.
+
+        The token ring is omitted if that epoch is still current.
+        """
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
         self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
         self.registry = CollectorRegistry()
@@ -183,7 +188,7 @@ class HttpServer(Collector):
 
 
 def _known_epoch(request: Request) -> int:
-    """Return the epoch whose ring the web UI already has, or -1."""
+    """Return the topology epoch for which the web UI already has the token ring, or -1."""
     epoch = request.query.removeprefix("epoch=")
     try:
         return int(epoch) if epoch.isdecimal() else -1

@@ -34,13 +34,16 @@ from kvnode.runtime.sockets import listen
 from kvproto.tls_transport import HANDSHAKE, TlsTransport
 
 _REQUEST_BYTES_MAX = 1 << 16
-"""The most that one connection may send, including the TLS handshake and a request body."""
+"""The most bytes that one connection may send, including the TLS handshake and a request body."""
 _REQUEST_LINES_MAX = 128
-"""Limited because a parsed header takes a few hundred bytes of memory, however short it is."""
+"""The most lines in an HTTP request.
+
+Lines are limited because even a short header takes a few hundred bytes once it is parsed.
+"""
 _COPIES = 4
-"""A request is held in about this many forms: buffered, parsed, and decoded."""
+"""Memory used per byte of a request, which is held in buffered, parsed and decoded form."""
 _RESPONSE_S = 30.0
-"""The time allowed from authentication until the client has read the response."""
+"""The seconds allowed from authentication until the client has read the response."""
 _BACKLOG = 1_024
 """Connections that may wait to be accepted."""
 _BAD_REQUEST = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
@@ -144,7 +147,7 @@ class Site:
             lifespan="off",
             proxy_headers=False,  # X-Forwarded-For would evade the limit on password guesses
             log_config=None,
-            log_level="error",  # it warns of every malformed request
+            log_level="error",  # uvicorn logs a warning for every malformed request
             access_log=False,
             h11_max_incomplete_event_size=_REQUEST_BYTES_MAX,
         )
@@ -156,13 +159,13 @@ class Site:
 
 
 class _Connection(asyncio.Protocol):
-    """The raw bytes of one connection: enforces the limits and starts TLS."""
+    """Handles the raw bytes of one HTTP connection: enforces the size limits and starts TLS."""
 
     def __init__(self, site: Site, local_host: str) -> None:
         self._site = site
         self._local_host = local_host
         self._above: asyncio.Protocol | None = None
-        """None until the first byte has shown whether the client uses TLS."""
+        """The next protocol layer, TLS or HTTP. It is None until the first byte has arrived."""
         self._received = 0
         self._response_deadline: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport
@@ -222,7 +225,9 @@ class _Connection(asyncio.Protocol):
 
 
 class _Exchange(asyncio.Protocol):
-    """The plaintext of one connection: passes one request to uvicorn, and discards the rest."""
+    """Handles one connection's decrypted bytes: passes one request to uvicorn, and drops the
+    rest.
+    """
 
     def __init__(self, site: Site, local_host: str, host: str, ticket: Ticket) -> None:
         self._site = site
@@ -232,7 +237,9 @@ class _Exchange(asyncio.Protocol):
         self.has_request = False
         self._bytes = self._lines = 0
         self._state = ServerState()
-        """Not shared, so that its tasks are those of this connection."""
+        """A separate uvicorn state per connection, so that its task set holds only this
+        connection's.
+        """
         self._http: H11Protocol
         self._transport: asyncio.Transport
 
@@ -252,7 +259,8 @@ class _Exchange(asyncio.Protocol):
             return
         try:
             self._http.data_received(data)
-        except h11.LocalProtocolError:  # uvicorn's 400 has a body, which h11 refuses after HEAD
+        # uvicorn's 400 response has a body, which h11 forbids for a HEAD request
+        except h11.LocalProtocolError:
             self._transport.close()
         self.has_request = bool(self._state.tasks)
         if self._transport.is_closing():  # valid headers, then a malformed body

@@ -17,7 +17,7 @@ from kvproto.tls import TLS
 
 _ANSWER_S = 2.0
 _UNPROVEN = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)
-"""The status codes of a call when one node does not accept the other's certificate."""
+"""The gRPC status codes that mean that one of two nodes rejected the other's certificate."""
 
 
 async def meet(
@@ -39,7 +39,7 @@ async def meet(
         if known is not None and known.address == address:
             return MemberStatus(
                 0
-            )  # A member that is down. The topology change decides whether it may rejoin.
+            )  # An existing member that is down. The topology change decides whether it may rejoin.
         if isinstance(exc, StreamEnded) and exc.status.code in _UNPROVEN:
             raise ValueError(f"{node} at {address}: {exc}") from exc
         way = f"start it there with kvnode serve --node {node} --join HOST:PORT"

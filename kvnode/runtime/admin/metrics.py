@@ -1,7 +1,7 @@
 """The Prometheus metrics for a node's requests, peers and store.
 
-The metrics are read outside the node's thread and need no turn of the core. Released metrics keep
-their names. kvnode.runtime.admin.service adds the metrics of background work.
+The metrics are read directly from another thread, without involving the node's main loop. Released
+metrics keep their names. kvnode.runtime.admin.service adds the metrics of background work.
 """
 
 from __future__ import annotations

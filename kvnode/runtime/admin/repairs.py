@@ -1,7 +1,8 @@
 """The calls of `kvnode.v1.Cluster` for convergence, repair and tombstone diagnostics.
 
-Responses show this node's own view at one instant. Requested work starts in the next turn of the
-core, and obeys the rate limits on background work. See docs/internals/anti-entropy.md.
+Responses show this node's own view at one instant. Requested work starts in the next iteration of
+the node's main loop, and obeys the rate limits on background work. See
+docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class RepairCalls:
         node_id: str,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` schedules a turn of the core."""
+        """Create the handlers. `wake` schedules an iteration of the node's main loop."""
         self._node = node
         self._validator = validator
         self._engine = engine
@@ -81,8 +82,8 @@ class RepairCalls:
                 if number in row[:n] and trees.is_known(Partition(partition)):
                     answer.partition.append(partition)
                     answer.n.append(n)
-                    # Covers all keyspaces with at least this n, since a replica for n also has
-                    # those.
+                    # This Merkle root covers all keyspaces with a replication factor of at least n,
+                    # because each of the first n replicas stores all of them.
                     answer.root.append(trees.root(Partition(partition), n))
         return answer
 
@@ -101,7 +102,9 @@ class RepairCalls:
     # ---- repair --------------------------------------------------------------------------
 
     def repair(self) -> kv_pb2.Repair:
-        """Return the progress of the latest repair, and expedite its remaining exchanges."""
+        """Return the latest repair's progress, and prioritize its remaining Merkle tree
+        comparisons.
+        """
         parts = self._repair.look(now_us(), wall_ms())
         self._wake()
         return kv_pb2.Repair(
@@ -146,7 +149,7 @@ class RepairCalls:
         note("repair", "cancelled")
         return self.repair().SerializeToString()
 
-    # ---- reaping -------------------------------------------------------------------------
+    # ---- why a tombstone has not been purged ---------------------------------------------
 
     async def _why_not_reaped(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.WhyNotReapedRequest, data, context)

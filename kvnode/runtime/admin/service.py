@@ -107,7 +107,8 @@ class ClusterService:
             peers=[
                 kv_pb2.PeerStatus(node=peer.id, state=self._state_of(peer.number))
                 for peer in topology.members
-                # A non-member has no peer connections, and would report all as down.
+                # A node that is not a cluster member has no peer connections, and would report all
+                # peers as down.
                 if peer.number != self._node.number and not self._identity.is_outside
             ],
             hlc=self._node.time_for_clients(wall_ms()),
@@ -132,7 +133,7 @@ class ClusterService:
 
     async def _get_topology(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.GetTopologyRequest, data, context)
-        # its topology could send clients to addresses that nobody serves
+        # An isolated node's topology could send clients to addresses where no node is running.
         if why := self._identity.why_isolated:
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         return encode_for_clients(self._node.topology).SerializeToString()

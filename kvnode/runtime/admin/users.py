@@ -90,9 +90,9 @@ def require_right(changes: Sequence[kv_pb2.Change]) -> None:
 
 
 def is_own_password(changes: Sequence[kv_pb2.Change]) -> bool:
-    """Return whether the only change is to the caller's own password, which needs no right.
+    """Return whether a request only changes the caller's own password, which needs no permission.
 
-    It must be the only one, because every password in a request costs a slow hash.
+    Only a single change is allowed, because every password in a request costs a slow hash.
     """
     if len(changes) != 1 or changes[0].WhichOneof("what") != "alter_user":
         return False

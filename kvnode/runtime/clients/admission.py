@@ -23,11 +23,13 @@ from kvnode.core.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.settings import Limits
 
 _BULK_WAITING_EACH = 64
-"""Length of the bulk queue, per bulk write that may run concurrently."""
+"""The queue length for writes of large values (bulk writes), per such write that may run at
+once.
+"""
 _PAUSES = 3
-"""The pause after a bulk write, as a multiple of the time that the write took."""
+"""The pause after a write of a large value, as a multiple of the time that the write took."""
 _THROTTLE_US = 1_000_000
-"""Bulk writes stay throttled for this long after the last small operation arrived.
+"""How long large (bulk) writes stay throttled after the last small operation, in microseconds.
 
 This must exceed the latency of a small operation under bulk load. Otherwise the node would see no
 small operations because all are delayed, and would admit even more bulk writes.
@@ -53,7 +55,8 @@ class AdmissionGate:
         now_us: Callable[[], Instant],
     ) -> None:
         target_ms = limits.waiting_target_ms
-        # Use at most half of a peer's outbox, to leave space for other messages.
+        # Let large writes fill at most half of a peer's send queue, to leave space for other
+        # messages.
         bulk_running = min(limits.bulk_running, limits.outbox_bytes // (2 * limits.value_bytes))
         self._bulk_running = max(1, bulk_running)
         self._small = Admission(
@@ -68,13 +71,16 @@ class AdmissionGate:
         )
         self._bulk_bytes = limits.bulk_bytes
         self._target_wait_us = 1_000 * target_ms
-        """How long bulk writes yield to small operations before the throttle loosens."""
+        """How long queued large writes give way to small operations before more may run, in
+        microseconds.
+        """
         self._bulk_began = Instant(0)
         self._bulk_paused_until = Instant(0)
         self._small_at = Instant(-_THROTTLE_US)
         self._running_bulk: dict[tuple[SessionId, int], int] = {}
-        """Running bulk writes per (session, id). It is a count because a buggy client may reuse an
-        id.
+        """The number of running large-value writes per (session, operation id).
+
+        It can exceed 1 because a buggy client may reuse an id.
         """
         self._submit = submit
         self._refuse = refuse
@@ -129,7 +135,7 @@ class AdmissionGate:
     def on_answered(self, session: SessionId, results: Sequence[Result]) -> None:
         """Release the slots of completed operations, and start queued operations in their place."""
         now = self._now_us()
-        # digests bypass admission
+        # Digest reads bypass admission control, so they hold no slot.
         count = sum([type(result) is not DigestResult for result in results])
         if self._running_bulk:
             bulk = sum(1 for result in results if self._ends_bulk((session, result.id)))
@@ -149,7 +155,7 @@ class AdmissionGate:
     # ---- internals -----------------------------------------------------------------------
 
     def _enter_bulk(self, share: Hashable, ops: ClientOps, now: Instant) -> ClientOps:
-        """Queue the frame's bulk writes, and return its other operations."""
+        """Queue a request frame's writes of large values, and return its other operations."""
         large = [put for put in ops.puts if len(put.value) > self._bulk_bytes]
         if not large:
             return ops

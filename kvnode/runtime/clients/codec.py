@@ -1,4 +1,7 @@
-"""Encodes the core's results as the columns of a response frame, and builds rejections."""
+"""Encodes operation results for clients, and builds rejections.
+
+A response frame is a batch of results in columnar form, with one repeated field per attribute.
+"""
 
 from __future__ import annotations
 
@@ -113,10 +116,11 @@ def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> N
 def encode_detail(
     detail: Detail, confidence: int, validator: Validator, explain_bytes: int
 ) -> kv_pb2.Detail:
-    """Encode the siblings, votes and explanation of a read, with up to `explain_bytes` of values.
+    """Encode the siblings, replica votes and explanation of a read.
 
-    Siblings that the client must merge are always included in full. Otherwise its next write would
-    replace values that it never saw.
+    Sibling values are included up to a total of `explain_bytes`. Siblings that the client must
+    merge are always included in full, because its next write would otherwise replace values that it
+    never saw.
     """
     message = kv_pb2.Detail(repair_failed=detail.repair_failed, merged=detail.merged)
     room = math.inf if confidence == Confidence.SIBLINGS else explain_bytes
@@ -197,7 +201,7 @@ def _encode_explain(detail: Detail, validator: Validator) -> kv_pb2.Explain:
 
 
 def pack_nodes(numbers: Sequence[int]) -> bytes:
-    """Encode member numbers for the wire: two bytes each, little-endian."""
+    """Encode numeric node ids for the wire: two bytes each, little-endian."""
     return struct.pack(f"<{len(numbers)}H", *numbers)
 
 

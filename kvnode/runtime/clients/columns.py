@@ -1,4 +1,4 @@
-"""Converts the columns of a request frame into rows, one per operation.
+"""Converts a request frame, a batch of operations in columnar form, into one row per operation.
 
 kvnode.runtime.clients.validation checks the contents of the rows.
 """

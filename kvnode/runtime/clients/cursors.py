@@ -75,15 +75,15 @@ class CursorCipher:
 
 
 def next_in_range(position: bytes, head: bytes, *, head_at: int = TOKEN_BYTES) -> bytes:
-    """Advance a position past everything with its token that a listing cannot return.
+    """Advance a scan position past the keys with the same hash token that are outside the scan.
 
-    No key of the listing lies between the position and the result. Of a key outside the listing,
-    only the first `head_at` bytes remain.
+    No key of the scan lies between the position and the result. If the position was a key outside
+    the scan, the result keeps only its first `head_at` bytes, so it does not reveal that key.
 
     Args:
         position: A storage key, or a position between two storage keys.
-        head: The bytes that follow the token in every key of the listing.
-        head_at: Where the token ends.
+        head: The bytes that follow the token in every key of the scan.
+        head_at: The offset at which the token ends.
     """
     token, rest = position[:head_at], position[head_at:]
     if rest.startswith(head):

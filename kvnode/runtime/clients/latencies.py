@@ -23,7 +23,10 @@ BOUNDS_US = tuple(
     for first in (1, 1.6, 2.5, 4, 6.3)
     if 250 <= first * 10**power <= 10_000_000
 )
-"""Upper bounds of the buckets, five per decade. One more bucket holds all slower operations."""
+"""Upper bounds of the latency buckets in microseconds, five per factor of ten.
+
+One more bucket holds all slower operations.
+"""
 OPERATIONS = ("get", "put", "delete", "increment", "touch", "list", "restore")
 OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
 """Outcome labels, indexed by error code. Index 0 is success."""
@@ -121,7 +124,7 @@ class PendingOperations:
     def _classify_puts(self, ids: Iterable[int], flags: Iterable[int], now: int) -> None:
         deletes, increments = self._latencies["delete"], self._latencies["increment"]
         touches = self._latencies["touch"]
-        # a malformed frame ends its stream anyway
+        # The lengths need not be checked here: a malformed frame ends its stream anyway.
         for number, flag in zip(ids, flags, strict=False):
             if flag & kv_pb2.PUT_DELETE:
                 self._since[number] = (deletes, now)

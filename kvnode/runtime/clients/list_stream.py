@@ -39,7 +39,11 @@ class ListStreams:
         why_closed: Callable[[], str],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """Requests are rejected while `why_closed` returns a reason. `fail` is called on a bug."""
+        """Create the handler.
+
+        Requests are rejected while `why_closed` returns a reason. `fail` is called with any
+        unexpected exception.
+        """
         self._listings = listings
         self._validator = validator
         self._latencies = latencies

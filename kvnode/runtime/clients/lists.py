@@ -42,7 +42,10 @@ _PLAINTEXT = b"\x01"
 _PURPOSE = b"keys"
 _GENERATION = struct.Struct(">Q")
 _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
-"""Longer than any storage key, because escaping at most doubles a key."""
+"""The size limit in bytes for the position in a scan cursor.
+
+It exceeds the length of any storage key, because escaping at most doubles a key.
+"""
 _WHATS = tuple(ScanDetail)
 
 
@@ -146,8 +149,8 @@ def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
 
 
 def _within(span: KeyRange, place: bytes) -> bytes:
-    """Return an equivalent place that names no key outside the span."""
-    # The scan of one collection, which is the only span with an end, meets no other keys.
+    """Return an equivalent scan position that reveals no key outside the scanned range."""
+    # Only the scan of a single collection has an end key, and it never passes foreign keys.
     return place if span.end else next_in_range(place, span.head)
 
 
@@ -275,7 +278,7 @@ def _after_cursor(
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
         raise InvalidOperation("the cursor belongs to a different scan")
-    # Otherwise a caller could compare a place of its choice with the keys of other users.
+    # Normalize the position. Otherwise a caller could forge cursors to probe other users' keys.
     place = _within(span, place)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)
 

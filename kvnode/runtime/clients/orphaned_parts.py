@@ -56,19 +56,22 @@ from kvproto.parts import (
 log = logging.getLogger(__name__)
 
 KEEP_MS = 86_400_000
-"""How long unreferenced parts are kept: one day.
+"""How long the orphaned parts of a large value are kept, in ms: one day.
 
-This must exceed the time to upload the largest value, whose parts are unreferenced until it ends.
+This must exceed the time to upload the largest value, whose parts are unreferenced until the upload
+ends.
 """
 _WAITING_MAX = 1_024
-"""The most cards that can be queued. Others are checked in the next scrub pass."""
+"""The most large values that can be queued for an orphan check. Others wait for the next scrub
+pass.
+"""
 _PAUSE_S = 0.01
 _CARD_END = encode_key("", CARD_KEY_END)[-len(CARD_KEY_END) - 2 :]
-"""The suffix of a card's storage key."""
+"""The suffix of the storage key of a card, the record that links parts to their large value."""
 
 
 class PartStore(Protocol):
-    """The operations needed on parts and cards. `LocalClient` implements them."""
+    """The key-value operations needed to manage the parts of large values. See `LocalClient`."""
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
         """Return the values of a key."""
@@ -87,14 +90,18 @@ class PartStore(Protocol):
 
 
 class _Seen(NamedTuple):
-    """The key of a card or manifest that is queued for checking."""
+    """The key of a large value's manifest or card record, queued for an orphan check."""
 
     keyspace: str
     key: bytes
 
 
 class OrphanCollector:
-    """Checks the cards that one node's scrub finds, and deletes orphaned parts."""
+    """Deletes the parts of large values that were overwritten or deleted.
+
+    It checks each card (the record that links parts to their value's key) that the node's scrub
+    finds.
+    """
 
     def __init__(
         self,
@@ -124,19 +131,22 @@ class OrphanCollector:
         """The number of parts deleted since the node started."""
 
     def note(self, name: StorageKey, record: bytes) -> None:
-        """Queue a valid record from the scrub if it is a card or manifest. Cheap for other
-        records.
+        """Queue a record from the scrub for checking, if it is a large value's manifest or card.
+
+        This is cheap for all other records.
         """
-        # the value is last in a record
+        # An encoded record ends with its value, so a manifest would be its last bytes.
         is_manifest = record.startswith(MANIFEST_MARK, -MANIFEST_BYTES)
         if (is_manifest or name.endswith(_CARD_END)) and self._accepts_work():
             keyspace, key, entry = decode_key(name)
             if not entry and (is_manifest or is_card_key(key)) and self._is_mine(name):
-                # collection entries never have parts
+                # Keys in a collection are skipped, because their values are never split into parts.
                 self._waiting.put_nowait(_Seen(keyspace, key))
 
     def note_touch(self, name: StorageKey, value: bytes) -> None:
-        """Queue a manifest whose touch this node coordinates."""
+        """Queue a large value's manifest for checking, when this node coordinates its TTL update
+        (touch).
+        """
         if value.startswith(MANIFEST_MARK) and self._accepts_work():
             keyspace, key, entry = decode_key(name)
             if not entry:
@@ -147,7 +157,9 @@ class OrphanCollector:
 
     @classmethod
     def of(cls, node: Node, host: CallHost, validator: Validator) -> OrphanCollector:
-        """Create the collector of a node, and subscribe it to the scrub and to touches."""
+        """Create a node's orphan collector, and subscribe it to the scrub and to TTL updates
+        (touches).
+        """
         made = cls(
             LocalClient(host, validator, node.clock),
             owners=lambda name: _replica_count(node, name),
@@ -193,7 +205,9 @@ class OrphanCollector:
             await self._remove(seen, card)
 
     async def _is_referenced(self, seen: _Seen, card: Card) -> bool:
-        """Return whether any value on any replica of the card's key refers to the parts."""
+        """Return whether any replica of the large value's key has a manifest that refers to these
+        parts.
+        """
         replicas = self._owners(seen.keyspace)
         values = await self._store.get(seen.keyspace, card.key, r=replicas)
         return any(one.card(card.key) == seen.key for one in _manifests(values))
@@ -213,9 +227,11 @@ class OrphanCollector:
 async def adopt(
     store: PartStore, keyspace: str, key: bytes, *, is_card_enough: bool = False
 ) -> None:
-    """Make a card for a manifest that has none, and remove the expiry of its parts.
+    """Upgrade a large value that an older version wrote.
 
-    With `is_card_enough`, parts that already have a card are left as they are.
+    This writes the missing card (the record that links the parts to the value's key), and removes
+    the TTL from the parts. With `is_card_enough`, parts that already have a card are left as they
+    are.
 
     Raises:
         LocalRequestFailed: A read or a write failed.
@@ -233,9 +249,9 @@ async def adopt(
 
 
 async def _keep_parts(store: PartStore, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
-    """Remove the expiry of all parts if the key `last` has one.
+    """Remove the TTL from all parts of a large value, if the key `last` still has one.
 
-    That key is changed after all others, so that an interrupted attempt is repeated.
+    `last` is updated after all other keys, so that an interrupted attempt is repeated later.
     """
     if await store.expires(seen.keyspace, last):
         for part in manifest.keys(seen.key):

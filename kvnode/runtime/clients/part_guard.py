@@ -44,7 +44,10 @@ Operation = ClientGet | ClientPut
 
 
 class PartGuard:
-    """Holds back operations on parts until their card has been read."""
+    """Delays operations on the parts of a large value until the caller's permission is checked.
+
+    The check reads the card, the record that names the key of the value that the parts belong to.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,9 @@ class PartGuard:
         self._fail = fail
         self._tasks: dict[SessionId, dict[asyncio.Task[None], None]] = {}
         self._reads: dict[SessionId, dict[int, StorageKey]] = {}
-        """The unanswered gets of users with prefix rights, by session and id."""
+        """The pending gets of users who may read only some key prefixes, by session and operation
+        id.
+        """
 
     def admit(self, ops: ClientOps, begin: Callable[[ClientOps], None]) -> None:
         """Pass the current caller's operations to `begin`, now or once they are allowed.
@@ -89,11 +94,16 @@ class PartGuard:
         begin(ops)
 
     def deliver(self, session: SessionId, results: list[Result]) -> None:
-        """Send results to a client. A manifest is sent once its parts have a card."""
+        """Send results to a client.
+
+        A large value's manifest is held back until its card exists. The card links the parts to the
+        value's key, and a restricted user cannot read the parts without it.
+        """
         if reads := self._reads.get(session):
             ready = []
             for result in results:
-                # A digest has the id of a get that the client sent to another node.
+                # Skip digest results: their ids belong to gets that the client sent to another
+                # node.
                 key = None if isinstance(result, DigestResult) else reads.pop(result.id, None)
                 if key is not None and _has_manifest(result):
                     self._spawn(session, self._deliver_manifest(session, key, result))
@@ -110,7 +120,7 @@ class PartGuard:
             task.cancel()
 
     def _spawn(self, session: SessionId, work: Coroutine[Any, Any, None]) -> None:
-        # The empty context has no caller, so the task reads and writes as the node.
+        # An empty contextvars context has no `CALLER`, so the task runs with the node's own rights.
         task = asyncio.create_task(work, context=Context())
         tasks = self._tasks.setdefault(session, {})
         tasks[task] = None
@@ -125,7 +135,8 @@ class PartGuard:
     async def _deliver_manifest(self, session: SessionId, key: StorageKey, result: Result) -> None:
         keyspace, name, entry = decode_key(key)
         if not entry:
-            with suppress(LocalRequestFailed):  # The reads of the parts report what is wrong.
+            # If this fails, the client's reads of the parts report the error.
+            with suppress(LocalRequestFailed):
                 await adopt(self._store, keyspace, name, is_card_enough=True)
         self._answer(session, [result])
 
@@ -146,7 +157,8 @@ class PartGuard:
                 failures.append(never_begun(op.id, outcome, refused.code, str(refused)))
                 continue
             if isinstance(op, ClientGet):
-                # Other replicas give this user no digest of a part, so a direct read cannot work.
+                # Make this a coordinated read. A client-side digest read cannot work, because other
+                # replicas give this user no digest of a part.
                 gets.append(op._replace(epoch=0))
             else:
                 puts.append(op)
@@ -156,7 +168,7 @@ class PartGuard:
 
 
 class PartAccess:
-    """Decides about one user's operations on parts. Each key is read at most once."""
+    """Authorizes one user's operations on parts of large values. Each key is read at most once."""
 
     def __init__(self, store: PartStore, user: User) -> None:
         self._store = store
@@ -165,7 +177,7 @@ class PartAccess:
         self._failure = ""
 
     async def require(self, op: Operation) -> None:
-        """Check an operation on a part or a card.
+        """Check the user's permission for a part of a large value, or for the value's card record.
 
         Raises:
             InvalidOperation: The user lacks the permission, or the card cannot be read now.
@@ -190,14 +202,17 @@ class PartAccess:
         user, keyspace = self._user, put.keyspace.name
         writes_all = user.may(Role.WRITE, keyspace)
         if put.is_delete:
-            return writes_all and not cards  # A backup contains the tombstones of cards.
+            # Restoring a backup also writes the tombstones of deleted cards.
+            return writes_all and not cards
         new = card_of(put.value)
         if new is None or not user.may(Role.WRITE, keyspace, new.key):
             return False
         if cards:
             return all((card.key, card.count) == (new.key, new.count) for card in cards)
         if writes_all and not user.may(Role.READ, keyspace, new.key):
-            return True  # A restore writes parts and cards in any order, and gains no access.
+            # Allow a restore, which writes parts and cards in any order. This user gains no read
+            # access.
+            return True
         return not await self._values(put.keyspace, first_part_of(key))
 
     async def _values(self, keyspace: Keyspace, key: bytes) -> tuple[bytes, ...]:
@@ -211,7 +226,8 @@ class PartAccess:
             try:
                 found = await self._store.get(*name)
                 if not found and keyspace.r + keyspace.w <= keyspace.n:
-                    found = await self._store.get(*name, r=keyspace.n)  # The quorums can miss.
+                    # With r + w <= n, a quorum read can miss a write, so ask all replicas.
+                    found = await self._store.get(*name, r=keyspace.n)
                 self._known[name] = found
             except LocalRequestFailed as exc:
                 self._failure = f"cannot check the permissions on a large value right now: {exc}"
@@ -221,7 +237,10 @@ class PartAccess:
 
 
 def _needs_card(user: User, op: Operation) -> bool:
-    """Return whether the card is needed because keyspace-wide permissions do not allow `op`."""
+    """Return whether authorizing `op` requires looking up which large value its key belongs to.
+
+    That is the case for a part or card record, unless keyspace-wide permissions already allow `op`.
+    """
     if not is_part(op.key):
         return False
     keyspace = op.keyspace.name
@@ -229,7 +248,7 @@ def _needs_card(user: User, op: Operation) -> bool:
         return not user.may(Role.READ, keyspace)
     if not user.may(Role.WRITE, keyspace):
         return True
-    # A user who could reassign a card could read its parts.
+    # A user who could point a card record at another key could then read that large value's parts.
     return is_card_key(decode_key(op.key).partition_part) and not user.may(Role.READ, keyspace)
 
 

@@ -56,11 +56,13 @@ SERVICE = "kvnode.v1.KV"
 
 _STOPPING = "this node is stopping"
 _DELAY_MS_LEAST = 20
-"""If a frame was delayed in transit by more than this, the delay is taken off its timeouts."""
+"""A request frame's transit delay is subtracted from its timeouts if it exceeds this many ms."""
 
 
 class OtherCluster(Exception):
-    """The client expects a different cluster, which used to have this address."""
+    """The client's request is meant for another cluster, which probably used to have this
+    address.
+    """
 
 
 class ClientService:
@@ -274,7 +276,9 @@ class ClientService:
             stream.owes_topology = True
         has_questions = request.gets.id or request.puts.id or request.digests.id
         if not has_questions and not request.bulk:
-            stream.outgoing.notice()  # no response would carry the topology and node number
+            # Send an empty response, so that the client still learns the topology and this node's
+            # id.
+            stream.outgoing.notice()
         keyspaces = list(request.keyspaces)
         if request.digests.id:
             asked = self.validator.decode_digests(request.digests, keyspaces, epoch=request.epoch)
@@ -314,11 +318,12 @@ class ClientService:
     def _mark_retryable(
         self, stream: ClientStream, epoch: int, failures: list[Failure]
     ) -> list[Failure]:
-        """Mark failures as retryable, and request the newer topology that the client uses.
+        """Mark failures as retryable because the client's topology is newer, and fetch that
+        topology.
 
-        The newer topology may contain what this node rejected as unknown, so the client should try
-        another node. The operations do not wait for the topology, because a node that is cut off
-        would never get it.
+        The newer topology may contain what this node rejected as unknown, such as a keyspace, so
+        the client should try another node. The operations do not wait for the topology, because a
+        node that is cut off would never get it.
         """
         if stream.epoch < epoch:
             stream.epoch = epoch
@@ -330,8 +335,7 @@ class ClientService:
         ]
 
     def _is_refused_unread(self, stream: ClientStream, request: kv_pb2.PipelineRequest) -> bool:
-        """Reject a frame using only its ids if the client's queue is full. Return whether it was
-        rejected.
+        """If the client's queue is full, reject a frame's operations undecoded and return True.
 
         This costs a twentieth of decoding the operations, which matters under overload.
         """

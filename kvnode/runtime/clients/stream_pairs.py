@@ -18,11 +18,11 @@ _PAIR_BYTES = 16
 
 
 class StreamPairs:
-    """The stream pairs of one node's clients."""
+    """Links each client's stream for small messages with its second stream for large values."""
 
     def __init__(self) -> None:
         self.streams: dict[bytes, dict[bool, ClientStream]] = {}
-        """Streams by pair id, and then by whether they are the bulk stream."""
+        """Client streams by pair id, and then by whether the stream is the one for large values."""
 
     def enter(self, stream: ClientStream, pair: bytes, *, is_bulk: bool) -> None:
         """Add a stream to a pair.
@@ -34,8 +34,8 @@ class StreamPairs:
         if len(pair) != _PAIR_BYTES:
             raise InvalidOperation(f"pair has {len(pair)} bytes; it must have {_PAIR_BYTES}")
         if stream.pair:
-            # Otherwise it could become its own bulk stream, and pass large responses to itself
-            # forever.
+            # A stream that changed roles could become its own partner, and would then forward large
+            # responses to itself forever.
             if stream.pair == pair and self.streams.get(pair, {}).get(is_bulk) is stream:
                 return
             raise InvalidOperation("a stream cannot change its pair or its role in the pair")

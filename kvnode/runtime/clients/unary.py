@@ -219,7 +219,8 @@ class UnaryCalls:
     async def _increment(self, data: bytes, context: Context) -> bytes:
         asked = await parsed(kv_pb2.IncrementRequest, data, context)
         by = asked.by if asked.HasField("by") else 1
-        # The increment is written as this node's running total, possibly combined with others.
+        # This node writes the increment as part of its running total for the counter, possibly
+        # batched with other increments.
         entry = asked.entry if asked.HasField("entry") else None
         request = kv_pb2.PutRequest(
             keyspace=asked.keyspace,
@@ -260,7 +261,7 @@ class UnaryCalls:
         call, tracing = UnaryCall(), self._latencies.tracing
         size = len(put.key) + len(put.value)
         session = self._host.begin(call, share, ClientOps(SessionId(0), (), (put,)), size)
-        # only the first trace is propagated to peers
+        # Of the batched increments, only the first one's trace is propagated to peers.
         for number, trace in enumerate(traces, put.id):
             tracing.begin(session, number, "put", trace)
 
@@ -356,7 +357,8 @@ class UnaryCalls:
         if why := self._host.why_closed:
             return never_begun(1, outcome, ErrorCode.UNAVAILABLE, why)
         call = UnaryCall(len(ops.gets) + len(ops.puts))
-        # Queue per connection. Otherwise each call would get as large a share as a whole stream.
+        # Fair queuing is per connection. Otherwise each unary call would get as large a share of
+        # the node as a whole stream.
         session = self._host.begin(call, ("unary", context.peer()), ops, size)
         tracing = self._latencies.tracing
         tracing.on_unary_call(session, context.invocation_metadata(), ops)

@@ -1,1 +1,1 @@
-"""Moves slow disk reads and large writes out of the core's turns."""
+"""Moves slow disk reads and large writes out of the node's main loop."""

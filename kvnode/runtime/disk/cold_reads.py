@@ -1,9 +1,9 @@
 """Defers operations whose records are not in memory, so that they do not delay the others.
 
 One disk read takes as long as hundreds of in-memory operations, and a node does no network I/O
-during a turn. An operation that needs a cold record is therefore set aside while reader threads
-load the record, and is submitted afterwards. An operation with a large value also waits until most
-of the value has been written (kvnode.runtime.disk.staging).
+while it processes a batch of events. An operation that needs an uncached (cold) record is therefore
+set aside while reader threads load the record, and is submitted afterwards. An operation with a
+large value also waits until most of the value has been written (kvnode.runtime.disk.staging).
 
 Invariants:
 - Every operation is submitted exactly once.
@@ -53,7 +53,10 @@ class ColdReads:
         self._plan = plan
         self._submit = submit
         self.foresee: Foresee = lambda *_: None
-        """Called in the reader thread with the deferred events and each record loaded for them."""
+        """A hook for precomputing results in the reader thread.
+
+        It is called with the deferred events and each record that was loaded for them.
+        """
 
     def without_cold(self, events: list[Event], keys: list[StorageKey]) -> list[Event]:
         """Return the events that can run now, and defer those with cold records or large values.
@@ -80,10 +83,12 @@ class ColdReads:
         return bool(needs.records or needs.hints)
 
     def _stage(self, event: Event) -> None:
-        """Submit an event after its large values are staged and its records are loaded."""
+        """Submit an event once its large values are written in advance and its records are
+        loaded.
+        """
         needs = self._plan([event])
-        # A key that only becomes a hint has no record, but the reader threads still precompute for
-        # it.
+        # A write that is stored only as a hint needs no record. Pass its key to the reader threads
+        # anyway, because they also run the precomputation.
         keys = needs.records or [split_hint_key(needs.hints[0])[1]]
         self.readers.waiting += len(keys)
 
@@ -91,7 +96,8 @@ class ColdReads:
             self.readers.waiting -= len(keys)
             if self.readers.is_closed:
                 return
-            # Read even cached records here, because a large one is slow to read in a turn.
+            # Read even cached records in a reader thread, because a large one would stall the main
+            # loop.
             self.readers.warm(keys, lambda: self._submit([event]), partial(self.foresee, [event]))
 
         self._staging.begin(ends_of(event, needs), read)

@@ -111,7 +111,7 @@ class ActivitySampler:
             if is_plain(key):
                 collection, name = b"", collection
             elif not name:
-                continue  # A chunk of a large value has no user-visible name.
+                continue  # A part of a large value has no user-visible key.
             hot_keys.append(
                 page_pb2.BusyKey(
                     keyspace=keyspace, collection=collection, key=name, per_s=times / seconds

@@ -30,7 +30,10 @@ from kvproto import failed_jobs
 from kvproto.formatting import count, listed, size
 
 _FAILING = 0.01
-"""The share of failed operations that raises a finding. Client retries absorb a smaller one."""
+"""The fraction of failed operations above which the web UI reports a problem.
+
+Client retries absorb a smaller fraction.
+"""
 _DISK = 0.1
 _MEMORY = 0.05
 _CERTIFICATE_S = 14 * 86_400

@@ -24,7 +24,10 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace, Topology
 
 FULL = 0.8
-"""The highest sustainable load. Above it, latency rises steeply."""
+"""The highest sustainable load, as the fraction of time that a node's main thread is busy.
+
+Above it, latency rises steeply.
+"""
 
 
 class Health(IntEnum):
@@ -136,7 +139,7 @@ class ReplicaOverlap:
                 for number in row:
                     if number in left:
                         shares[number] += count
-        # If no remaining node shares a partition with it, clients may send its requests anywhere.
+        # If no remaining node shares a partition with the failed one, spread its load evenly.
         return shares or dict.fromkeys(left, 1)
 
 

@@ -44,7 +44,7 @@ _POLL_TIMEOUT_S = 0.8
 _FRESH_S = 0.9
 _KEYS = 10
 _SECTORS = 1_024
-"""The most sectors that the ring is drawn with. Smaller ones would not be visible."""
+"""The most sectors in the web UI's drawing of the token ring. Smaller ones would not be visible."""
 
 Json = dict[str, Any]
 
@@ -107,7 +107,7 @@ class Overview:
             except StreamEnded as ended:
                 if ended.status.code is not Code.UNIMPLEMENTED:
                     raise
-                # A 0.1 node reports its status, but not its activity.
+                # A node of version 0.1 reports its status, but not its activity.
                 path = "/kvnode.v1.Cluster/GetStatus"
                 data = await ask(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
                 work = page_pb2.Work(status=kv_pb2.Status.FromString(data))
@@ -331,7 +331,10 @@ def _text(name: bytes) -> str:
 
 
 def _ring(topology: Topology) -> Json:
-    """Return the replicas of each sector's first partition, as indexes into the node list."""
+    """Return the data for drawing the token ring.
+
+    Each sector lists the replicas of its first partition, as indexes into the node list.
+    """
     indexes = {member.number: index for index, member in enumerate(topology.members)}
     step = _sector_size(topology)
     return {
@@ -345,7 +348,9 @@ def _ring(topology: Topology) -> Json:
 
 
 def _ring_health(cluster: ClusterSnapshot) -> str:
-    """Return one letter per sector for its worst partition: healthy, degraded or unavailable."""
+    """Return one letter per ring sector for its worst partition: h(ealthy), d(egraded),
+    u(navailable).
+    """
     by_row = cluster.overlap.health(cluster.online, cluster.topology.keyspaces)
     health = [by_row[row] for row in cluster.topology.owner_numbers]
     step = _sector_size(cluster.topology)

@@ -43,10 +43,10 @@ class ClusterSnapshot:
 
     @cached_property
     def states(self) -> dict[NodeNumber, str]:
-        """The state of each member.
+        """The state of each member, such as "up" or "down".
 
-        A member is UNHEARD only if at least two peers report on it and all consider it down,
-        because a single peer may itself be the one that is cut off.
+        A member is UNHEARD (running, but unreachable for its peers) only if at least two peers
+        report on it and all consider it down. A single peer may itself be the one that is cut off.
         """
         peer_views: dict[str, list[str]] = {}
         for work in self.living.values():
@@ -67,7 +67,9 @@ class ClusterSnapshot:
 
     @cached_property
     def loads(self) -> dict[NodeNumber, float]:
-        """The load of each node that serves requests and reports its activity."""
+        """The fraction of time that each node is busy, for the serving nodes that report their
+        activity.
+        """
         return {
             number: work.busy
             for number, work in self.living.items()
@@ -86,7 +88,7 @@ class ClusterSnapshot:
 
     @cached_property
     def online(self) -> set[NodeNumber]:
-        """The numbers of all other members."""
+        """The numeric ids of the members that can act as replicas now."""
         return self.states.keys() - {member.number for member in self.offline}
 
     @cached_property

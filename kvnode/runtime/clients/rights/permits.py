@@ -170,7 +170,8 @@ def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation |
         if not is_part(op.key):
             is_allowed = user.may(role, keyspace, key)
         elif len(roles) > 1:
-            is_allowed = user.may(role, keyspace)  # No large value is made by increments.
+            # Increments never write parts of large values, so require keyspace-wide rights.
+            is_allowed = user.may(role, keyspace)
         else:
             is_allowed = user.may_somewhere(role, keyspace)
         if not is_allowed:
@@ -194,7 +195,8 @@ def list_for_caller(
     Raises:
         InvalidOperation: The request is invalid or not permitted.
     """
-    whole = request.what == kv_pb2.LIST_RECORDS  # No other kind of scan includes parts.
+    # Only this kind of scan returns the parts of large values.
+    whole = request.what == kv_pb2.LIST_RECORDS
     prefix = request.collection or (b"" if whole else request.prefix)
     require(Role.READ, request.keyspace or DEFAULT_KEYSPACE, prefix)
     token = CALLER.set(ANYBODY)
