@@ -18,7 +18,7 @@ from typing import Any
 from kvproto.status import StreamEnded
 
 _LAST_WRITE_S = 2.0
-"""How long the last write may take if the other side does not read."""
+"""The timeout in seconds for a stream's last write, in case the other side does not read."""
 
 
 async def converse(

@@ -1,4 +1,4 @@
-"""Groups peer messages into the core's events, and limits the size of a turn.
+"""Groups peer messages into events for the core, and limits how many are handled in one batch.
 
 Each message goes into exactly one event, and messages of one kind keep their order.
 """
@@ -38,7 +38,7 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import SliceRequest, SliceResponse
 
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut)
-"""In the order of the fields of `PeerRequests`."""
+"""The message types of requests from peers, in the order of the fields of `PeerRequests`."""
 _ACKS = {ReplicaWriteReply}
 _REPLIES = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
 
@@ -57,7 +57,7 @@ def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
 
 
 def for_a_turn(events: list[Event]) -> tuple[list[Event], list[Event]]:
-    """Split events into those for the next turn, at least one, and the rest."""
+    """Split queued events into the next batch to handle, with at least one event, and the rest."""
     size = 0
     for count, event in enumerate(events[:-1], 1):
         size += size_of(event)

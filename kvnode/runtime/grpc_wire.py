@@ -22,7 +22,7 @@ from kvproto.status import Code, StreamEnded
 Options = list[tuple[str, Any]]
 
 QUIET_MS = 60_000
-"""An idle client is pinged after this long without a byte."""
+"""A client that has sent nothing for this many milliseconds gets a keepalive ping."""
 _BESIDE_BYTES = 1 << 20
 """The space allowed in a request in addition to its values, for keys, contexts and ids."""
 _LONG_S = 86_400
@@ -43,7 +43,7 @@ def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
         ("grpc.keepalive_time_ms", quiet_ms),
         ("grpc.http2.ping_timeout_ms", quiet_ms // 2),
         ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.so_reuseport", 0),  # else a second node could take the same port
+        ("grpc.so_reuseport", 0),  # without this, a second node could bind the same port
         ("grpc.max_receive_message_length", _request_bytes_max(limits)),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.compression_enabled_algorithms_bitset", _IDENTITY_ONLY),
@@ -53,7 +53,9 @@ def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
         ("grpc.server.max_pending_requests_hard_limit", CALLS_PENDING_MAX),
         # A queued call ends at its own deadline, and not after gRPC's default of 30 s.
         ("grpc.server_max_unrequested_time_in_server", _LONG_S),
-        ("grpc.http2.bdp_probe", 0),  # else a thousand calls are buffered before one is handled
+        # Keep gRPC from growing its flow-control window, which would let it buffer a thousand calls
+        # before one is handled.
+        ("grpc.http2.bdp_probe", 0),
     ]
 
 
@@ -70,7 +72,7 @@ class Stream(Protocol):
 
     @property
     def is_free(self) -> bool:
-        """Whether `say` can be called now."""
+        """Whether a message can be sent now without waiting, by calling `say`."""
 
     def say(self, message: bytes) -> None:
         """Send a message without waiting."""
@@ -100,7 +102,7 @@ class _Foreign:
     """Adapts a stream of the grpcio server to the `Stream` protocol."""
 
     is_free = False
-    """grpcio requires every write to be awaited."""
+    """Always False: grpcio cannot send without waiting, because every write must be awaited."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
@@ -143,7 +145,7 @@ def _for_cluster(method: UnaryMethod, cluster_id: Callable[[], bytes]) -> UnaryM
     async def call(data: bytes, context: Any) -> bytes:
         for name, value in context.invocation_metadata() or ():
             if name == CLUSTER_HEADER and value != cluster_id().hex():
-                # For the caller, the node that it wants is not at this address.
+                # UNAVAILABLE, because the node that the caller wants is not at this address.
                 await context.abort(grpc.StatusCode.UNAVAILABLE, OTHER_CLUSTER)
         return await method(data, context)
 

@@ -1,13 +1,13 @@
 """A node's main port. It serves single-stream connections itself and relays the rest to grpcio.
 
-The Python client and other nodes announce in their first bytes that their connection carries a
-single stream (kvproto.http2). All other connections are relayed to the grpcio server, which listens
-on an unadvertised loopback port. With a gate, every connection starts with a TLS handshake, and
-only authorized callers are served.
+The Python client and other nodes announce in their first bytes that their HTTP/2 connection carries
+a single stream (kvproto.http2). All other connections are relayed (proxied) to the grpcio server,
+which listens on an unadvertised loopback port. With authentication enabled, every connection starts
+with a TLS handshake, and only authorized callers are served.
 
 Invariants:
-- Every connection has a ticket (kvnode.runtime.access.unauthenticated) from the moment it is
-  accepted until it has authenticated, or, without a gate, until its protocol is known.
+- The limits of kvnode.runtime.access.unauthenticated apply to every connection from the moment it
+  is accepted until it has authenticated, or, without authentication, until its protocol is known.
 - When file descriptors run low, unauthenticated connections are evicted or the new one is refused,
   because a store that cannot open a file stops the node.
 - Every connection ends with the listener, after GOAWAY.
@@ -46,15 +46,18 @@ _PLAINTEXT_CLOSE_S = 0.2
 caller.
 """
 _EARLY_BYTES = 32 << 10
-"""The part of a single stream that is parsed before its caller is known. The headers must fit."""
+"""How many bytes of a connection are parsed before its caller is authenticated.
+
+The request headers must fit in this limit.
+"""
 _PARSED_COST = 8
-"""Parsed input may take this many times its size, as tiny messages or as answers to pings."""
+"""The most memory that one byte of parsed input can use, through tiny messages or ping replies."""
 _BACKLOG = 1_024
 """Connections that may wait to be accepted."""
 _SPARE_FILES = 320
 """File descriptors reserved for the store, which keeps up to 256 open, and for logs."""
 _OWN_FILES = 128
-"""Further descriptors reserved for single streams, which peers use.
+"""Further file descriptors reserved for single-stream connections, such as those between nodes.
 
 Otherwise a client that leaks gRPC connections could lock out the other nodes.
 """
@@ -98,8 +101,9 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: dict[asyncio.Transport, int] = {}
-        """The open connections, each with its descriptor count. A relay's count is on its
-        client.
+        """The open connections, each with the number of file descriptors that it uses.
+
+        All descriptors of a relayed connection are counted on its client side.
         """
         self._relays: dict[asyncio.Transport, Relay] = {}
         """The open connections that are relayed to the grpcio server."""
@@ -174,13 +178,16 @@ class Listener:
     def turn_away(
         self, transport: asyncio.Transport, ticket: Ticket, *, spare: int, files: int = 1
     ) -> bool:
-        """Abort a connection if it leaves fewer than `spare` descriptors. Return whether it did.
+        """Abort a new connection if fewer than `spare` file descriptors remain; return True if
+        aborted.
 
-        If unauthenticated connections can free the `files` that it adds, they are evicted instead.
+        If evicting unauthenticated connections can free the `files` descriptors that it needs,
+        those connections are evicted instead.
         """
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        # A new descriptor is the lowest free one, so all below it were in use. The listener's own
-        # count also covers later connections and the sockets that relays have yet to open.
+        # Estimate the descriptors in use. A new descriptor is the lowest free one, so all below it
+        # were in use. The listener's own count also covers later connections and the loopback
+        # sockets that relayed connections have yet to open.
         newest = transport.get_extra_info("socket").fileno()
         taken = max(newest, sum(self._open.values()))
         if most == resource.RLIM_INFINITY or taken < most - min(spare, most // 2):
@@ -220,7 +227,7 @@ class Listener:
         yield "counter", "partial_message_evictions", text, parts.evictions
 
     def start_tls(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
-        """Start TLS on a connection, of which `first` has been read."""
+        """Start TLS on a connection. `first` holds the bytes that were already read from it."""
         assert self.gate is not None
         self.leave(transport)
         secured = TlsTransport(_NewConnection(self, ticket), self.gate.context(), host=None)
@@ -229,7 +236,9 @@ class Listener:
         secured.data_received(first)
 
     def serve(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
-        """Serve a single-stream connection, of which `first` has been read."""
+        """Serve a connection with a single gRPC stream. `first` holds the bytes already read from
+        it.
+        """
         stream = self._single[transport] = _Stream(self, quiet_s=self.quiet_s)
         stream.connection_made(transport)
         waiting = _WaitingStream(self, stream, transport, ticket)
@@ -262,7 +271,9 @@ class Listener:
             method = self._streams.get(path)
             if method is None:
                 raise StreamEnded(Code.UNIMPLEMENTED, f"unknown streaming method {path!r}")
-            if not CALLER.get().node:  # A link between nodes is never evicted for a client's sake.
+            # Only clients count towards the memory limit for partial messages, so that peer links
+            # are never evicted.
+            if not CALLER.get().node:
                 stream.on_partial = stream.account
             waiting.let_in()
             await method(stream)
@@ -276,7 +287,7 @@ class Listener:
             waiting.discard()
             self.part(transport)
             if self.gate is not None and not isinstance(transport, TlsTransport):
-                # no further call would be answered
+                # Close a plaintext connection to a TLS node, once the error has had time to arrive.
                 self._loop.call_later(_PLAINTEXT_CLOSE_S, transport.close)
 
     async def _admit(
@@ -287,7 +298,8 @@ class Listener:
             raise StreamEnded(Code.UNAUTHENTICATED, PLAIN)
         if transport.is_closing():
             raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
-        # A task that outlived its connection would be memory that no ticket accounts for.
+        # Let a disconnect cancel this task. Otherwise it would keep using memory that the limits on
+        # unauthenticated connections no longer count.
         stream.admission = asyncio.current_task()
         try:
             caller = await gate.authenticate(connection_of(transport, ticket), stream.authorization)
@@ -307,7 +319,8 @@ class Listener:
         if self.gate is not None and not relay.is_ended:
             port = far.get_extra_info("sockname")[1]
             self.gate.relayed[port] = connection
-            relay.on_end = partial(self.gate.relayed.pop, port)  # Another relay may get that port.
+            # Forget the port when the relay ends, because another relay may reuse it.
+            relay.on_end = partial(self.gate.relayed.pop, port)
         relay.start()
 
     def _spawn(self, work: Any) -> None:
@@ -325,7 +338,8 @@ class _NewConnection(asyncio.Protocol):
 
     Args:
         listener: The port that accepted it.
-        ticket: The ticket of the outer connection, if this one is inside TLS.
+        ticket: If this connection is inside TLS, the outer connection's entry in the limits on
+            unauthenticated callers.
     """
 
     def __init__(self, listener: Listener, ticket: Ticket | None = None) -> None:
@@ -413,7 +427,7 @@ class _Stream(ServerEnd):
             self.admission.cancel()
 
     def account(self, size: int, is_new: bool) -> None:
-        """Count the incomplete message towards the limit of all clients."""
+        """Count this stream's partly received message towards the memory limit for all clients."""
         self._listener.partial_messages.update(self, size, is_new=is_new)
 
     def evict(self) -> None:
@@ -469,7 +483,7 @@ class _WaitingStream(asyncio.Protocol):
         self._stream.connection_lost(exc)
 
     def let_in(self) -> None:
-        """Connect the stream directly to its connection. Raise StreamEnded if that was evicted."""
+        """Hand the connection over to the stream. Raise StreamEnded if it was evicted meanwhile."""
         self._ticket.release()
         if not self._ticket.is_released or self._transport.is_closing():
             raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
@@ -480,7 +494,7 @@ class _WaitingStream(asyncio.Protocol):
             self._stream.data_received(held)
 
     def discard(self) -> None:
-        """Drop what is held back and all further input, and read on to see the caller hang up."""
+        """Discard buffered and future input, but keep reading in order to notice the disconnect."""
         if self._held and not self._transport.is_closing():
             self._transport.resume_reading()
         self._held, self._is_over = b"", True
@@ -497,7 +511,7 @@ def host_of(transport: asyncio.Transport) -> str:
 
 
 def connection_of(transport: asyncio.Transport, ticket: Ticket) -> CallerConnection:
-    """Return the gate's view of a connection: its certificate, address and ticket."""
+    """Return the details that authentication needs about a connection, such as its certificate."""
     return CallerConnection(
         transport.get_extra_info("peercert"), host_of(transport), transport.close, ticket
     )

@@ -18,9 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _SCHEDULED = Path("/proc/self/schedstat")
-"""The main thread's nanoseconds on a CPU and nanoseconds waiting for one. The event loop runs
-there.
-"""
+"""The kernel's statistics of how long the main thread has run and has waited for a CPU, in ns."""
 
 
 def busy_seconds(scheduled: Path = _SCHEDULED) -> float:

@@ -47,22 +47,25 @@ class Evictable(Protocol):
 
 
 class PartialMessages:
-    """Bounds the bytes of all messages that authenticated clients have begun and not finished.
+    """Limits the total bytes of the partly received messages of all authenticated clients.
 
-    Such bytes cannot be refused with an answer, because no request is known yet. Pausing the
-    senders could deadlock, with everybody holding a part. So above the limit a connection is
-    closed: of those that hold at least the average, the one whose message has taken longest.
+    The node cannot reject such a message, because its request is not known yet. Pausing the senders
+    could deadlock, with every one holding an incomplete message. So above the limit a connection is
+    closed: the one with the oldest message among those that buffer at least the average.
     """
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._held: dict[Evictable, int] = {}
-        """The bytes of each connection, the one with the oldest message first."""
+        """The buffered bytes of each connection's incomplete message, oldest message first."""
         self.buffered_bytes = 0
         self.evictions = 0
 
     def update(self, connection: Evictable, size: int, *, is_new: bool = False) -> None:
-        """Record that a connection holds `size` bytes; `is_new` if it has completed a message."""
+        """Record that a connection now buffers `size` bytes of an incomplete message.
+
+        `is_new` means that the previous message was completed, so these bytes start a new one.
+        """
         self.buffered_bytes += size - self._held.get(connection, 0)
         if is_new or not size:
             self._held.pop(connection, None)

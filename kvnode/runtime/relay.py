@@ -1,8 +1,9 @@
-"""Relays one connection between the node's port and the grpcio server on loopback.
+"""Relays (proxies) one connection between the node's port and the grpcio server on loopback.
 
-Until the caller has authenticated, only as many frames are passed on as fit into an allowance. The
-rest is held back and the socket is not read, so a legitimate first request of any size only waits
-for its password to be checked. Anonymous health checks give their share back when they end.
+Until the caller has authenticated, frames are forwarded only within a memory allowance. Further
+input is held back and the socket is not read, so a legitimate first request of any size only waits
+for its password to be checked. An anonymous health check frees its part of the allowance when it
+ends.
 
 Invariants:
 - The bytes of both sides arrive unchanged and in order, and the only addition is GOAWAY.
@@ -21,11 +22,14 @@ from kvnode.runtime.relayed_calls import RelayedCalls
 from kvproto import frames
 
 _ALLOWANCE_BYTES = CONNECTION_BYTES_MAX // 2
-"""The other half is for one read that is held back, and for answers that are not sent yet."""
+"""The memory that an unauthenticated connection's calls may use in the gRPC server.
+
+It is half of the connection's limit. The other half covers one held-back read and unsent responses.
+"""
 _NOTICE_S = 2.0
-"""This long before its deadline, an unauthenticated client is asked to use a new connection."""
+"""The seconds before its authentication deadline at which a client gets GOAWAY, to reconnect."""
 _FLUSH_S = 0.05
-"""The time that a GOAWAY has to leave before an evicted connection is aborted."""
+"""The seconds allowed for sending GOAWAY before an evicted connection is aborted."""
 
 
 class Port(Protocol):
@@ -48,9 +52,10 @@ class Port(Protocol):
 
 
 class Relay:
-    """Takes over a client's connection, of which `first` has been read.
+    """Proxies a client's connection to the internal gRPC server.
 
-    Connect `server` to gRPC's server, and then call `start`.
+    `first` holds the bytes that were already read from the client. Connect the protocol `server` to
+    the gRPC server, and then call `start`.
     """
 
     def __init__(self, port: Port, near: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
@@ -63,9 +68,9 @@ class Relay:
         self.on_end: Callable[[], object] | None = None
         """Called once, before the connection to the server is closed."""
         self._for_server, self._for_client = first, b""
-        """Bytes that were read and are not passed on yet."""
+        """The bytes that were read but not yet forwarded, to the server and to the client."""
         self._goaway = b""
-        """A frame that waits for a gap between the server's frames."""
+        """A GOAWAY frame that waits to be inserted between two of the server's frames."""
         self._is_started = self._is_shut = self.is_ended = False
         self._is_paused = True
         self._partial_bytes = self._completed = 0
@@ -90,7 +95,9 @@ class Relay:
             self._from_client(b"")
 
     def shut(self) -> None:
-        """Pass nothing more to the server, and send GOAWAY with the last call that it has seen."""
+        """Stop forwarding to the server, and send the client GOAWAY with the last forwarded stream
+        id.
+        """
         if not self._is_shut and not self.is_ended:
             self._is_shut = True
             self._for_server = b""
@@ -125,7 +132,9 @@ class Relay:
             self._ticket.release()
 
     def regulate(self) -> None:
-        """Read from the client if and only if its bytes can be passed on."""
+        """Pause or resume reading from the client, depending on whether its bytes can be
+        forwarded.
+        """
         must_pause = self._is_shut or self.server.is_full or self._calls.is_stalled
         if must_pause != self._is_paused and self._is_started:
             self._is_paused = must_pause
@@ -144,7 +153,8 @@ class Relay:
         if calls.partial_bytes or self._partial_bytes:
             self._report_partial()
         if calls.is_stalled and not calls.open:
-            self._refuse("it sent too much before authenticating")  # No call could authenticate it.
+            # Its allowance is used up, and no open call could still authenticate it.
+            self._refuse("it sent too much before authenticating")
         elif calls.is_stalled or self._is_paused:
             self.regulate()
 
@@ -163,10 +173,13 @@ class Relay:
         if self._partial_bytes:
             self._report_partial()
         if calls.allowance is not None:
-            self._from_client(b"")  # Calls that have ended make room for what is held back.
+            # Finished calls have freed allowance, so retry the client's held-back bytes.
+            self._from_client(b"")
 
     def _account(self) -> bool:
-        """Report what the connection holds. Return False if it has been evicted."""
+        """Report an unauthenticated connection's memory use. Return False if that gets it
+        evicted.
+        """
         unsent = self.client.transport.get_write_buffer_size()
         if self._ticket.hold(self._calls.cost + len(self._for_server) + unsent):
             return True
@@ -192,7 +205,10 @@ class Relay:
         self.evict()
 
     def _send_goaway(self, last_stream: int | None = None) -> None:
-        """Send GOAWAY now or at the next gap. Without an argument, send the one that waits."""
+        """Send GOAWAY now, or at the next boundary between the server's frames.
+
+        Without `last_stream`, send the GOAWAY that is already pending.
+        """
         if last_stream is not None:
             self._goaway = frames.goaway(last_stream)
         if self._calls.can_insert and not self.client.transport.is_closing():
@@ -259,7 +275,10 @@ class _End(asyncio.Protocol):
             self._relay.server.set_reading(is_on=not self.is_full)
 
     def _start_timeout(self) -> None:
-        """Give up on a side that reads nothing for long. gRPC would, but it only sees the relay."""
+        """Start a timer that aborts this connection if its remote end reads nothing for too long.
+
+        gRPC's own timeout cannot do that, because gRPC sees only the relay.
+        """
         if self._timeout is None:
             self._timeout = asyncio.get_running_loop().call_later(self._port.quiet_s, self.abort)
 

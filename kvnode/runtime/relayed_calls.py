@@ -1,9 +1,9 @@
-"""Follows the HTTP/2 frames of a connection that is relayed to the grpcio server, without any I/O.
+"""Tracks the HTTP/2 frames of a connection that is relayed to the grpcio server, without any I/O.
 
-That server does not report what a connection costs it, and cannot be asked to send GOAWAY on one
-connection. The frame headers are enough to do both: they show which calls are open, how much of a
-message has arrived, and where the node can insert a frame. Payloads are not kept, and it is left to
-the server to reject invalid frames. See RFC 9113 and the specification "gRPC over HTTP/2".
+grpcio neither reports a connection's memory use nor can it send GOAWAY on a single connection. The
+node does both itself from the frame headers: they show which calls are open, how much of a message
+has arrived, and where a frame can be inserted. Payloads are not kept, and the server is left to
+reject invalid frames. See RFC 9113 and the specification "gRPC over HTTP/2".
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from kvproto.frames import STREAM_ID_MAX as _ID_MASK
 from kvproto.messages import MESSAGE_HEAD
 
 CALL_BYTES: Final = 48 << 10
-"""What an open call costs: 13 KiB in gRPC's core, up to 16 KiB of metadata, a task and a margin."""
+"""The memory charged per open call: 13 KiB in gRPC, up to 16 KiB of metadata, a task and a
+margin.
+"""
 _FRAME_BYTES = 128
-"""Charged for each frame besides its length, so that an allowance also limits their number."""
+"""The bytes charged per frame on top of its length, so that the number of frames is limited too."""
 _DATA, _HEADERS, _RESET = int(Kind.DATA), int(Kind.HEADERS), int(Kind.RST_STREAM)
 _CONTINUATION = int(Kind.CONTINUATION)
 _MESSAGE_HEAD_BYTES = MESSAGE_HEAD.size
@@ -30,34 +32,41 @@ class _Message:
 
     head: bytes = b""
     missing: int = 0
-    """Bytes of its body that are still to come, once the head is complete."""
+    """The number of body bytes that are still missing. It is set once the header is complete."""
     received: int = 0
 
 
 class RelayedCalls:
-    """The calls on one relayed connection."""
+    """Tracks the open gRPC calls of one proxied connection, and estimates their memory use."""
 
     def __init__(self) -> None:
         self.allowance: int | None = None
-        """The most that `cost` may reach. None: there is no limit, and `cost` is not updated."""
+        """The limit in bytes on `cost`. If it is None, there is no limit and `cost` is not
+        updated.
+        """
         self.cost = 0
-        """The memory that the client's frames may occupy in the server. It falls only when the
-        server ends a call: a client cannot make room by resetting calls."""
+        """The estimated bytes that the client's frames occupy in the gRPC server.
+
+        The estimate falls only when the server ends a call, so a client cannot lower it by
+        resetting calls.
+        """
         self.is_stalled = False
-        """Whether the next frame of the client did not fit into the allowance."""
+        """Whether the client's next frame is held back because it would exceed the memory
+        allowance.
+        """
         self.open: dict[int, int] = {}
-        """The ids of the open streams, each with its share of `cost`."""
+        """The estimated memory use in bytes of each open HTTP/2 stream, by stream id."""
         self.last_stream = 0
         """The highest stream id that was passed to the server."""
         self.partial_bytes = 0
-        """The bytes of request messages that have begun and are not complete."""
+        """The total bytes received so far of incomplete request messages."""
         self.completed = 0
-        """How many messages were completed after having been counted in `partial_bytes`."""
+        """The number of request messages that arrived in pieces and are now complete."""
         self._messages: dict[int, _Message] = {}
         self._client_left = len(PREFACE)
-        """Bytes until the client's next frame head."""
+        """The number of bytes from the client that precede its next frame header."""
         self._data_left = 0
-        """Of those, the bytes that belong to messages of `_data_stream`."""
+        """How many of the `_client_left` bytes are message data of the stream `_data_stream`."""
         self._data_stream = 0
         self._server_left = 0
         self._is_in_header_block = False
@@ -65,11 +74,16 @@ class RelayedCalls:
 
     @property
     def can_insert(self) -> bool:
-        """Whether a frame may follow what has been passed to the client so far."""
+        """Whether the output to the client is at a point where the node may insert its own
+        frame.
+        """
         return self._has_server_spoken and not self._server_left and not self._is_in_header_block
 
     def from_client(self, data: bytes) -> int:
-        """Return how many bytes may be passed to the server. Offer the rest again later."""
+        """Parse bytes from the client, and return how many may be forwarded to the server.
+
+        The caller must pass the remaining bytes again later.
+        """
         at, end = self._client_left, len(data)
         if self._data_left:
             self._follow(self._data_stream, data, 0, min(self._data_left, end))
@@ -97,9 +111,10 @@ class RelayedCalls:
         return end if at > end else at
 
     def from_server(self, data: bytes, *, until_gap: bool = False) -> int:
-        """Return how many bytes may be passed to the client. Offer the rest again later.
+        """Parse bytes from the server, and return how many may be forwarded to the client.
 
-        With `until_gap`, stop at the first place where a frame can be inserted.
+        The caller must pass the remaining bytes again later. With `until_gap`, stop at the first
+        point where a frame can be inserted.
         """
         at, end = self._server_left, len(data)
         while end - at >= HEAD_BYTES:
@@ -117,7 +132,9 @@ class RelayedCalls:
         return end if at > end else at
 
     def _charge(self, stream: int, size: int, *, is_new: bool) -> bool:
-        """Add the cost of a frame, if it fits into the allowance."""
+        """Add a frame's memory cost to the total, or return False if it would exceed the
+        allowance.
+        """
         assert self.allowance is not None
         cost = size + _FRAME_BYTES + (CALL_BYTES if is_new else 0)
         if self.cost + cost > self.allowance:
@@ -129,7 +146,7 @@ class RelayedCalls:
         return True
 
     def _end(self, stream: int) -> int:
-        """Forget a stream, and return its share of the cost."""
+        """Stop tracking a stream, and return the bytes of memory that were charged for it."""
         if stream in self._messages:
             self.partial_bytes -= self._messages.pop(stream).received
         return self.open.pop(stream, 0)
@@ -147,7 +164,7 @@ class RelayedCalls:
         self._follow(stream, data, begin, min(stop, end))
 
     def _follow(self, stream: int, data: bytes, at: int, end: int) -> None:
-        """Count `data[at:end]` towards the messages of a stream."""
+        """Update a stream's partly received message with the payload `data[at:end]`."""
         while at < end and stream in self.open:
             message = self._messages.setdefault(stream, _Message())
             if len(message.head) < _MESSAGE_HEAD_BYTES:

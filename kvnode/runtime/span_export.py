@@ -94,7 +94,7 @@ def exporter_for(node: str) -> SpanExporter | None:
         "service.instance.id": node,
         "service.version": kvnode.__version__,
     }
-    # Attributes that are passed to `create` override the environment, so it is applied again here.
+    # Merge in the environment's attributes, because those passed to `create` would override them.
     resource = Resource.create({**defaults, **OTELResourceDetector().detect().attributes})
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))

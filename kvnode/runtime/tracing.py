@@ -55,9 +55,10 @@ class Open(NamedTuple):
 
 
 class Tracing:
-    """The traced operations of one node.
+    """Tracks the operations on one node that carry a distributed trace context.
 
-    `asked_by` maps the id of a request to a peer to the origin and id of its operation.
+    Given the id of a request sent to a peer, `asked_by` returns the origin (client session or peer)
+    and the id of the operation that caused the request.
     """
 
     def __init__(self, asked_by: Callable[[int], tuple[int, int] | None]) -> None:
@@ -119,7 +120,7 @@ class Tracing:
         self._end_all(session, _error_of(answer))
 
     def forget(self, origin: int) -> None:
-        """End the spans of an origin that has disconnected."""
+        """End the spans of a client session or peer that has disconnected."""
         self._end_all(origin, "gone")
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ def _now_s() -> float:
 
 
 class Watchdog:
-    """Ticks on the event loop. `is_alive` may be read from any thread."""
+    """Detects stalls with a periodic timer on the event loop. Any thread may read `is_alive`."""
 
     def __init__(
         self,

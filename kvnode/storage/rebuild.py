@@ -228,7 +228,7 @@ def copy_readable(
                 salvage.damaged += 1
                 continue
             if family is Family.META and key == CLEANED:
-                # Drop the "cleanup done" marker: a lost SST file may have held the cleanup's
+                # Drop the keyspace cleanup's progress, because a lost SST file may have held its
                 # deletes.
                 continue
             batch.put(family, key, value)

@@ -1,9 +1,9 @@
-"""Writes large values to the store before their turn, one chunk per pass of the event loop.
+"""Writes large values to the store in advance, one chunk per pass of the event loop.
 
-A turn that writes a megabyte delays every request that arrives meanwhile. An operation with a large
-value therefore waits until most of the value is *staged* in the store (kvnode.storage.chunks), and
-small operations run between the chunks. This applies to client writes, replication, repair,
-rebalancing and hints alike.
+Writing a megabyte at once would delay every request that arrives meanwhile. An operation with a
+large value therefore waits until most of the value is *staged*, that is, written as chunks
+(kvnode.storage.chunks), and small operations run between the chunks. This applies to client writes,
+replication, repair, rebalancing and hints alike.
 
 Invariants:
 - One chunk is written per pass, however many values are waiting.
@@ -27,15 +27,19 @@ from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end
 from kvnode.storage.port import Engine
 
 STAGED_FROM = 128 << 10
-"""Values of at least this many bytes are staged. A turn writes a smaller one in about 0.3 ms."""
+"""Values of at least this many bytes are written in advance, in chunks (staged).
+
+The main loop writes a smaller value directly, in about 0.3 ms.
+"""
 
 End = tuple[Family, bytes, bytes]
-"""The column family and key of a future entry, and the trailing bytes of its value."""
+"""A large value to write in advance: its column family, its key and its trailing bytes."""
 
 
 def is_large(event: Event) -> bool:
-    """Return whether an event carries a value large enough to stage. Costs about 40 ns per
-    operation.
+    """Return whether an event carries a value that is large enough to be written in chunks.
+
+    This costs about 40 ns per operation.
     """
     if isinstance(event, ClientOps):
         return bool(event.puts) and _has_large([put.value for put in event.puts])
@@ -50,8 +54,8 @@ def is_large(event: Event) -> bool:
 def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
     """Return the large values of an event, with the keys under which they will be stored.
 
-    `needs` holds the keys that the event's turn reads. For a put whose key this node does not
-    replicate, that is the key of the hint that the put may become.
+    `needs` holds the keys that handling the event will read. If this node is not a replica of a
+    put's key, `needs` holds the key of the hint that the put may be stored as.
     """
     puts: Sequence[ClientPut] = ()
     ends: list[End] = []
@@ -88,13 +92,16 @@ def _end_of(write: ReplicaWrite) -> End:
 
 
 def _payload(record: bytes) -> bytes:
-    """Return the part of a peer's record after the votes, which change when it is stored here."""
+    """Return the tail of a peer's encoded record that this node will store unchanged.
+
+    The tail starts after the list of replica votes, which changes when the record is stored here.
+    """
     votes = core_end(record) + VOTE_HEAD.size
     return record[votes + VOTE.size * int.from_bytes(record[votes - 2 : votes], "little") :]
 
 
 class Staging:
-    """The queue of large values that are being staged."""
+    """The queue of large values that are being written in chunks, ahead of their operations."""
 
     def __init__(self, engine: Engine, *, on_crash: Callable[[BaseException], None]) -> None:
         self._engine = engine

@@ -1,8 +1,8 @@
 """The cluster.key file, which holds a cluster's id, secret key and initial nodes.
 
-The key signs the contexts that clients hold. Anyone with the key can forge them, so only the file's
-owner can read it. Every node needs the same file, next to cluster.toml. The list of initial nodes
-distinguishes a new cluster's nodes from those added to cluster.toml later
+The key signs the causal contexts (vector clocks) that clients hold. Anyone with the key can forge
+them, so only the file's owner can read it. Every node needs the same file, next to cluster.toml.
+The list of initial nodes distinguishes a new cluster's nodes from those added to cluster.toml later
 (kvnode.core.ring.bootstrap).
 """
 

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 VARIABLE = "KVNODE_FAULTS"
 _POLL_S = 0.05
 _MOST_MS = 1e12
-"""The largest absolute value that is accepted: about thirty years."""
+"""The largest clock offset or sync delay that is accepted, in ms: about thirty years."""
 
 
 class Faults:

@@ -33,7 +33,7 @@ class Service(Protocol):
 def make_server(
     limits: Limits, gate: Gate | None, services: Iterable[Service], health: Health
 ) -> grpc.aio.Server:
-    """Return a server that is not started yet. With a gate, it authenticates every call."""
+    """Return a gRPC server that is not started yet. With `gate`, it authenticates every call."""
     server = grpc.aio.server(options=server_options(limits), interceptors=interceptors(gate))
     for service in services:
         server.add_generic_rpc_handlers((service.handler(),))

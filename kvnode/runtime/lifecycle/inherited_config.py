@@ -15,7 +15,10 @@ from kvnode.runtime.settings.toml import read_text
 
 _VARIABLE = b"KVNODE_INHERITED_CONFIG"
 _TEXT_BYTES_MAX = 100_000
-"""Linux limits an environment variable to 128 KiB. A longer file is read again."""
+"""The largest cluster.toml, in bytes, that is passed to the restarted process in its environment.
+
+Linux limits an environment variable to 128 KiB. A longer file is read from disk again.
+"""
 
 
 def config_text(path: Path) -> str:

@@ -44,7 +44,7 @@ class LogFile(RotatingFileHandler, WatchedFileHandler):
     """A log file that rotates itself, and that external tools may rotate too."""
 
     def __init__(self, path: Path, *, bytes_max: int, is_late: bool = False) -> None:
-        """With `is_late`, the file is not created until the first line is written."""
+        """Open the log file. With `is_late`, it is not created until the first line is written."""
         super().__init__(
             path, maxBytes=bytes_max, backupCount=_KEPT, encoding="utf-8", delay=is_late
         )
@@ -63,8 +63,9 @@ class LogFile(RotatingFileHandler, WatchedFileHandler):
         self._statstream()
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # noqa: N802
-        """Ignore I/O errors: a full disk is reported elsewhere, and standard output has the
-        line.
+        """Ignore I/O errors on the log file.
+
+        A full disk is reported elsewhere, and the line also goes to standard output.
         """
         if not isinstance(sys.exception(), OSError):
             super().handleError(record)
@@ -102,7 +103,7 @@ class Output(logging.Handler):
 
     def _write_all(self, left: bytes) -> None:
         while left:
-            # another process may have made it non-blocking
+            # Wait until the descriptor is writable: another process may have made it non-blocking.
             select.select((), (self._descriptor,), ())
             with suppress(BlockingIOError):
                 left = left[os.write(self._descriptor, left) :]
@@ -116,7 +117,8 @@ def begin_logging(folder: Path, *, bytes_max: int, level: int = logging.INFO) ->
     file = LogFile(folder / FILE, bytes_max=bytes_max)
     audit = LogFile(folder / AUDIT, bytes_max=bytes_max, is_late=True)
     audit.setFormatter(logging.Formatter("%(json)s"))  # See kvnode.runtime.access.audit.
-    logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # Whatever the node's level is.
+    # Audit entries are logged whatever the node's log level is.
+    logging.getLogger("kvnode.audit").setLevel(logging.INFO)
     logging.getLogger("kvnode.audit").handlers = [audit]
     root = logging.getLogger()
     root.handlers = [file, Output()]

@@ -111,17 +111,18 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None
     finish_rebuild(store)
     torn, missing = tail_of(store)
     if torn is not None:
-        # The torn tail was never acknowledged, so the store stays proven.
+        # The incomplete last write was never acknowledged, so dropping it needs no repair.
         log.warning("log_torn file=%s dropped_bytes=%d", torn.log, torn.dropped)
     if missing:
-        add_damage(store, missing)  # before RocksDB silently opens the store without that data
+        # Record the gap now, because RocksDB will open the store without reporting it.
+        add_damage(store, missing)
     if wrong := folder.check_seal() or folder.lost_store():
         log.error("alarm store_changed what=%s", wrong)
         store.mkdir(exist_ok=True)
         add_damage(store, wrong)
-    folder.break_seal()  # only now that any mismatch has been recorded durably
+    folder.break_seal()  # Discard the clean-stop fingerprints only after any mismatch is recorded.
     if (why := folder.rebuild_asked()) and is_rebuilt(store, why):
-        # already rebuilt before a crash; a second rebuild would lose the old store
+        # The rebuild finished before a crash. Repeating it would discard the old store.
         folder.rebuild_done()
     elif why:
         rebuild_store(folder, tuning, why, report)
@@ -139,7 +140,7 @@ def may_forget_old(node: Node) -> bool:
 
 
 async def clean_up_after_rebuild(store: Path) -> None:
-    """Clean up after a rebuild whose store is now proven.
+    """Clean up after a store rebuild, once the node has caught up with the other replicas.
 
     This clears the rebuild history at once. It deletes the damaged store, which is as large as the
     new one, a day later unless a restart does so first. The delay matters if all replicas were
@@ -153,7 +154,7 @@ async def clean_up_after_rebuild(store: Path) -> None:
 
 
 def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, report: Report) -> None:
-    """Rebuild the store into a new directory. The rebuilt store is unproven."""
+    """Rebuild the store into a new directory. The result may lack writes until it is repaired."""
     report("the node's store was damaged and is being rebuilt")
     log.error("alarm store_rebuilds why=%s", " ".join(why.split()))
     with SIGNALS.ending_at_once():

@@ -37,7 +37,7 @@ def _v1_file() -> descriptor_pb2.FileDescriptorProto:
     file = descriptor_pb2.FileDescriptorProto.FromString(reflection_pb2.DESCRIPTOR.serialized_pb)
     old = file.package
     file.name, file.package = "grpc/reflection/v1/reflection.proto", _V1_PACKAGE
-    file.ClearField("options")  # they name v1alpha's packages in other languages
+    file.ClearField("options")  # the options hold v1alpha's package names for other languages
     for message in file.message_type:
         for field in message.field:
             if field.type_name:

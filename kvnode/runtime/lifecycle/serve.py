@@ -47,7 +47,7 @@ from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
 log = logging.getLogger(__name__)
 
 _SWITCH_INTERVAL_S = 0.0003
-"""How soon the storage thread gets the GIL back after a sync.
+"""Python's thread switch interval in seconds, which bounds the storage thread's wait for the GIL.
 
 Measured: 307 us per flush through that thread, against 217 us for the bare call.
 """
@@ -315,6 +315,8 @@ def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:
 
 
 def _sync_journal() -> Path | None:
-    """Return the file in which power-failure tests have each sync record the log's length."""
+    """Return the file in which every sync records the WAL's length, if a power-failure test set
+    one.
+    """
     path = os.environ.get("KVNODE_SYNC_JOURNAL")
     return Path(path) if path else None

@@ -1,4 +1,4 @@
-"""Assembles a node from its store, core, pump, peer links and services, and starts and stops it.
+"""Assembles a node from its store, core, main loop (pump), peer links and services, and runs it.
 
 See docs/internals/architecture.md.
 """
@@ -77,7 +77,7 @@ from kvnode.storage.port import Position
 log = logging.getLogger(__name__)
 
 _LINK_WAIT_S = 1.5
-"""A starting node becomes ready once it is connected to all peers, or after this long."""
+"""A starting node becomes ready once it is connected to all peers, or after this many seconds."""
 _DRAIN_POLL_S = 0.01
 _GRACE_S = 1.0
 """How long a stopping node waits for slow connections to close."""
@@ -108,7 +108,9 @@ class Server:
         self.identity = identity
         self._engine = engine
         self.disk: Flushes = engine
-        """Performs the syncs. A test may replace it with a slow one before `run`."""
+        """The object that syncs the write-ahead log. A test may replace it with a slow one before
+        `run`.
+        """
         self._folder = folder
         self._limits = limits
         self._listen = listen
@@ -195,7 +197,7 @@ class Server:
             watch.cancel()
 
     def _assemble(self, codec: PeerCodec) -> None:
-        """Create the pump, the sync thread and the client and peer services."""
+        """Create the main loop (pump), the WAL sync thread and the client and peer services."""
         loop = asyncio.get_running_loop()
 
         def on_failure(exc: BaseException) -> None:
@@ -238,10 +240,12 @@ class Server:
         engine = self._engine
         self.node.moving.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
 
-    # ---- the pump's output ---------------------------------------------------------------
+    # ---- delivering the main loop's output to peers and clients --------------------------
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests on the stream that this node opened, and replies on the peer's stream."""
+        """Send messages to a peer: requests on the stream that we opened, replies on the one it
+        opened.
+        """
         requests: list[PeerMessage] = [one for one in messages if isinstance(one, _REQUESTS)]
         if len(requests) == len(messages):
             self._links.send(node, messages)

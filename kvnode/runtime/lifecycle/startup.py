@@ -1,14 +1,14 @@
-"""Starts a node on an open store: loads its state and durably records the new incarnation.
+"""Starts a node on an open store: loads its state and durably records this run (incarnation).
 
 This works with any engine and needs no directory, clock or event loop of its own, so the simulator
 starts nodes with the same code.
 
 Invariants:
-- Unreadable state counts as damage, never as absent. This covers the node clock, the start number
-  and the topology.
+- Unreadable state counts as damage, never as absent. This covers the node clock (the summary of the
+  writes seen), the start number (the count of starts) and the topology.
 - The node clock of a store that has lost records is not used.
-- No dot is issued before the start number is durable, and nothing is served before the set of
-  unproven partitions is durable.
+- No version id (dot) is issued before the start number is durable. Nothing is served before the set
+  of unproven partitions, which may be missing writes, is durable.
 - Partition ownership comes from the store, not from cluster.toml. If an edited file could change
   it, replicas that never had a record would wrongly answer that it does not exist.
 """
@@ -56,10 +56,10 @@ class StartOptions:
     node_id: str
     """The id of a cluster member."""
     incarnation: int
-    """A fresh, non-zero number of at most 64 bits."""
+    """The id of this run of the node: a fresh, non-zero number of at most 64 bits."""
     limits: Limits
     cluster_key: bytes
-    """The key that signs contexts."""
+    """The secret key that signs the causal contexts (vector clocks) given to clients."""
     boot: bytes
     """Identifies the current boot of the machine (kvnode.runtime.lifecycle.store_completeness)."""
     place: str
@@ -69,7 +69,7 @@ class StartOptions:
     meant: tuple[str, ...] = ()
     """The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap)."""
     config_epoch: int = 0
-    """The epoch that cluster.toml describes if a command generated it, and otherwise 0."""
+    """The topology epoch that a generated cluster.toml describes; 0 if a person wrote the file."""
     job_failures: JobFailures = field(default_factory=dict)
     """The background jobs that failed before this process restarted itself."""
 
@@ -91,14 +91,14 @@ def start_incarnation(
     wall_ms: Callable[[], int] = this_wall_ms,
     later: Later = on_loop,
 ) -> StartedNode:
-    """Start a new incarnation of a node on a store that was just opened.
+    """Start a new run (incarnation) of a node on a store that was just opened.
 
     Args:
         engine: The store.
         marker: The store's clean-stop marker.
         start: The node's identity and settings.
-        born: The topology from cluster.toml, which a stored topology overrides. It is a planned
-            topology unless the cluster is known to be bootstrapped.
+        born: The topology from cluster.toml, which a stored topology overrides. It is only
+            provisional ("planned") unless the cluster is known to be bootstrapped.
         wall_ms: The wall clock.
         later: Schedules a callback after a number of seconds.
 
@@ -184,7 +184,7 @@ def _known_voter(
     if engine.damage or isinstance(life, ReadFailure) or isinstance(ballot, ReadFailure):
         batch = WriteBatch()
         voter.begin_anew(incarnation, batch)
-        engine.write(batch)  # synced together with the start number
+        engine.write(batch)  # made durable by the later sync that records this start
     else:
         voter.load(life, ballot)
     return voter
@@ -255,7 +255,7 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
     if not filed.is_planned:
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(filed).SerializeToString())
-        engine.write(batch)  # synced together with the start number
+        engine.write(batch)  # made durable by the later sync that records this start
     return filed
 
 

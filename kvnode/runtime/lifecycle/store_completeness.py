@@ -32,15 +32,15 @@ log = logging.getLogger(__name__)
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOT = b"boot"
 _PROMISE = b"promise"
-"""The key that records whether this run's acknowledgements waited for a sync, for the next
-start.
+"""The metadata key that records, for the next start, whether this run synced before
+acknowledging.
 """
 _SYNCED, _PERIODIC = b"synced", b"periodic"
 _QUORUMS = b"quorums"
-"""The key of a JSON object with a pair of numbers per keyspace.
+"""The metadata key of a JSON object with the quorum sizes (r, w) of each keyspace.
 
-They are the r of the last run, and the lowest w used since the store last became unproven because
-of a quorum change.
+r is that of the last run. w is the lowest one used since a quorum change last forced the store to
+catch up with the other replicas.
 """
 _ALL = b""
 
@@ -59,7 +59,7 @@ def this_boot(boot_id: Path = BOOT_ID) -> bytes:
 
 
 def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) -> bytes | None:
-    """Decide and durably record whether a store that was just opened is complete.
+    """Decide and durably record whether a store that was just opened has all acknowledged writes.
 
     Args:
         engine: The store.
@@ -68,7 +68,8 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
         boot: The result of `this_boot`.
 
     Returns:
-        The stored mark of the unproven partitions: None if there are none, b"" if all are.
+        The encoded set of partitions that may be missing writes (unproven): None for no partition,
+        and b"" for all.
     """
     was_clean = marker.take_clean_stop()
     names = [_BOOT, UNPROVEN, _PROMISE, _QUORUMS]
@@ -101,7 +102,8 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
 def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tuple[bool, bytes]:
     """Return whether reads still see all acknowledged writes, and the quorums to record now."""
     known = json.loads(noted) if isinstance(noted, bytes) else {}
-    # Settings changed online take effect only once the replicas satisfy them, so they are safe.
+    # Only edits to cluster.toml are checked. An online change of r or w is safe, because it takes
+    # effect only once the replicas satisfy it.
     before = {
         each.name: (each.r, each.w) if each.since else known.get(each.name, (each.r, each.w))
         for each in topology.keyspaces
@@ -122,11 +124,12 @@ def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tup
 
 
 def _may_miss(keyspace: Keyspace, asked: int, held: int, *, owners: int) -> bool:
-    """Return whether a write stored on `held` replicas may be missed under the new settings.
+    """Return whether reads may now miss an old write that was stored on only `held` replicas.
 
-    That happens if r is now below `asked`, the previous r, and no longer overlaps the write. It
-    also happens if w was raised, because an unproven replica uses w to decide how many others it
-    must catch up with. Unchanged settings whose quorums never overlapped do not count.
+    That happens if r is now below `asked`, the previous r, and a read quorum no longer overlaps the
+    write. It also happens if w was raised, because a replica that has lost writes uses w to decide
+    how many others it must catch up with. Unchanged settings whose quorums never overlapped do not
+    count.
     """
     return keyspace.w > held or (held + keyspace.r <= owners and keyspace.r < asked)
 

@@ -16,11 +16,11 @@ log = logging.getLogger(__name__)
 _FOLDER_POLL_S = 0.5
 _REMOVED_POLL_S = 0.05
 _REMOVED_S = 30.0
-"""The longest that a removed node keeps running."""
+"""The most seconds that a node keeps running after its removal from the cluster."""
 
 
 async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
-    """Raise when the pump or the storage thread crashes, or when the data directory disappears.
+    """Raise when the main loop or the storage thread crashes, or the data directory disappears.
 
     A node without its directory would look healthy, and could not be stopped through its pid file.
     """
@@ -31,8 +31,9 @@ async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
 
 
 async def end_if_removed(identity: NodeIdentity, links: Links, stop: asyncio.Event) -> None:
-    """Stop a removed node once most peers know of the removal. Until then they may learn it
-    here.
+    """Stop this node after its removal from the cluster, once most peers know of the removal.
+
+    Until then it keeps running, so that peers can still get the new topology from it.
     """
     while not identity.is_removed:
         await identity.wait_for(identity.topology.epoch + 1)

@@ -48,7 +48,7 @@ class WarmStart:
         self._thread.start()
 
     def note(self, keys: Sequence[bytes]) -> None:
-        """Sample the keys that a turn of the core reads."""
+        """Add a sample of the keys that the node is reading to the list of hot keys."""
         self._recent.extend(key for key in keys[::WARM_STEP] if len(key) <= WARM_KEY_BYTES_MAX)
 
     def close(self) -> None:

@@ -68,7 +68,7 @@ from kvproto.large import LARGE_BYTES, with_values
 FORMAT = 1
 _START_MAX = 1 << 48
 _MOMENT_MS_MAX = 253_402_300_799_999
-"""The end of the year 9999."""
+"""The latest valid timestamp, in ms since 1970: the end of the year 9999."""
 _STATUSES = tuple(Status)
 _KINDS = tuple(WriteKind)
 
@@ -149,7 +149,8 @@ class PeerCodec:
         )
 
     def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundRequests | None:
-        """Return the frame's background requests, or None if it has none.
+        """Return a frame's anti-entropy, scan and conflict resolution requests, or None if it has
+        none.
 
         Raises:
             BadFrame: The requests are malformed.
@@ -165,7 +166,8 @@ class PeerCodec:
             raise BadFrame(f"background requests: {exc}") from exc
 
     def tells(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundResponses | None:
-        """Return the frame's background responses, or None if it has none.
+        """Return a frame's anti-entropy, scan and conflict resolution responses, or None if it has
+        none.
 
         Raises:
             BadFrame: The responses are malformed.
@@ -257,9 +259,10 @@ def parse_frame(data: bytes) -> peer_pb2.PeerFrame:
 
 
 def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
-    """Parse the first frame of a stream.
+    """Parse the handshake frame (hello) that opens a peer stream.
 
-    Start numbers and times are range-checked, because they are stored, incremented and printed.
+    The sender's start number (its count of starts) and start time are range-checked, because they
+    are stored, incremented and printed.
 
     Raises:
         BadFrame: The bytes are not a frame, or a start number or time is out of range.

@@ -71,9 +71,10 @@ from kvproto import kv_pb2, peer_pb2
 log = logging.getLogger(__name__)
 
 _INCARNATIONS_MAX = 64
-"""How many of its own recent incarnations a store remembers.
+"""How many ids of its own recent runs (incarnations) a node stores.
 
-A peer that was away for more restarts than this makes the node unproven unnecessarily.
+If a peer was away for more restarts than this, the node wrongly assumes that it has lost writes,
+and needlessly catches up with the other replicas.
 """
 _NUMBER = struct.Struct("<Q")
 _OWN_START = b"start"
@@ -82,7 +83,7 @@ TOPOLOGY = b"topology"
 """The key of the current topology in Family.META."""
 RETRY_S = 0.05
 _BEHIND_S = 1.0
-"""How long `wait_for` waits for a topology that another node or a client already knows."""
+"""The most seconds to wait for a newer topology that another node or a client already has."""
 
 
 def on_loop(delay_s: float, act: Callable[[], None]) -> object:
@@ -91,19 +92,21 @@ def on_loop(delay_s: float, act: Callable[[], None]) -> object:
 
 
 class Turns(Protocol):
-    """The interface to the pump, which runs the core's turns (kvnode.runtime.pump)."""
+    """The interface to the node's main loop (the pump, kvnode.runtime.pump)."""
 
     on_decided: Callable[[bytes], None]
 
     def submit(self, event: Event) -> None:
-        """Queue an event for the next turn."""
+        """Queue an event for the next iteration of the main loop."""
 
     def fail(self, exc: BaseException) -> None:
         """Stop the node with an error."""
 
 
 class NodeIdentity:
-    """This node's incarnation and topology, and the incarnations that it knows of its peers."""
+    """This node's id, current run (incarnation) and topology, and the last known run of each
+    peer.
+    """
 
     def __init__(
         self,
@@ -121,12 +124,12 @@ class NodeIdentity:
         """Create the identity. `start_incarnation` then makes it durable.
 
         Args:
-            node: The core.
+            node: The node's core state machine.
             node_id: This node's id.
             engine: The store.
-            incarnation: The fresh number of this run.
+            incarnation: A fresh number that identifies this run of the node.
             place: Identifies the machine and data directory (kvnode.runtime.peers.incarnations).
-            is_restored: The operator confirms that the incarnation at another place is gone.
+            is_restored: The operator confirms that the node's instance at another location is gone.
             meant: The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap).
             wall_ms: The wall clock.
             later: Schedules a callback after a number of seconds.
@@ -139,7 +142,7 @@ class NodeIdentity:
         self._engine = engine
         self._call_later = later
         self._membership: Membership | None = None
-        """Set only until the first topology is installed."""
+        """The state of a new node that waits for its first topology; None once it has one."""
         if node.topology.is_planned:
             self._membership = Membership(
                 node_id, node.topology, meant=meant, install_first=self._install_first
@@ -157,18 +160,31 @@ class NodeIdentity:
         self._is_restored = is_restored
         self.start_number = 0
         self._incarnations: tuple[int, ...] = (incarnation,)
-        """The incarnations, newest first, whose writes this store has or knows it may lack."""
+        """The ids of this node's recent runs (incarnations), newest first.
+
+        For each of them, the store either has the writes or has already recorded that it may lack
+        them.
+        """
         self._peers: dict[str, Incarnation] = {}
         self._unwritten: deque[WriteBatch] = deque()
-        """Batches that wait for the store to accept writes: one per incarnation seen meanwhile."""
+        """Metadata writes that wait for a stalled or full store to accept writes again.
+
+        There is one for each incarnation (run of a node) that was seen in the meantime.
+        """
         self._start_before: bytes | None = None
         self._opens_cursors: dict[int, bool] = {}
-        """By member number, from the latest hello of each peer."""
+        """Whether each peer supports encrypted scan cursors, by numeric id, as of its last
+        handshake.
+        """
 
-    # ---- incarnations and the handshake --------------------------------------------------
+    # ---- runs of a node (incarnations) and the peer handshake ----------------------------
 
     def start_incarnation(self) -> None:
-        """Load the known incarnations, and durably record this one before any dot is issued."""
+        """Load the known runs (incarnations) of this node and its peers, and durably record this
+        run.
+
+        This must happen before the node coordinates any write.
+        """
         batch = WriteBatch()
         found = self._engine.multi_get(Family.META, [_OWN_START])[0]
         if isinstance(found, ReadFailure):
@@ -193,11 +209,11 @@ class NodeIdentity:
             self._opens_cursors[member.number] = hello.opens_cursors
 
     def peers_open_cursors(self) -> bool:
-        """Return whether no member is known to run a version without encrypted cursors."""
+        """Return whether all members support encrypted scan cursors, as far as is known."""
         return all(self._opens_cursors.get(each.number, True) for each in self.topology.members)
 
     def hello(self, to: str) -> peer_pb2.Hello:
-        """Return this node's hello for the peer `to`."""
+        """Return the handshake message (hello) that this node sends to the peer `to`."""
         known = self.known_incarnation(to)
         return peer_pb2.Hello(
             node=self.id,
@@ -216,17 +232,18 @@ class NodeIdentity:
         )
 
     def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
-        """Return whether the next hello to this frame's sender must carry the newer topology.
+        """Return whether this frame's sender has an older topology and needs ours in the handshake.
 
         A node that missed many changes or lost its disk may know none of the current members.
         """
         return self.is_older(frame) and frame.hello.votes
 
     def outdated(self, hello: peer_pb2.Hello) -> str | None:
-        """Return why the sender's version is too old for this cluster, or None.
+        """Return why the sender's kvnode version is too old for this cluster, or None if it is not.
 
-        A version without topology changes cannot join a cluster that has had one. It would store
-        and pass on only part of the topology, and find nothing in the keyspaces created since.
+        A version that does not support online topology changes cannot join a cluster that has had
+        one. It would store and forward only part of the topology, and find nothing in the keyspaces
+        created since.
         """
         if hello.votes or self.topology.epoch <= FIRST_EPOCH:
             return None
@@ -236,9 +253,10 @@ class NodeIdentity:
         )
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:
-        """Return why the sender cannot be a peer if the two disagree on ownership, or None.
+        """Return a reason to reject a peer that disagrees on partition ownership, or None.
 
-        Otherwise each would trust the other's answer that a key does not exist.
+        If such nodes were connected, each would wrongly trust the other's answer that a key does
+        not exist.
         """
         if self.is_outside:
             return self.why_isolated
@@ -252,7 +270,7 @@ class NodeIdentity:
         )
 
     def known(self, peer: str) -> tuple[int, int]:
-        """Return the newest known (start number, incarnation) of a peer, or (0, 0)."""
+        """Return the start count and the id of a peer's newest known run, or (0, 0)."""
         return self.known_incarnation(peer)[:2]
 
     def known_incarnation(self, peer: str) -> Incarnation:
@@ -260,28 +278,33 @@ class NodeIdentity:
         return self._peers.get(peer, NOBODY)
 
     def on_hello(self, hello: peer_pb2.Hello, *, is_answer: bool = True) -> None:
-        """Process a peer's hello: its own incarnation, and the one that it knows of this node.
+        """Process a peer's handshake, which names its own run and the last run that it knows of
+        ours.
 
-        `is_answer` means that the hello is a response, in which the peer accepted this node.
+        `is_answer` means that the handshake message is a response, in which the peer accepted this
+        node.
         """
         known, claim = self.known_incarnation(hello.node), claim_of(hello)
         if hello.restored and claim.start <= known.start:
-            # The peer will adopt this number as soon as it learns the one known here.
+            # A peer restored from backup will raise its start count to this value once it learns
+            # the count that we have recorded.
             claim = claim._replace(start=known.start + 1)
         if claim.incarnation != known.incarnation and claim.start > known.start:
             self._remember(hello.node, claim)
         if hello.known_incarnation not in (0, *self._incarnations):
             self._on_unknown_incarnation(hello)
-        # Adopt a higher number only once the peer has accepted this node. Until then another copy
-        # may be running, and knowing its number gives no right to replace it.
+        # Raise our start count above the peer's record only after the peer has accepted this node.
+        # Until then, another copy of this node may be running, which we must not displace.
         knows_another = hello.known_incarnation not in (0, self.incarnation)
         if is_answer and knows_another and hello.known_start >= self.start_number:
             self.start_number = hello.known_start + 1
             self._write_start(WriteBatch())
 
     def on_rejected_permanently(self, why: str) -> None:
-        """Restore the previous start number and stop, because another incarnation has this
-        identity.
+        """Stop this node, because another process holds its identity.
+
+        The stored start count is rolled back first, so that repeated starts never overtake that
+        process.
         """
         batch = WriteBatch()
         if self._start_before is None:
@@ -302,14 +325,16 @@ class NodeIdentity:
         return Header(topology.cluster_id, topology.epoch, self._node.clock.read(self._wall_ms()))
 
     def begin_frame(self, *, with_topology: bool) -> peer_pb2.PeerFrame:
-        """Return a new frame for a peer. A topology that is only planned is never attached."""
+        """Return a new frame for a peer. The topology is never attached before the cluster's
+        bootstrap.
+        """
         frame = new_frame(self.header())
         if with_topology and not self.topology.is_planned:
             frame.topology.CopyFrom(encode_topology(self.topology))
         return frame
 
     def observe(self, hlc: int) -> None:
-        """Take note of a peer's clock."""
+        """Advance this node's hybrid logical clock to a peer's timestamp, if that is later."""
         clock = self._node.clock
         if hlc > clock.last:
             clock.observe(Timestamp(hlc), self._wall_ms())
@@ -321,7 +346,11 @@ class NodeIdentity:
         self._write(batch)
 
     def _on_unknown_incarnation(self, hello: peer_pb2.Hello) -> None:
-        """Mark the store unproven, because a peer knows an incarnation that the store does not."""
+        """Mark the store as possibly missing writes (unproven).
+
+        A peer remembers a run of this node that the store does not, so the store is an older copy
+        or was wiped.
+        """
         log.error(
             "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not "
             "count towards quorums until anti-entropy has repaired its partitions",
@@ -331,7 +360,8 @@ class NodeIdentity:
         )
         replica = self._node.replica
         batch = WriteBatch()
-        # This batch marks the whole store. The next turn's batch lists the partitions.
+        # This batch marks the whole store as unproven. The main loop's next write records the
+        # individual partitions.
         replica.doubt(replica.proving.owned())
         self._node.agreement.begin_anew(self.incarnation, batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
@@ -348,8 +378,9 @@ class NodeIdentity:
         return b"".join(map(_NUMBER.pack, (self.start_number, *self._incarnations)))
 
     def _write(self, batch: WriteBatch) -> None:
-        """Write a batch in order, retrying while the store is stalled or full. This does not
-        sync.
+        """Write a batch after any queued ones, retrying while the store is stalled or full.
+
+        This does not sync.
         """
         self._unwritten.append(batch)
         if len(self._unwritten) == 1:
@@ -382,7 +413,9 @@ class NodeIdentity:
 
     @property
     def is_removed(self) -> bool:
-        """Whether this node has been removed from the cluster. It stops once the others know."""
+        """Whether this node has been removed from the cluster. It stops once most peers know
+        that.
+        """
         return self._membership is None and self.topology.member(self.id) is None
 
     @property
@@ -404,7 +437,9 @@ class NodeIdentity:
             self.pump.fail(exc)
 
     def attach(self, pump: Turns) -> None:
-        """Connect to the pump, in order to submit events and receive Paxos decisions."""
+        """Connect to the main loop (pump), in order to submit events and receive Paxos
+        decisions.
+        """
         self.pump = pump
         pump.on_decided = self.on_decided
 
@@ -426,7 +461,7 @@ class NodeIdentity:
             except (ValueError, AssertionError) as exc:
                 raise BadFrame("the topology is not valid for this cluster") from exc
             except (StorageStalled, StorageFull) as exc:
-                # Peers send it again in their next reply to a frame with the older epoch.
+                # No retry is needed: peers resend the topology when they see our older epoch.
                 log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
         if self._membership is not None and frame.HasField("hello"):
             self._membership.on_hello(frame.hello.node, frame.epoch)
@@ -438,9 +473,11 @@ class NodeIdentity:
     def reject_stale(
         self, frame: peer_pb2.PeerFrame, asks: BackgroundRequests
     ) -> list[BackgroundResponse]:
-        """Remove the stale background requests of a frame, and return their rejections.
+        """Remove a frame's stale background requests (anti-entropy, scans), and return the
+        rejections.
 
-        A request is stale if its partition's owners have changed since the frame's epoch.
+        A request is stale if its partition's replicas have changed since the frame's topology
+        epoch.
         """
         if self._membership is None and not self.is_older(frame):
             return []  # the usual case
@@ -452,7 +489,8 @@ class NodeIdentity:
         if self._membership is not None:
             return True
         if isinstance(request, SETTLE_REQUESTS):
-            return False  # it carries its own epoch, or is valid in any
+            # Conflict resolution requests carry their own epoch, or are valid in any epoch.
+            return False
         lines = request.lines if isinstance(request, RootsRequest) else (request,)
         return any(self._ownership.since(line.partition) > epoch for line in lines)
 
@@ -483,7 +521,9 @@ class NodeIdentity:
             self._log_isolation()
 
     async def wait_for(self, epoch: int) -> None:
-        """Wait until this epoch or a later one is installed, but at most `_BEHIND_S`."""
+        """Wait until the topology has at least this epoch, or until `_BEHIND_S` seconds have
+        passed.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(_BEHIND_S):
                 while self.topology.epoch < epoch:
@@ -526,7 +566,11 @@ class NodeIdentity:
         self.pump.fail(RestartRequired(f"{self.id} joins {topology.name}"))
 
     def _store(self, topology: Topology) -> None:
-        """Store the topology durably, first marking a member's empty store as unproven."""
+        """Store the topology durably.
+
+        If this node is an existing member with an empty store, first mark the store as missing
+        writes (unproven).
+        """
         if self._has_forgotten(topology):
             log.error(
                 "store_is_new epoch=%d: %s was already a member, but its store is empty: its "
@@ -559,10 +603,12 @@ class NodeIdentity:
             self._node.replica.doubt(self._node.replica.proving.owned())
 
     def _has_forgotten(self, topology: Topology) -> bool:
-        """Return whether this store is new although its node was already a member.
+        """Return whether this node has lost its data: it is an existing member, but its store is
+        new.
 
-        The sender of the topology may never have met the earlier incarnation, so the hello cannot
-        show this. The first epoch is exempt, and all initial members were up by the first change.
+        The handshake may not reveal this, because the peer may never have met the node's earlier
+        run. The first epoch is exempt, since every store is new at bootstrap. All initial members
+        were up by the first topology change.
         """
         member = topology.member(self.id)
         is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
@@ -576,11 +622,13 @@ class NodeIdentity:
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:
-    """Return the newest incarnation of each peer that this store's node has ever connected to."""
+    """Return the newest recorded run (incarnation) of every peer that this node has connected
+    to.
+    """
     found = engine.scan(Family.META, _PEER_START, b"peer-start0", 4_096)
     return {key[len(_PEER_START) :].decode(): unpack(value) for key, value in found}
 
 
 def _unpack_start(data: bytes) -> tuple[int, ...]:
-    """Return the stored start number and incarnations. Older versions stored one incarnation."""
+    """Decode this node's stored start count and run ids. Older versions stored only one run id."""
     return tuple(number for (number,) in _NUMBER.iter_unpack(data))

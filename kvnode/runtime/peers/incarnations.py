@@ -49,7 +49,7 @@ class Incarnation(NamedTuple):
     incarnation: int
     claimed_ms: int = 0
     place: str = ""
-    """Empty if the node did not report it."""
+    """The machine and data directory of this run; empty if the node did not report them."""
 
     def pack(self) -> bytes:
         """Return the stored form."""
@@ -61,11 +61,11 @@ NOBODY = Incarnation(0, 0)
 
 
 class ClaimRefusal(NamedTuple):
-    """The rejection of a peer that claims a node's identity."""
+    """The rejection of a connecting process that claims to be a particular node."""
 
     why: str
     is_final: bool
-    """True if the claimant must exit. Otherwise it may retry."""
+    """True if the rejected process must exit, False if it may retry."""
 
 
 def unpack(data: bytes) -> Incarnation:
@@ -79,13 +79,13 @@ def unpack(data: bytes) -> Incarnation:
 
 
 def claim_of(hello: peer_pb2.Hello) -> Incarnation:
-    """Return the incarnation that a hello claims."""
+    """Return the run (incarnation) that the sender of a handshake claims to be."""
     place = hello.place[:_PLACE_CHARS_MAX]
     return Incarnation(hello.start_number, hello.incarnation, hello.claimed_ms, place)
 
 
 def place_of(folder: Path, *, machine_ids: tuple[Path, ...] = _MACHINE_IDS) -> str:
-    """Return the place of a data directory on this machine."""
+    """Return a string that identifies this machine and data directory: a digest, then host:path."""
     host = socket.gethostname()
     machine = next((path.read_text().strip() for path in machine_ids if path.exists()), host)
     real = folder.resolve()
@@ -95,12 +95,16 @@ def place_of(folder: Path, *, machine_ids: tuple[Path, ...] = _MACHINE_IDS) -> s
 
 
 def is_elsewhere(one: str, other: str) -> bool:
-    """Return whether two places are known to differ. An empty place differs from none."""
+    """Return whether two locations (machine and data directory) are both known and differ."""
     return bool(one and other) and one[:_DIGEST_DIGITS] != other[:_DIGEST_DIGITS]
 
 
 def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
-    """Return why the stored incarnation rules out a claimant permanently, or "" if it does not."""
+    """Return why a connecting peer must be an outdated copy of the node, or "" if it need not be.
+
+    It is one if it runs from another machine or directory than the last known run, has no higher
+    start count, and was not started with `--restored`.
+    """
     claim = claim_of(hello)
     if (
         hello.restored
@@ -121,17 +125,19 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
 def question(
     node: str, known: Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
 ) -> str | None:
-    """Decide whether the node's address must be probed before a claimant is accepted.
+    """Decide whether to check for a duplicate process before accepting a peer's handshake.
+
+    The check is a probe of the node's address, which shows which run (incarnation) answers there.
 
     Args:
-        node: The id that is claimed.
+        node: The node id that the peer claims.
         known: The newest known incarnation of that node.
-        hello: The claimant's hello.
+        hello: The peer's handshake message.
         is_beside: Whether another incarnation of the node is connected here.
 
     Returns:
-        None if the claimant can be accepted without a probe. Otherwise the reason to reject it even
-        if no other incarnation answers the probe, or "" if it is accepted in that case.
+        None if the peer can be accepted without a probe. Otherwise the result for the case that no
+            other incarnation answers the probe: a reason to reject the peer, or "" to accept it.
     """
     if hello.incarnation == known.incarnation and not is_beside:
         return None
@@ -142,26 +148,26 @@ def question(
 def refusal_of(
     known: Incarnation, hello: peer_pb2.Hello, why: str, *, alive: int, address: str, beside: int
 ) -> ClaimRefusal | None:
-    """Decide on a claimant after probing its node's address.
+    """Accept or reject a connecting peer, after probing its node's address for a duplicate process.
 
     Args:
-        known: The newest known incarnation of the node.
-        hello: The claimant's hello.
-        why: The result of `needs_probe`: a reason to reject the claimant in any case, or "".
+        known: The newest known run (incarnation) of the node.
+        hello: The peer's handshake message.
+        why: The result of `question`: a reason to reject the peer in any case, or "".
         alive: The incarnation that answered the probe, or 0.
         address: The probed address, for messages.
         beside: Another incarnation of the node that recently sent a frame here, or 0.
 
     Returns:
-        The rejection, or None if the claimant is accepted and replaces any connected incarnation.
+        The rejection, or None if the peer is accepted and replaces any connected incarnation.
     """
     if alive not in (0, hello.incarnation):
         return ClaimRefusal(_refuse_beside(hello.node, known, alive, address), is_final=True)
     if why:
         return ClaimRefusal(why, is_final=True)
-    # A claimant that answered the probe is certainly alive. The other incarnation is then dead, or
-    # a copy that is rejected when it reconnects. Waiting for it to go quiet would let a copy run
-    # forever.
+    # Reject the new process only if it did not answer the probe itself. If it did, the other
+    # connected process is dead, or is a copy that will be rejected when it reconnects. Waiting for
+    # that one to go quiet would let a copy run forever.
     if beside and not alive:
         asks = "is a copy of its data directory in use?"
         return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {asks}", False)
@@ -179,9 +185,9 @@ def _refuse_beside(node: str, known: Incarnation, alive: int, address: str) -> s
 
 
 async def who_answers(address: str, node: NodeId, *, tls: TLS | None = None) -> int:
-    """Return the incarnation of `node` that answers at an address within 1 s, or 0.
+    """Return the id of the run (incarnation) of `node` that answers at an address within 1 s, or 0.
 
-    The probe uses a new connection, so that buffered data from a dead incarnation cannot count.
+    The probe uses a new connection, so that buffered data from a dead process cannot count.
     """
     shown = None if tls is None else tls.of_node(node)
     try:

@@ -59,7 +59,7 @@ _HELLO_S = 5.0
 _POLL_S = 0.1
 """How often a link that waits to reconnect checks whether its backoff has become shorter."""
 _QUIET = 10
-"""An idle stream is pinged after this many times `silence_ms` without a byte."""
+"""An idle stream is pinged after this many failure detector timeouts (`silence_ms`)."""
 
 
 _EXCHANGED = frozenset((*ASKS, *TELLS))
@@ -114,9 +114,7 @@ class LinkOwner(Protocol):
         """Return the sequence number for a heartbeat that is being sent now."""
 
     def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Handle the response to this node's hello. Raise BadFrame if either side rejects the
-        other.
-        """
+        """Handle the peer's handshake response. Raise BadFrame if either side rejects the other."""
 
     def on_open(self) -> None:
         """Called when the main stream has opened."""
@@ -145,7 +143,9 @@ class Link:
         self._owes_beat = False
         self._last_why = ""
         self._known_epoch = 0
-        """The newest epoch that the peer has reported, or has been sent on this stream."""
+        """The newest topology epoch that the peer has reported, or that we have sent it on this
+        stream.
+        """
         self.outgoing: Outgoing[PeerMessage] | None = None
 
     @property
@@ -155,7 +155,7 @@ class Link:
 
     @property
     def is_overfull(self) -> bool:
-        """Whether the unsent messages exceed the outbox limit."""
+        """Whether the queue of unsent messages exceeds its size limit."""
         return self.outgoing is not None and self.outgoing.is_overfull
 
     def push(self, messages: list[PeerMessage]) -> None:
@@ -197,7 +197,8 @@ class Link:
                 self._peer.address,
                 f"/kvnode.v1.Peer/{self._kind}",
                 timeout_s=limits.silence_ms / 1_000,
-                # Otherwise an idle stream, such as bulk, would not notice a dead peer.
+                # Send keepalive pings, so that a mostly idle stream, such as the one for large
+                # messages, notices a dead peer.
                 quiet_s=_QUIET * limits.silence_ms / 1_000,
                 tls=self._peer.tls,
             )
@@ -244,7 +245,8 @@ class Link:
                 raise asyncio.CancelledError from None
             if group.split((StreamEnded, BadFrame))[1] is not None:
                 raise
-            # Not in an `except*`, which before Python 3.11.4 wraps what it raises in another group.
+            # Raise here and not in an `except*` block, which before Python 3.11.4 wraps the
+            # exception in another group.
             raise _first(group) from None
 
     async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:

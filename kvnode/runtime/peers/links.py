@@ -1,4 +1,4 @@
-"""The outgoing links to all peers. Each peer has one stream for small messages and one for bulk.
+"""The outgoing links to all peers, each with a stream for small messages and one for large (bulk).
 
 Every node connects to every other. It sends requests and receives replies on the streams that it
 opened, and does the reverse on those that it accepted (kvnode.runtime.peers.service). This module
@@ -47,8 +47,9 @@ from kvproto.tls import TLS
 log = logging.getLogger(__name__)
 
 _OUTSIDE_S = 5.0
-"""The reconnection pause of a node that is not a member. It is long because an operator must
-act.
+"""The seconds between reconnection attempts of a node that is not a cluster member.
+
+The pause is long because nothing changes until an operator adds the node.
 """
 _NAMES = {PeerUp: "up", PeerDown: "down", PeerSuspect: "silent", PeerResponsive: "heard"}
 
@@ -89,7 +90,9 @@ class Peer:
         self._logged_refusal: tuple[str, int] | None = None
         """The reason and log level of the last refusal, so that each is logged once."""
         self._is_behind = False
-        """Whether the peer's last hello had an older topology, which may not list this node."""
+        """Whether the peer's last handshake showed an older topology, which may not list this
+        node.
+        """
         self.clock = PeerClockReport(member.number)
 
     @property
@@ -125,7 +128,7 @@ class Peer:
         return frame.SerializeToString()
 
     def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Handle the response to this node's hello.
+        """Handle the peer's response to this node's handshake.
 
         Raises:
             BadFrame: The peer rejected this node, or this node rejects the peer.
@@ -136,8 +139,9 @@ class Peer:
         if frame.hello.refused and frame.hello.final:
             self._identity.on_rejected_permanently(frame.hello.reason)
         if frame.hello.refused:
-            # While a node joins, one side does not know the current members yet. That needs no
-            # operator: the next hello carries the topology, or the joining node raises the alarm.
+            # A rejection is expected while a node joins, because one side does not know the current
+            # members yet. It is only a warning: the next handshake carries the topology, or the
+            # joining node raises the alarm.
             is_joining = self._is_behind or self._identity.is_outside
             self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
         if self._identity.is_outside:
@@ -145,7 +149,8 @@ class Peer:
         if why := self._identity.outdated(frame.hello):
             self._complain(why)
         if why := judge(self.id, self._identity.known_incarnation(self.id), frame.hello):
-            self._complain(why)  # that incarnation learns of it when it connects to this node
+            # The rejected process learns the reason when it connects to this node.
+            self._complain(why)
         if frame.hello.node != self.id:
             self._complain(f"{frame.hello.node!r} answers at {self.address}")
         self._logged_refusal = None
@@ -162,8 +167,9 @@ class Peer:
             self._links.report(self._detector.on_opened(self.number, self._incarnation, now_us()))
 
     def on_lost(self, kind: str) -> None:
-        """Handle the loss of a stream. Its unanswered requests are unknown, so the link as a whole
-        fails.
+        """Treat the loss of either stream as the loss of the whole link to the peer.
+
+        It is not known which of the unanswered requests were on the lost stream.
         """
         if kind == LINK:
             self._links.report(self._detector.on_lost(self.number, "connection lost", now_us()))
@@ -245,7 +251,7 @@ class Links:
         tasks: asyncio.TaskGroup,
         tls: TLS | None = None,
     ) -> None:
-        """`tls` holds this node's credentials for connecting to peers. None means plaintext."""
+        """Create the links. `tls` holds this node's credentials; None means plaintext."""
         self._tls = tls
         self._identity = identity
         self._codec = codec

@@ -22,7 +22,7 @@ Later: TypeAlias = Callable[[float, Callable[[], None]], object]
 """Schedules a callback after a number of seconds."""
 
 _MOMENT_S = 1.5
-"""How long a new cluster waits for all its nodes before it may bootstrap without some."""
+"""The seconds that a new cluster waits for all its nodes, before it may bootstrap without some."""
 _NAMES_MAX = 8
 """The most node names that a message lists."""
 
@@ -55,7 +55,10 @@ class Membership:
         self._bootstrap = Bootstrap(here, planned, meant)
         self._install_first = install_first
         self._epochs: dict[str, int] = {}
-        """The epoch in each peer's hello. A peer with a newer topology is about to send it."""
+        """The topology epoch that each peer reported in its handshake.
+
+        A peer with a newer topology is about to send it.
+        """
         self._newest: Topology | None = None
         """The newest topology received so far."""
         self._why_outside = ""
@@ -99,7 +102,7 @@ class Membership:
         self.consider()
 
     def on_hello(self, peer: str, epoch: int) -> None:
-        """Record the epoch that a peer reported in its hello."""
+        """Record the topology epoch that a peer reported in its handshake."""
         self._epochs[peer] = epoch
         self.consider()
 
@@ -116,7 +119,11 @@ class Membership:
             self._install_first(self._newest)
 
     def _do_most_know(self, topology: Topology) -> bool:
-        """Return whether enough voters have answered to rule out a newer topology at a majority."""
+        """Return whether enough Paxos voters have answered, with no newer epoch, to adopt this
+        topology.
+
+        A majority is enough, and so are all voters other than this node.
+        """
         voters = {member.id for member in topology.voters}
         heard = {peer for peer, epoch in self._epochs.items() if epoch <= topology.epoch}
         return voters <= heard | {self._here} or 2 * len(heard & voters) > len(voters)

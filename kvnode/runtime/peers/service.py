@@ -1,9 +1,9 @@
 """The accepting side of peer links, which receives other nodes' requests and sends the replies.
 
 Invariants:
-- The first frame of a stream is a hello.
-- The handshake rejects a node of another cluster, a second live incarnation of a node, and a copy
-  of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
+- The first frame of a stream is a handshake message (hello).
+- The handshake rejects a node of another cluster, a second live process with a node's id, and a
+  copy of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
 - A request made under an older topology is rejected, and the reply carries the newer topology.
 """
 
@@ -81,7 +81,7 @@ class InboundLink:
         self.outgoing: Outgoing[PeerMessage] = Outgoing(
             self._encode,
             payload,
-            # Bulk messages are not held back for batching.
+            # On the stream for large messages, do not delay sending in order to batch.
             lambda: 0 if is_bulk else self.in_flight.count,
             lambda: self.in_flight.answers.ms,
             service.limits,
@@ -204,7 +204,7 @@ class PeerService:
         self._require_room()  # again, because the store may have blocked during the handshake
         place = (accepted.number, kind)
         for earlier in self._of(accepted.number):
-            # End the streams that this one replaces, and those of an earlier incarnation.
+            # End the peer's old stream of the same kind, and any streams from its previous run.
             if earlier.is_bulk == accepted.is_bulk or earlier.incarnation != accepted.incarnation:
                 earlier.end()
             elif accepted.is_bulk:
@@ -280,7 +280,7 @@ class PeerService:
     async def _refusal(
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
-        """Return the rejection for a peer's hello, or None if the peer is accepted."""
+        """Return the rejection for a peer's handshake, or None if the peer is accepted."""
         if member is None:
             return incarnations.ClaimRefusal(
                 f"{frame.hello.node!r} is not a member", is_final=False
@@ -309,7 +309,9 @@ class PeerService:
         )
 
     def _other_live_incarnation(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
-        """Return another incarnation of the peer that sent a frame recently, or 0."""
+        """Return the id of a different run (incarnation) of this peer that sent a frame recently,
+        or 0.
+        """
         others = self._others(number, hello)
         # The bulk stream may be idle for hours, so use the latest frame on either stream.
         received_us = max((one.received_us for one in others), default=Instant(0))
@@ -318,7 +320,7 @@ class PeerService:
         return others[0].incarnation
 
     def _others(self, number: NodeNumber, hello: peer_pb2.Hello) -> list[InboundLink]:
-        """Return the streams of the peer's other incarnations."""
+        """Return the open streams from other runs (incarnations) of the same peer."""
         return [one for one in self._of(number) if one.incarnation != hello.incarnation]
 
     def _of(self, number: NodeNumber) -> list[InboundLink]:
@@ -363,7 +365,8 @@ class PeerService:
         if (asks := self.codec.asks(accepted.number, frame)) is not None:
             self._take_background_requests(accepted, asks, frame)
         for letter in self.codec.letters(accepted.number, frame):
-            self._pump.submit(letter)  # these carry their own epoch
+            # No epoch check here: Paxos messages and status reports carry their own epoch.
+            self._pump.submit(letter)
 
     def _take_background_requests(
         self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame

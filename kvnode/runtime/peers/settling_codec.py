@@ -1,7 +1,7 @@
-"""Encodes and decodes the messages with which replicas settle conflicts.
+"""Encodes and decodes the messages with which replicas permanently resolve (settle) conflicts.
 
-Each kind of message has its own repeated field, with one row per message. See
-docs/internals/storage-format.md.
+Settling a conflict logs the losing siblings and then removes them. Each kind of message has its own
+repeated field, with one row per message. See docs/internals/storage-format.md.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _RULE_MAX = 1_000
 
 
 class BadSettling(Exception):
-    """A peer sent a malformed message for settling conflicts."""
+    """A peer sent a malformed conflict resolution message."""
 
 
 def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleAsk]) -> None:
-    """Add settling requests to a frame."""
+    """Add conflict resolution requests to a frame."""
     for request in requests:
         match request:
             case StateRequest(number, key, epoch, digest):
@@ -59,10 +59,10 @@ def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleA
 
 
 def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
-    """Return the settling requests of a frame.
+    """Return the conflict resolution requests of a frame.
 
     Raises:
-        BadSettling: A key, dot or rule is invalid.
+        BadSettling: A key, a version id (dot) or the text of a resolution rule is invalid.
     """
     requests: list[SettleAsk] = [
         StateRequest(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
@@ -77,7 +77,7 @@ def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
 
 
 def encode_settle_responses(rows: peer_pb2.SettleTells, responses: Sequence[SettleTell]) -> None:
-    """Add settling responses to a frame."""
+    """Add conflict resolution responses to a frame."""
     for response in responses:
         match response:
             case StateResponse():
@@ -97,7 +97,7 @@ def encode_settle_responses(rows: peer_pb2.SettleTells, responses: Sequence[Sett
 
 
 def decode_settle_responses(rows: peer_pb2.SettleTells) -> list[SettleTell]:
-    """Return the settling responses of a frame."""
+    """Return the conflict resolution responses of a frame."""
     responses: list[SettleTell] = [
         StateResponse(row.id, row.known, row.incarnation, row.same, row.record)
         for row in rows.states

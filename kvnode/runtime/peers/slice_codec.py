@@ -18,10 +18,11 @@ _STATUSES = tuple(Status)
 
 
 def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
-    """Encode a slice request into a row."""
+    """Encode a request for a slice, one replica's share of a scan page, as a protobuf message."""
     span = request.span
     row.id, row.partition, row.start, row.end = request.id, request.partition, span.start, span.end
-    row.limit = 1  # for older nodes, which treat this as a keys request
+    # Older nodes treat this as an anti-entropy key listing, so keep their response small.
+    row.limit = 1
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
     row.slice.limit, row.slice.room = request.limit, request.room
     row.slice.records, row.slice.alone = request.with_records, request.is_alone
@@ -29,7 +30,7 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
 
 
 def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
-    """Decode the slice request in a row."""
+    """Decode a request for a slice, one replica's share of a scan page."""
     fields = row.slice
     span = KeyRange(
         row.start,
@@ -52,7 +53,7 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
 
 
 def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
-    """Encode a slice response into a row."""
+    """Encode a slice, one replica's share of a scan page, as a protobuf message."""
     row.id, row.status, row.place, row.looked = (
         response.id,
         response.status,
@@ -68,7 +69,7 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
 
 
 def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
-    """Decode the slice response in a row.
+    """Decode a slice, one replica's share of a scan page.
 
     Raises:
         ValueError: The columns are inconsistent or hold invalid values.

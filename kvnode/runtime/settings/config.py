@@ -52,7 +52,9 @@ _HEADING = (
     "# Cluster {} as its nodes agreed on it (epoch {}). Nodes read only [limits] and `data` here.\n"
 )
 _HEADING_EPOCH = re.compile(r"^# Cluster .* agreed on it \(epoch (\d{1,20})\)", re.MULTILINE)
-"""Also matches the heading that release 0.2.0 wrote."""
+"""Extracts the epoch from the first comment of a generated cluster.toml, also from release
+0.2.0.
+"""
 
 DEFAULT_KEYSPACE: Final = "default"
 DEFAULT_PORT: Final = 7_001
@@ -78,9 +80,9 @@ class ClusterConfig:
     name: str
     partitions: int
     nodes: tuple[NodeConfig, ...]
-    """In file order, which determines the node numbers."""
+    """The nodes in file order, which determines their numeric ids."""
     keyspaces: tuple[Keyspace, ...]
-    """`default` first, then the others in file order."""
+    """The keyspaces: `default` first, then the others in file order."""
     limits: Limits
     certs: str | None = None
     """The certificate directory, relative to the cluster directory. None disables TLS."""

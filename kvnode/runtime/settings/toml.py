@@ -27,7 +27,7 @@ from kvproto.address import read_address
 REQUIRED: Final = object()
 """Marks a setting that has no default."""
 HTTP_PORT_OFFSET: Final = 1_000
-"""Metrics and health are served at a node's port plus this."""
+"""The offset from a node's main port to its HTTP port, which serves metrics and health checks."""
 PORT_MAX: Final = 65_535 - HTTP_PORT_OFFSET
 TEXT_BYTES_MAX: Final = 4_096
 
@@ -103,11 +103,11 @@ def shown(value: object) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-# --- kinds ----------------------------------------------------------------------------------------
+# --- validators for setting values ----------------------------------------------------------------
 
 
 def whole(low: int, high: int) -> Kind:
-    """Return the kind for integers from `low` to `high`."""
+    """Return a validator for integers from `low` to `high`."""
 
     def allows(value: object) -> bool:
         return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
@@ -116,7 +116,7 @@ def whole(low: int, high: int) -> Kind:
 
 
 def number(low: float, high: float) -> Kind:
-    """Return the kind for finite numbers from `low` to `high`."""
+    """Return a validator for finite numbers from `low` to `high`."""
 
     def allows(value: object) -> bool:
         if isinstance(value, bool) or not isinstance(value, int | float):
@@ -127,7 +127,7 @@ def number(low: float, high: float) -> Kind:
 
 
 def power_of_two(high: int) -> Kind:
-    """Return the kind for powers of two up to `high`."""
+    """Return a validator for powers of two up to `high`."""
     small = whole(1, high)
     return Kind(
         f"a power of two from 1 to {high}",
@@ -136,13 +136,13 @@ def power_of_two(high: int) -> Kind:
 
 
 def one_of(choices: Iterable[str]) -> Kind:
-    """Return the kind for a fixed set of strings."""
+    """Return a validator that accepts only the given strings."""
     listed = tuple(choices)
     return Kind("one of " + ", ".join(f'"{choice}"' for choice in listed), listed.__contains__)
 
 
 def text(bytes_max: int = TEXT_BYTES_MAX) -> Kind:
-    """Return the kind for printable text, which may be empty."""
+    """Return a validator for printable text, which may be empty."""
 
     def allows(value: object) -> bool:
         return isinstance(value, str) and value.isprintable() and len(value.encode()) <= bytes_max
@@ -151,7 +151,7 @@ def text(bytes_max: int = TEXT_BYTES_MAX) -> Kind:
 
 
 def name(bytes_max: int) -> Kind:
-    """Return the kind for non-empty printable text."""
+    """Return a validator for non-empty printable text."""
     printable = text(bytes_max)
     return Kind(
         f"printable text of 1 to {bytes_max} bytes",
