@@ -10,7 +10,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
-    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "bench/README.md")),
+    *sorted(ROOT.glob("*.md")),
+    ROOT / "bench/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 SOURCES = ("kvnode", "client", "proto", "tests", "bench")
