@@ -1,4 +1,4 @@
-"""What a plan says of copies, bytes, time, room and risks."""
+"""Tests for a plan's estimates of moved replicas, bytes, time and disk space, and its warnings."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ GB = 10**9
 
 
 ONE = 81_000_000
-"""Bytes of a copy."""
+"""The size of one partition replica, in bytes."""
 SIX = AddNode("n6", "a:6")
 
 
 def view(topology: Topology, *, free: int = 100 * GB) -> ClusterView:
-    """Return how things stand with a sixth node that waits to join."""
+    """Return a cluster view that includes a sixth node waiting to join."""
     known = seen(topology, copy_bytes=ONE, free_bytes=100 * GB)
     standings = {**known.standings, 6: MemberStatus(0, free_bytes=free)}
     return ClusterView(standings, [*known.up, 6])
 
 
-def test_one_for_one_moves_what_the_old_one_held() -> None:
+def test_swapping_one_node_for_another_moves_only_the_old_nodes_replicas() -> None:
     found = plan(born(), [RemoveNode("n4"), SIX], view(born()))
     assert (found.epoch, found.copies, found.copies_total) == (1, 153, 768)
     assert found.bytes == 153 * ONE  # 12.4 GB
@@ -49,12 +49,12 @@ def test_one_for_one_moves_what_the_old_one_held() -> None:
     assert found.warnings == ("Tolerates 1 node failure during the move",)
 
 
-def test_many_small_records_take_longer_than_their_bytes() -> None:
+def test_time_estimate_accounts_for_many_small_records() -> None:
     known = replace(view(born()), copy_s=5.0)
     assert plan(born(), [RemoveNode("n4"), SIX], known).seconds_idle == 2 + 153 * 5
 
 
-def test_what_does_not_fit_is_refused_with_figures() -> None:
+def test_plan_without_enough_disk_space_is_refused_with_the_sizes() -> None:
     words = (
         "n6 has too little disk space for the 10.4 GB that it would receive: 13.0 "
         "GB free, 14.0 GB needed"
@@ -63,12 +63,12 @@ def test_what_does_not_fit_is_refused_with_figures() -> None:
         plan(born(), [SIX], view(born(), free=13 * GB))
 
 
-def test_keyspaces_move_nothing() -> None:
+def test_creating_a_keyspace_moves_nothing() -> None:
     found = plan(born(), [CreateKeyspace("wide", {"n": 5})], view(born()))
     assert (found.copies, found.bytes, found.warnings) == (0, 0, ())
 
 
-def test_without_changes_it_is_what_is_left_to_move() -> None:
+def test_plan_without_changes_shows_the_remaining_moves() -> None:
     joining = changed(born(), [SIX], b"")
     assert plan(joining, [], seen(joining)).copies == 128
 
@@ -95,7 +95,9 @@ def test_without_changes_it_is_what_is_left_to_move() -> None:
     ],
     ids=["replaced", "lost", "two lost"],
 )
-def test_what_may_fail_meanwhile_is_told(changes: list[Change], words: list[str]) -> None:
+def test_plan_warns_about_failure_tolerance_and_data_loss(
+    changes: list[Change], words: list[str]
+) -> None:
     assert list(plan(born(), changes, view(born())).warnings) == words
 
 
@@ -122,7 +124,7 @@ NEEDS = "Keyspace default will refuse {}, which need {} left: {}add a node with 
         ({"r": 2, "w": 2}, 3, ()),
     ],
 )
-def test_a_recovery_says_which_keyspaces_refuse_then(
+def test_recovery_plan_names_the_keyspaces_that_will_refuse_requests(
     numbers: dict[str, int], lost: int, words: tuple[str, ...]
 ) -> None:
     topology = born(5, Keyspace(name="default", n=3, **numbers))
@@ -132,13 +134,13 @@ def test_a_recovery_says_which_keyspaces_refuse_then(
     assert told == ([NEEDS.format(*words)] if words else [])
 
 
-def test_a_rack_of_its_own_makes_a_node_hold_everything_and_the_plan_says_so() -> None:
+def test_plan_warns_that_a_node_alone_in_its_rack_gets_every_partition() -> None:
     found = plan(born(), [SIX._replace(rack="b")], view(born()))
     assert {each.node: each.copies_after for each in found.nodes}["n6"] == 256
     assert found.warnings[0] == "n6 is alone in rack b, so it gets a replica of every partition"
 
 
-def test_who_does_not_answer_is_named() -> None:
+def test_plan_names_unreachable_nodes() -> None:
     joining = changed(born(), [SIX], b"")
     warnings = plan(joining, [], seen(joining, away=[6, 1])).warnings
     assert warnings == (
@@ -155,7 +157,7 @@ def alter(topology: Topology, name: str = "default", **numbers: int) -> Plan:
     return plan(topology, [AlterKeyspace(name, numbers)], view(topology))
 
 
-def test_more_copies_cost_what_they_take_and_fewer_nothing() -> None:
+def test_raising_n_moves_data_and_lowering_n_moves_none() -> None:
     more = alter(born(), n=4)
     assert (more.copies, more.copies_total, more.bytes) == (256, 1_024, 256 * ONE)
     assert sum(each.copies_after - each.copies_before for each in more.nodes) == 256
@@ -166,7 +168,7 @@ def test_more_copies_cost_what_they_take_and_fewer_nothing() -> None:
     assert alter(born(), r=3, w=1).copies == 0
 
 
-def test_how_much_one_keyspace_of_several_has_nobody_knows() -> None:
+def test_estimates_for_one_of_several_keyspaces_are_marked_as_upper_bounds() -> None:
     two = born(5, Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
     tight = view(two, free=13 * GB)
     found = plan(two, [AlterKeyspace("one", {"n": 3})], tight)
@@ -174,14 +176,14 @@ def test_how_much_one_keyspace_of_several_has_nobody_knows() -> None:
     assert "Sizes and times are upper bounds, because they include all keyspaces" in found.warnings
 
 
-def test_who_has_to_compare_and_is_away_is_named() -> None:
+def test_plan_names_an_unreachable_node_that_blocks_a_replication_change() -> None:
     known = replace(view(born()), up=[1, 2, 3, 4])
     found = plan(born(), [AlterKeyspace("default", {"n": 2})], known)
     told = "n5 is unreachable: keyspace default keeps its n, r and w until it is back"
     assert told in found.warnings
 
 
-def test_who_is_lost_ends_what_waits_for_all() -> None:
+def test_plan_warns_that_removing_a_lost_node_cancels_a_replication_change() -> None:
     filling = changed(born(), [AlterKeyspace("default", {"n": 4})], b"")
     found = plan(filling, [RemoveNode("n5", lost=True)], view(filling))
     assert (

@@ -1,4 +1,4 @@
-"""Rows while the next topology is made: places, and terms."""
+"""Tests for replica positions and ownership terms while the next topology is built."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ def rows(*keyspaces: Keyspace) -> PreferenceLists:
     return PreferenceLists(born(5, *keyspaces, partitions=4), 2)
 
 
-def test_owners_change_places_where_all_keyspaces_have_as_many_copies() -> None:
+def test_replicas_can_be_reordered_if_all_keyspaces_have_the_same_n() -> None:
     assert rows().ordered((5, 1, 2), (2, 1, 3)) == (5, 1, 2)
     assert rows().ordered((5, 1), (2, 1, 3)) == (5, 1, 0)
 
 
-def test_else_newcomers_take_the_places_of_those_who_go() -> None:
-    # The third owner has nothing of the keyspace with one copy: it must not come first.
+def test_with_different_n_new_replicas_take_the_positions_of_departing_ones() -> None:
+    # The third replica has no data of the keyspace with n = 1, so it must not come first.
     assert rows(*TWO).ordered((3, 4, 2), (1, 2, 3)) == (4, 2, 3)
     assert rows(*TWO).is_same((1, 2, 3), (1, 3, 2))
     assert not rows(*TWO).is_same((1, 2, 3), (2, 1, 3))
     assert rows().is_same((1, 2, 3), (2, 1, 3))
 
 
-def test_a_partition_that_fills_ends_with_its_new_row_and_then_that_is_read() -> None:
+def test_reads_switch_to_the_target_replicas_at_handover() -> None:
     some = rows()
     before = some.read[2]
     some.fill(2, (1, 2, 4))
@@ -42,7 +42,7 @@ def of(topology: Topology, *rows: tuple[int, ...], epoch: int) -> tuple[OwnerTer
     return terms_after(topology, topology.terms, rows, {}, epoch)
 
 
-def test_a_term_begins_with_who_becomes_a_holder_and_ends_with_who_is_one_no_more() -> None:
+def test_term_starts_when_a_node_becomes_a_replica_and_ends_when_it_stops() -> None:
     first = replace(born(5, partitions=2), owner_numbers=((1, 2, 3), (2, 3, 4)))
     second = replace(first, terms=of(first, (1, 2, 5), (4, 3, 2), epoch=7))
     assert second.terms == (OwnerTerm(0, 5, 7),)

@@ -1,4 +1,4 @@
-"""Which rows are aimed at: the figures of changes, and what becomes of what moves already."""
+"""Tests for target preference lists: how much a change moves, and its effect on running moves."""
 
 from __future__ import annotations
 
@@ -42,20 +42,22 @@ def add(number: int) -> AddNode:
     ],
     ids=["5-6", "6-5", "5-8", "5-4", "replaced", "one for one", "lost", "weighed"],
 )
-def test_little_moves(nodes: int, changes: list[Change], copies_moved: int) -> None:
-    # Of 768 copies; the least possible but for the last, which is 102.
+def test_membership_change_moves_few_replicas(
+    nodes: int, changes: list[Change], copies_moved: int
+) -> None:
+    # Out of 768 replicas. Each count is the minimum, except the last, whose minimum is 102.
     before = born(nodes)
     assert moved(before, settled(before, *changes)) == copies_moved
 
 
-def test_a_new_node_takes_the_old_ones_place_in_each_row_and_nothing_else_moves() -> None:
+def test_replacement_takes_the_old_nodes_positions_and_nothing_else_moves() -> None:
     before = born()
     after = settled(before, ReplaceNode("n2", "n6", "a:6"))
     renamed = [tuple(6 if n == 2 else n for n in row) for row in before.owner_numbers]
     assert list(after.owner_numbers) == renamed
 
 
-def test_what_changes_no_share_aims_at_nothing_new() -> None:
+def test_change_that_affects_no_share_keeps_the_targets() -> None:
     before = changed(born(), [add(6)], b"")
     membership = MembershipEditor(before)
     membership.make(SetNode("n6", address="b:6"))
@@ -66,7 +68,7 @@ def test_a_drained_member_owns_nothing_and_stays() -> None:
     assert copies(settled(born(), SetNode("n3", weight=0))) == [192, 192, 0, 192, 192]
 
 
-def test_with_several_n_newcomers_have_a_fair_part_of_the_smaller_keyspaces_too() -> None:
+def test_new_node_gets_a_fair_share_of_keyspaces_with_a_lower_n() -> None:
     one = Keyspace(name="one", n=1, r=1, w=1)
     after = settled(born(5, Keyspace(name="default"), one), add(6))
     assert copies(after) == [128] * 6
@@ -74,17 +76,17 @@ def test_with_several_n_newcomers_have_a_fair_part_of_the_smaller_keyspaces_too(
     assert max(first.values()) <= 1.3 * 256 / 6
 
 
-# --- what moves already ---------------------------------------------------------------------------
+# ---- transfers in progress -----------------------------------------------------------------------
 
 
 def moving(*, row: tuple[int, ...], stage: TransferStage) -> Topology:
-    """Return a cluster in which partition 0, of 1, 2 and 3, has another row."""
+    """Return a cluster in which partition 0, on nodes 1, 2 and 3, is in a transfer with `row`."""
     still = born(6, partitions=64)
     rows = ((1, 2, 3), *still.owner_numbers[1:])
     return replace(still, epoch=8, owner_numbers=rows, transfers=(Transfer(0, row, stage, 8),))
 
 
-def test_what_fills_goes_on_if_its_newcomers_are_wanted_still() -> None:
+def test_transfer_continues_if_its_pending_replica_is_still_a_target() -> None:
     filling = changed(born(5), [add(6)], b"")
     filling = due(filling, seen(filling)) or filling
     assert len(filling.transfers) == 128
@@ -92,21 +94,21 @@ def test_what_fills_goes_on_if_its_newcomers_are_wanted_still() -> None:
     kept = [transfer.partition for transfer in after.transfers]
     assert len(kept) >= 105
     assert all(each in filling.transfers for each in after.transfers)
-    # What n6 would have had to give to n7 goes back, and to n7 then.
+    # Transfers that n6 would have had to pass on to n7 are cancelled and go to n7 directly.
     others = {each.partition for each in filling.transfers} - {*kept}
     goals = {goal.partition: goal.row for goal in after.goals}
     assert all(7 in goals[partition] and 6 not in goals[partition] for partition in others)
     assert moved(born(5), settled(after)) <= 1.1 * 220
 
 
-def test_what_fills_somebody_who_is_to_leave_goes_back() -> None:
+def test_transfer_to_a_node_being_removed_is_cancelled() -> None:
     filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
     after = changed(filling, [RemoveNode("n6")], b"")
     assert after.transfer(0) is None
     assert (0, 6) not in {(term.partition, term.owner) for term in after.terms}
 
 
-def test_what_is_handed_over_goes_on() -> None:
+def test_handover_continues_when_one_of_its_replicas_is_removed() -> None:
     after = changed(
         moving(row=(1, 2, 6), stage=TransferStage.HANDING_OVER), [RemoveNode("n3")], b""
     )
@@ -114,10 +116,10 @@ def test_what_is_handed_over_goes_on() -> None:
     assert any(goal.partition == 0 and 3 not in goal.row for goal in after.goals)
 
 
-# --- lost copies ----------------------------------------------------------------------------------
+# ---- lost replicas -------------------------------------------------------------------------------
 
 
-def test_others_take_the_places_of_a_lost_one_at_once_and_are_in_doubt() -> None:
+def test_lost_nodes_positions_go_immediately_to_pending_replicas() -> None:
     before = born()
     after = changed(before, [RemoveNode("n2", lost=True)], b"")
     for partition, row in enumerate(before.owner_numbers):
@@ -131,7 +133,7 @@ def test_others_take_the_places_of_a_lost_one_at_once_and_are_in_doubt() -> None
         assert after.newcomers(partition) == (heir,)
 
 
-def test_who_fills_a_partition_begins_anew_where_it_takes_a_lost_ones_place() -> None:
+def test_pending_replica_starts_a_new_term_when_it_replaces_a_lost_one() -> None:
     filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
     filling = replace(filling, goals=(TargetReplicas(0, (1, 2, 6)),))
     after = changed(filling, [ReplaceNode("n3", "n7", "a:7", lost=True)], b"")
@@ -140,7 +142,7 @@ def test_who_fills_a_partition_begins_anew_where_it_takes_a_lost_ones_place() ->
     assert after.newcomers(0) == (heir,)
 
 
-def test_what_only_lost_ones_may_have_held_must_be_given_up_by_name() -> None:
+def test_removing_lost_nodes_that_may_have_held_the_only_copies_needs_accept_loss() -> None:
     both = [RemoveNode("n1", lost=True), RemoveNode("n2", lost=True)]
     with pytest.raises(
         InvalidChange, match=r"^n1 and n2 may have held the only copies of some writes"
@@ -150,14 +152,14 @@ def test_what_only_lost_ones_may_have_held_must_be_given_up_by_name() -> None:
     with pytest.raises(
         InvalidChange, match=r"in partitions \d+, .* and [\d,]+ more: .* --accept-loss"
     ):
-        changed(first, both[1:], b"")  # whoever took the first one's places is in doubt
+        changed(first, both[1:], b"")  # The replacements of the first node are still unproven.
     healed = settled(first)
     assert "n2" not in {member.id for member in changed(healed, both[1:], b"").members}
     accepted = changed(born(), [both[0], both[1]._replace(accepts_loss=True)], b"")
     assert copies(settled(accepted)) == [256, 256, 256]
 
 
-def test_with_too_few_nodes_left_places_stay_open_until_others_come() -> None:
+def test_positions_stay_empty_until_enough_nodes_are_added() -> None:
     alone = changed(born(), [Recover(("n1", "n2", "n3"))], b"")
     assert {frozenset(alone.row(partition, 3)) for partition in range(256)} == {frozenset({4, 5})}
     assert all(row[0] != 0 for row in alone.owner_numbers)

@@ -1,4 +1,4 @@
-"""The topology value: look-ups, preference lists, and the next epoch."""
+"""Tests for Topology: look-ups, preference lists and the next epoch."""
 
 from __future__ import annotations
 
@@ -49,20 +49,20 @@ def test_a_new_cluster_begins_with_epoch_one_and_every_partition_owned() -> None
     assert all(len(born.owners(partition, 3)) == 3 for partition in range(64))
 
 
-def test_a_smaller_keyspace_has_the_first_of_the_larger_ones_owners() -> None:
+def test_keyspace_with_a_lower_n_uses_a_prefix_of_the_replicas() -> None:
     born = topology()
     assert all(born.owners(p, 2) == born.owners(p, 3)[:2] for p in range(64))
     assert born.owners(0, 1) == born.owners(0, 3)[:1]
 
 
-def test_owners_are_the_same_object_each_time() -> None:
+def test_replica_and_preference_lists_are_cached() -> None:
     born = topology()
     assert born.owners(9, 3) is born.owners(9, 3)
     assert born.owners(9, 2) is born.owners(9, 2)
     assert born.preference(9) is born.preference(9)
 
 
-def test_a_preference_list_names_every_member_once_and_the_owners_first() -> None:
+def test_preference_list_has_every_member_once_with_the_replicas_first() -> None:
     born = topology(7)
     for partition in range(64):
         listed = born.preference(partition)
@@ -70,14 +70,14 @@ def test_a_preference_list_names_every_member_once_and_the_owners_first() -> Non
         assert sorted(m.number for m in listed) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_stand_ins_come_in_the_order_of_the_rings_next_partitions() -> None:
+def test_fallbacks_come_in_the_order_of_the_next_partitions_on_the_ring() -> None:
     born = topology(4)
     first = born.preference(63)
     following = next(m for m in born.owners(0, 3) if m not in first[:3])
     assert first[3] == following
 
 
-def test_a_member_that_owns_nothing_is_still_a_stand_in() -> None:
+def test_member_without_partitions_is_still_a_fallback() -> None:
     light = [*members(4), member(5, weight=0.001)]
     born = Topology.at_birth(
         cluster_id=b"c" * 16, name="t", partitions=4, members=light, keyspaces=[Keyspace(name="d")]
@@ -86,7 +86,7 @@ def test_a_member_that_owns_nothing_is_still_a_stand_in() -> None:
     assert born.preference(0)[-1].number == 5
 
 
-def test_who_leaves_stands_in_for_nobody_and_a_newcomer_has_no_vote() -> None:
+def test_leaving_member_is_no_fallback_and_joining_member_has_no_vote() -> None:
     born = topology(6)
     states = {5: MemberState.JOINING, 6: MemberState.LEAVING}
     after = replace(
@@ -100,7 +100,7 @@ def test_who_leaves_stands_in_for_nobody_and_a_newcomer_has_no_vote() -> None:
     assert [m.number for m in after.voters] == [1, 2, 3, 4, 6]
 
 
-def test_all_who_must_hold_a_moving_partition_are_named_once_the_read_row_first() -> None:
+def test_holders_lists_current_then_pending_replicas_without_duplicates() -> None:
     born = replace(topology(), owner_numbers=((1, 2, 3),) * 64)
     moving = replace(born, transfers=(Transfer(7, (4, 2, 1), TransferStage.FILLING, 2),))
     assert (moving.row(7, 3), moving.holders(7, 3)) == ((1, 2, 3), (1, 2, 3, 4))
@@ -109,7 +109,7 @@ def test_all_who_must_hold_a_moving_partition_are_named_once_the_read_row_first(
     assert 7 in moving.partitions_of(4)
 
 
-def test_where_a_copy_was_lost_and_nobody_takes_its_place_a_row_is_shorter() -> None:
+def test_unreplaced_lost_replica_shortens_the_replica_list() -> None:
     short = replace(topology(), owner_numbers=((1, 0, 3),) * 64)
     assert [m.number for m in short.owners(0, 3)] == [1, 3]
     assert (short.row(0, 2), short.holders(0, 3)) == ((1,), (1, 3))
@@ -120,7 +120,7 @@ def test_a_preference_list_is_bounded_in_a_large_cluster() -> None:
     assert len(topology(100, partitions=256).preference(17)) == PREFERENCE_MAX
 
 
-def test_stand_ins_for_one_node_are_many() -> None:
+def test_fallbacks_for_one_node_are_spread_over_many_members() -> None:
     born = topology(20, partitions=256)
     stand_ins = {born.preference(p)[3].number for p in born.partitions_of(1)}
     assert len(stand_ins) >= 10
@@ -137,7 +137,7 @@ def test_look_ups_find_members_and_keyspaces_or_none() -> None:
     assert born.keyspace("nope") is None
 
 
-def test_the_partitions_of_a_member_are_those_whose_owners_name_it() -> None:
+def test_partitions_of_returns_the_partitions_that_a_member_replicates() -> None:
     born = topology()
     mine = born.partitions_of(2)
     assert mine == tuple(p for p in range(64) if 2 in born.owner_numbers[p])
@@ -149,7 +149,7 @@ def test_partition_bits_are_the_logarithm_of_the_partitions() -> None:
     assert topology(partitions=1).partition_bits == 0
 
 
-def test_two_topologies_with_the_same_data_are_equal_whatever_was_looked_up() -> None:
+def test_equality_ignores_cached_look_ups() -> None:
     one, other = topology(), topology()
     one.preference(3)
     assert one == other
@@ -160,7 +160,7 @@ def test_a_topology_cannot_be_changed() -> None:
         topology().epoch = 2  # type: ignore[misc]
 
 
-def test_a_newcomer_raises_the_epoch_and_takes_its_share() -> None:
+def test_new_member_raises_the_epoch_and_takes_its_share() -> None:
     born = topology(4)
     grown = born.with_members([*born.members, member(5)])
     assert grown.epoch == born.epoch + 1
@@ -226,7 +226,7 @@ def test_a_broken_invariant_is_noticed_when_the_value_is_made(broken: dict[str, 
 
 
 @pytest.mark.parametrize("broken", [{"r": 4}, {"w": 0}, {"r": 0}, {"w": 4}, {"ttl_s": 0}])
-def test_a_keyspace_whose_quorums_cannot_be_met_is_a_bug(broken: dict[str, int]) -> None:
+def test_keyspace_with_invalid_settings_fails_an_assertion(broken: dict[str, int]) -> None:
     with pytest.raises(AssertionError):
         replace(Keyspace(name="x"), **broken)  # type: ignore[arg-type]
 
@@ -241,7 +241,7 @@ def test_a_keyspace_whose_quorums_cannot_be_met_is_a_bug(broken: dict[str, int])
         ((4, 2, 3), (1, 2, 3), TransferStage.HANDING_OVER, {}),
     ],
 )
-def test_each_newcomer_has_a_predecessor_of_its_own_while_it_fills(read, filled, stage, wanted):
+def test_each_pending_replica_has_its_own_predecessor_while_streaming(read, filled, stage, wanted):
     moving = replace(
         topology(partitions=1), owner_numbers=(read,), transfers=(Transfer(0, filled, stage, 2),)
     )

@@ -1,4 +1,4 @@
-"""Plain data: who votes, stays and owns, by what a member's state says."""
+"""Tests for the derived properties of the Member and Keyspace data types."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from kvnode.core.ring.types import (
         (MemberState.WITHDRAWING, 1.0, (False, False, False)),
     ],
 )
-def test_a_members_state_says_whether_it_votes_stays_and_owns(
+def test_member_state_determines_whether_it_votes_stays_and_owns_partitions(
     state: MemberState, weight: float, said: tuple[bool, bool, bool]
 ) -> None:
     member = Member(id=NodeId("n1"), number=1, address="a:1", weight=weight, state=state)
     assert (member.votes, member.stays, member.owns) == said
 
 
-def test_whoever_owns_a_keyspace_by_either_n_holds_its_records() -> None:
+def test_keyspace_uses_the_greater_n_during_a_replication_change() -> None:
     assert Keyspace(name="a").copies == 3
     for n, copies in ((1, 3), (5, 5)):
         other = ReplicationSettings(n, 1, 1)

@@ -1,4 +1,4 @@
-"""Who may use a cluster: rights, and how users change."""
+"""Tests for user permissions, and for creating, altering and removing users."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def user(*rights: Right) -> User:
     return User(name="ada", rights=rights)
 
 
-def test_a_right_holds_where_it_was_given_and_nowhere_else():
+def test_permission_applies_only_to_its_role_keyspace_and_prefix():
     ada = user(Right(READ, "carts", b"cart:"))
     assert ada.may(READ, "carts", b"cart:7")
     assert ada.may(READ, "carts", b"cart:")
@@ -33,13 +33,13 @@ def test_a_right_holds_where_it_was_given_and_nowhere_else():
         assert not ada.may(role, keyspace, prefix)
 
 
-def test_one_for_all_keyspaces_counts_for_those_to_come():
+def test_permission_for_all_keyspaces_includes_future_ones():
     assert user(Right(WRITE)).may(WRITE, "any", b"k")
     assert user(Right(WRITE)).may(WRITE)
     assert not user(Right(WRITE, "carts")).may(WRITE)
 
 
-def test_who_administers_a_place_may_read_and_write_there():
+def test_keyspace_admin_may_read_and_write_that_keyspace():
     ada = user(Right(ADMIN, "carts"))
     assert ada.may(READ, "carts", b"k")
     assert ada.may(WRITE, "carts")
@@ -55,7 +55,7 @@ def test_a_prefix_right_does_not_cover_parts_by_their_own_keys():
     assert not reader.may_somewhere(Role.WRITE, "carts")
 
 
-def test_users_come_change_and_go():
+def test_users_can_be_created_altered_and_removed():
     users = with_user((), CreateUser("ada", "hash", (Right(READ),)), 7)
     assert users == (User(name="ada", password="hash", rights=(Right(READ),), since=7),)
     users = with_user(users, AlterUser("ada", None, (Right(WRITE),)), 8)
@@ -65,13 +65,13 @@ def test_users_come_change_and_go():
     assert with_user(users, RemoveUser("ada"), 10) == ()
 
 
-def test_a_name_that_is_given_away_again_is_another_user():
+def test_user_recreated_with_the_same_name_is_a_different_user():
     first = with_user((), CreateUser("ada", "", ()), 7)
     again = with_user(with_user(first, RemoveUser("ada"), 8), CreateUser("ada", "", ()), 9)
     assert again != first
 
 
-def test_the_administrator_is_there_from_the_start_and_stays():
+def test_built_in_admin_exists_and_cannot_be_removed():
     assert everybody(())["admin"] is ADMINISTRATOR
     with pytest.raises(InvalidChange, match="cannot be removed"):
         with_user((), RemoveUser("admin"), 2)
@@ -79,7 +79,7 @@ def test_the_administrator_is_there_from_the_start_and_stays():
         with_user((), CreateUser("admin", "", ()), 2)
 
 
-def test_somebody_always_administers_the_cluster():
+def test_last_administrator_cannot_be_removed_or_demoted():
     with pytest.raises(InvalidChange, match="no user would be left to administer"):
         with_user((), AlterUser("admin", None, ()), 2)
     users = with_user((), CreateUser("ada", "", (Right(ADMIN),)), 2)
@@ -101,18 +101,18 @@ def test_somebody_always_administers_the_cluster():
         (AlterUser("bob", None, None), "does not exist"),
     ],
 )
-def test_what_cannot_be_is_refused_in_words(change, why):
+def test_invalid_user_change_is_refused_with_a_reason(change, why):
     with pytest.raises(InvalidChange, match=why):
         with_user((), change, 2)
 
 
-def test_there_are_not_more_than_all_nodes_can_keep():
+def test_number_of_users_is_limited():
     users = tuple(User(name=f"u{number}") for number in range(USERS_MAX - 1))
     with pytest.raises(InvalidChange, match="at most 1,000 users"):
         with_user(users, CreateUser("ada", "", ()), 2)
 
 
-def test_a_topology_changes_its_users_and_nothing_else():
+def test_user_change_affects_only_the_users_of_the_topology():
     before = born()
     after = changed(before, (CreateUser("ada", "", (Right(READ),)),), bytes(16))
     assert after.epoch == before.epoch + 1
