@@ -1,4 +1,4 @@
-"""Pages of listings: what r owners hold is told, once; who is missing is replaced, or named."""
+"""Tests that a scan returns each key on r replicas once, and replaces or names missing nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEYS = [encode_key("default", b"%d" % number) for number in range(300)]
 
 
 def cores(count: int = 3) -> Cores:
-    """Return a cluster in which every owner holds all keys."""
+    """Return a cluster in which every replica has all its keys."""
     made = Cores(topology(count))
     for key in KEYS:
         made.store(key, record(version("a1", key=key)))
@@ -36,7 +36,7 @@ def names(listed: list[ListedKey]) -> list[bytes]:
 
 
 def reads(cluster: Cores) -> list[StorageKey]:
-    """Return the keys that were read one by one."""
+    """Return the keys that needed an individual quorum read."""
     return [message.key for _, _, message in cluster.sent if isinstance(message, ReplicaRead)]
 
 
@@ -47,7 +47,7 @@ def failure(cluster: Cores) -> Failure:
 
 
 @pytest.mark.parametrize("limit", [1, 7, 4_096])
-def test_every_key_is_told_once_in_the_order_of_the_store(limit: int) -> None:
+def test_scan_returns_every_key_once_in_storage_order(limit: int) -> None:
     cluster = cores()
     assert [row.key for row in cluster.listed(EVERY, limit=limit)] == sorted(KEYS)
     assert reads(cluster) == []
@@ -71,10 +71,10 @@ def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]
 
 @pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS, ScanDetail.RECORDS])
 @pytest.mark.parametrize("is_old", [False, True])
-def test_one_owner_tells_what_others_confirm(
+def test_one_replica_sends_the_data_and_the_others_confirm_it(
     what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if is_old:  # it tells all columns, whatever it is asked for
+    if is_old:  # An old node always sends the full response.
         monkeypatch.setattr("kvnode.core.scan.slices._brief", lambda told: told)
     cluster = cores()
     listed = cluster.listed(EVERY, what=what)
@@ -85,14 +85,14 @@ def test_one_owner_tells_what_others_confirm(
     assert reads(cluster) == []
 
 
-def test_contexts_are_told_to_who_wants_them() -> None:
+def test_scan_returns_contexts_only_on_request() -> None:
     cluster = cores()
     for is_bare in (False, True):
         items = cluster.listed(EVERY, what=ScanDetail.ITEMS, is_bare=is_bare)
         assert {bool(row.context) for row in items} == {not is_bare}
 
 
-def test_what_is_told_twice_by_one_owner_is_no_word_of_another() -> None:
+def test_duplicate_response_does_not_count_for_another_replica() -> None:
     cluster = cores()
     cluster.store(KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
     cluster.is_doubling = True
@@ -101,7 +101,7 @@ def test_what_is_told_twice_by_one_owner_is_no_word_of_another() -> None:
 
 
 @pytest.mark.parametrize("holders", [(1, 2), (1, 3), (2, 3)])
-def test_what_w_owners_hold_is_told_whoever_is_asked(holders: tuple[int, int]) -> None:
+def test_key_on_w_replicas_is_returned_through_any_coordinator(holders: tuple[int, int]) -> None:
     cluster = Cores(topology())
     for number, key in enumerate(KEYS[:5], 1):
         cluster.store(key, record(version(f"a{number}", key=key)), *holders)
@@ -109,7 +109,7 @@ def test_what_w_owners_hold_is_told_whoever_is_asked(holders: tuple[int, int]) -
         assert len(cluster.listed(EVERY, at=node)) == 5
 
 
-def test_a_key_on_which_owners_differ_is_told_as_a_get_would() -> None:
+def test_key_on_which_replicas_differ_is_resolved_as_by_a_get() -> None:
     cluster = Cores(topology())
     old, gone, new = KEYS[:3]
     cluster.store(old, record(version("a1", key=old)), 1)
@@ -134,7 +134,7 @@ def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
     assert row.confidence == 4
 
 
-def test_deleted_and_expired_keys_are_not_told() -> None:
+def test_scan_omits_deleted_and_expired_keys() -> None:
     cluster = Cores(topology())
     cluster.store(KEYS[0], record(tombstone("a1", key=KEYS[0])))
     cluster.store(KEYS[1], record(version("a1", key=KEYS[1], expires_ms=5)))
@@ -143,7 +143,7 @@ def test_deleted_and_expired_keys_are_not_told() -> None:
     assert reads(cluster) == []
 
 
-def test_plain_keys_tell_of_no_collections_and_fill_no_page() -> None:
+def test_scan_of_collections_omits_plain_keys() -> None:
     cluster = cores()
     cluster.store(KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
     entry = encode_key("default", b"room", b"entry")
@@ -154,13 +154,13 @@ def test_plain_keys_tell_of_no_collections_and_fill_no_page() -> None:
     assert reads(cluster) == []
 
 
-def test_a_count_tells_no_keys() -> None:
+def test_count_returns_no_keys() -> None:
     cluster = cores()
     cluster.page(EVERY, what=ScanDetail.COUNT)
     assert cluster.answers == [ListResult(7, (), 300, b"")]
 
 
-def test_others_are_asked_in_the_place_of_who_is_gone_or_silent() -> None:
+def test_scan_uses_other_replicas_for_a_down_or_suspect_one() -> None:
     cluster = cores(5)
     cluster.deaf.add(3)
     cluster.page(EVERY)
@@ -174,7 +174,7 @@ def test_others_are_asked_in_the_place_of_who_is_gone_or_silent() -> None:
     assert len(cluster.listed(EVERY)) == 300
 
 
-def test_no_key_is_read_because_who_was_to_tell_the_records_is_silent() -> None:
+def test_suspect_data_replica_does_not_cause_individual_reads() -> None:
     cluster = cores(5)
     cluster.deaf.add(3)
     cluster.page(EVERY, what=ScanDetail.ITEMS)
@@ -186,7 +186,7 @@ def test_no_key_is_read_because_who_was_to_tell_the_records_is_silent() -> None:
     assert reads(cluster) == []
 
 
-def test_what_can_be_told_is_and_then_who_is_missing() -> None:
+def test_scan_returns_available_keys_then_fails_naming_the_missing_nodes() -> None:
     cluster = cores(5)
     cluster.lose(4, 5)
     cluster.page(EVERY)
@@ -200,7 +200,7 @@ def test_what_can_be_told_is_and_then_who_is_missing() -> None:
     assert {reply.node for reply in found.replies} >= {4, 5}
 
 
-def test_an_owner_in_doubt_does_not_count() -> None:
+def test_unproven_replica_does_not_count_towards_r() -> None:
     cluster = cores()
     cluster.nodes[2].replica.proving.doubt(range(16))  # type: ignore[arg-type]
     assert len(cluster.listed(EVERY)) == 300
@@ -209,7 +209,7 @@ def test_an_owner_in_doubt_does_not_count() -> None:
     assert {"unproven", "listed"} == {reply.answer for reply in failure(cluster).replies}
 
 
-def test_an_older_node_is_told_by_its_answer_and_named() -> None:
+def test_node_of_an_older_version_is_recognised_by_its_response_and_reported() -> None:
     cluster = cores()
     cluster.deaf |= {2, 3}
     cluster.page(EVERY)
@@ -257,7 +257,7 @@ def test_entries_come_in_order_from_either_end() -> None:
     assert sorted(names(cluster.listed(EVERY))) == [b"roo", b"room", b"rooms"]
 
 
-def test_records_are_told_as_the_join_of_what_owners_hold() -> None:
+def test_record_scan_returns_the_merge_of_the_replicas() -> None:
     cluster = Cores(topology())
     key, gone = KEYS[:2]
     cluster.store(key, record(version("a1", key=key), votes=((1, "a1"),)), 1)
@@ -272,9 +272,9 @@ def test_records_are_told_as_the_join_of_what_owners_hold() -> None:
     assert len(records[key].votes) == 2
 
 
-def test_a_damaged_record_is_told_by_another_owner() -> None:
+def test_damaged_record_is_returned_from_another_replica() -> None:
     cluster = cores()
-    for key in KEYS:  # its value, that is: of what else differs an owner tells another state
+    for key in KEYS:  # Damage only the value: damage elsewhere would change the fingerprint.
         data = encode(key, record(version("a1", key=key)))
         cluster.stores[1].apply([(Family.RECORDS, key, data[:-1] + b"?")])
     span = keys_of(DEFAULT, is_plain=False)
@@ -283,7 +283,7 @@ def test_a_damaged_record_is_told_by_another_owner() -> None:
     assert len(found) == 300
 
 
-def test_hardly_more_is_read_than_is_told() -> None:
+def test_scan_reads_little_more_than_it_returns() -> None:
     cluster = Cores(topology())
     for number in range(6_000):
         key = encode_key("default", b"%d" % number)
@@ -295,7 +295,7 @@ def test_hardly_more_is_read_than_is_told() -> None:
     assert 12_000 <= looked < 13_500
 
 
-def test_a_page_goes_on_by_the_topology_in_force_and_ends_with_its_keyspace() -> None:
+def test_page_follows_a_topology_change_and_fails_if_its_keyspace_is_dropped() -> None:
     cluster = cores()
     cluster.deaf.add(2)
     cluster.page(EVERY, r=3)
@@ -324,7 +324,7 @@ def test_a_page_is_answered_before_its_deadline() -> None:
     assert failure(cluster).code is ErrorCode.TIMEOUT
 
 
-def test_too_many_pages_at_a_time_are_to_come_again() -> None:
+def test_too_many_concurrent_pages_are_refused_with_a_retry_delay() -> None:
     cluster = cores()
     cluster.deaf |= {2, 3}
     for _ in range(PAGES_MAX):
@@ -334,7 +334,7 @@ def test_too_many_pages_at_a_time_are_to_come_again() -> None:
     assert failure(cluster).retry_after_ms > 0
 
 
-def test_long_listings_rest_while_clients_are_served_and_short_ranges_do_not() -> None:
+def test_under_client_load_long_scans_are_throttled_but_short_ranges_are_not() -> None:
     cluster = cores()
     key = KEYS[0]
     owners = cluster.topology.row(partition_of_key(key, 4), 3)
@@ -352,7 +352,7 @@ def test_long_listings_rest_while_clients_are_served_and_short_ranges_do_not() -
     cluster.page(entries_of(DEFAULT, b"room"), at=asker, limit=50)
     assert cluster.answers == [ListResult(7, (), 0, b"")]
     cluster.answers.clear()
-    cluster.page(EVERY, at=asker)  # in line behind the first
+    cluster.page(EVERY, at=asker)  # queued behind the first
     wake = cluster.nodes[asker].pages.next_wake()
     assert wake is not None
     assert wake > cluster.now
@@ -361,7 +361,7 @@ def test_long_listings_rest_while_clients_are_served_and_short_ranges_do_not() -
     assert len(cluster.answers) == 2
 
 
-def test_a_page_rests_before_it_is_told_wherever_the_next_is_asked_for() -> None:
+def test_throttle_pause_comes_before_the_page_is_returned() -> None:
     cluster = Cores(topology())
     for number in range(SLICE_BUSY + 50):
         key = encode_key("default", b"room", b"%03d" % number)
@@ -378,7 +378,7 @@ def test_a_page_rests_before_it_is_told_wherever_the_next_is_asked_for() -> None
     assert len(page.listed) == SLICE_BUSY
 
 
-def test_while_clients_are_served_less_is_asked_for_at_a_time() -> None:
+def test_under_client_load_slices_are_smaller() -> None:
     def most(cluster: Cores) -> int:
         cluster.page(EVERY)
         asks = [ask for _, _, ask in cluster.sent if isinstance(ask, SliceRequest)]

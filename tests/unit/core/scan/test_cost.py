@@ -1,4 +1,4 @@
-"""The cost of a listing follows the work that it asks for, counted in requests and records."""
+"""Tests that a scan's cost, in requests and records read, is proportional to its result."""
 
 from __future__ import annotations
 

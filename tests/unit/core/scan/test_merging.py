@@ -1,4 +1,4 @@
-"""What several slices come to: nothing that one owner holds alive is missed, in any order."""
+"""Tests that merging the slices of several replicas misses no live key, in any order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NOW_MS = 1_000
 KEYS = [StorageKey(b"token678default\x00\x01%d\x00\x01" % number) for number in range(6)]
 
 States = dict[int, tuple[int, int]]
-"""By number of a key: its fingerprint and until when there is a value."""
+"""For each key number, the record's fingerprint and the time until which it has a value."""
 
 
 def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -> SliceResponse:
@@ -32,7 +32,7 @@ def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -
     )  # fmt: skip
 
 
-def test_agreement_needs_no_read_and_difference_does() -> None:
+def test_key_needs_a_quorum_read_only_if_replicas_differ_or_it_is_undecided() -> None:
     one = {0: (7, FOREVER), 1: (8, FOREVER), 2: (9, UNDECIDED), 3: (1, DELETED), 4: (1, NOW_MS)}
     assert merge([tell(one), tell(one)], now_ms=NOW_MS).keys == {
         KEYS[0]: True, KEYS[1]: True, KEYS[2]: False,
@@ -51,7 +51,7 @@ _slices = st.lists(st.tuples(_states, st.none() | st.integers(0, 5)), min_size=1
 
 
 @given(_slices, st.booleans())
-def test_what_any_owner_holds_alive_is_told_or_lies_behind_the_place(
+def test_key_live_on_any_replica_is_returned_or_lies_beyond_the_cursor(
     slices: list[tuple[States, int | None]], is_reverse: bool
 ) -> None:
     tells = [tell(states, upto=upto, is_reverse=is_reverse) for states, upto in slices]
@@ -66,7 +66,7 @@ def test_what_any_owner_holds_alive_is_told_or_lies_behind_the_place(
     assert merge(tells[::-1], now_ms=NOW_MS, is_reverse=is_reverse) == found
 
 
-def test_records_that_differ_are_joined_and_damage_is_no_record() -> None:
+def test_differing_records_are_merged_and_damaged_ones_are_never_returned() -> None:
     key = encode_key("default", b"k")
     one, other = (encode(key, record(version(name, key=key))) for name in ("a1", "b1"))
 

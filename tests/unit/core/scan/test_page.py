@@ -1,4 +1,4 @@
-"""A page's own bounds: how much it asks for at a time, and where it ends."""
+"""Tests for how much a scan page requests at a time, and where it ends."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def take(
     place: bytes = b"",
     why: Failure | None = None,
 ) -> None:
-    """Have each part of the next step tell these rows."""
+    """Run the next step, in which every part returns these rows."""
     made.parts = [PagePart(partition, span, (1, 2, 3)) for partition, span in made.next_parts(BITS)]
     for part in made.parts:
         tell = SliceResponse(1, Status.DONE, (), (), (), (), b"", looked)
@@ -43,7 +43,7 @@ def rows(count: int, *, size: int = 0) -> list[ListedKey]:
     return [ListedKey(key, bytes(size)) for key in keys]
 
 
-def test_where_partitions_hold_little_many_are_asked_for_at_a_time() -> None:
+def test_sparse_partitions_are_scanned_many_at_a_time() -> None:
     made, widths = page(), []
     while not made.is_over(NOW):
         widths.append(made.width)
@@ -52,7 +52,7 @@ def test_where_partitions_hold_little_many_are_asked_for_at_a_time() -> None:
     assert made.result().place == b""
 
 
-def test_what_is_asked_for_at_a_time_follows_what_partitions_hold() -> None:
+def test_scan_width_adapts_to_the_size_of_the_partitions() -> None:
     made = page()
     take(made, looked=SLICE_KEYS // 8)
     assert made.width == 4
@@ -79,7 +79,7 @@ def test_a_page_ends_once_it_holds_enough_bytes() -> None:
     assert made.result().total == 2
 
 
-def test_a_page_ends_after_a_while_however_little_it_has() -> None:
+def test_page_ends_at_its_time_limit_even_if_it_is_empty() -> None:
     made = page()
     take(made)
     assert not made.is_over(NOW)
@@ -87,14 +87,14 @@ def test_a_page_ends_after_a_while_however_little_it_has() -> None:
     assert made.result().place
 
 
-def test_a_count_goes_on_past_any_limit() -> None:
+def test_count_ignores_the_page_limit() -> None:
     made = page(what=ScanDetail.COUNT, limit=1)
     take(made, *rows(9))
     assert not made.is_over(NOW)
     assert made.count == 9
 
 
-def test_a_failure_ends_a_page_before_what_failed() -> None:
+def test_failure_ends_the_page_before_the_failed_key() -> None:
     made, some = page(), rows(3)
     made.parts = [part] = [PagePart(p, span, (1, 2)) for p, span in made.next_parts(BITS)]
     part.told = {1: SliceResponse(1, Status.DONE, (), (), (), (), b"")}
@@ -109,7 +109,7 @@ def test_a_failure_ends_a_page_before_what_failed() -> None:
     assert made.result().place == some[1].key
 
 
-def test_a_range_of_few_entries_asks_for_no_more() -> None:
+def test_small_collection_range_requests_only_its_limit() -> None:
     made = page(entries_of(DEFAULT, b"room"), limit=50)
     assert made.is_small
     assert made.keys_each == 50

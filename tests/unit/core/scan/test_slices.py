@@ -1,4 +1,4 @@
-"""What one owner tells of a range: what is meant, in order, as much as there is room for."""
+"""Tests for one replica's response to a slice request: filtering, order and size limits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def told(asked: SliceRequest, *pairs: tuple[bytes, bytes], is_whole: bool = True
     return tell_of(asked, sorted(pairs), Status.DONE, is_whole=is_whole)
 
 
-def test_only_what_is_meant_is_told() -> None:
+def test_slice_includes_only_keys_that_match_the_range() -> None:
     key = encode_key("default", b"key")
     hidden = next(parts.Manifest(size=1, part_bytes=1, name=bytes(32)).keys(b"key"))
     others = (
@@ -51,7 +51,7 @@ def test_only_what_is_meant_is_told() -> None:
     assert len(told(ask(every), *map(pair, (key, *others))).keys) == 3
 
 
-def test_it_tells_until_when_there_is_a_value() -> None:
+def test_slice_reports_until_when_each_key_has_a_value() -> None:
     rivals = record(version("a1"), version("b1"))
     found = [record(tombstone("a1")), record(version("a1", expires_ms=77)), rivals]
     lasts = []
@@ -61,7 +61,7 @@ def test_it_tells_until_when_there_is_a_value() -> None:
     assert lasts == [FOREVER, DELETED, 77, UNDECIDED]
 
 
-def test_damage_is_like_nothing_else_and_found_by_who_is_asked_alone() -> None:
+def test_damaged_value_is_detected_when_the_replica_is_the_only_one_queried() -> None:
     key = encode_key("default", b"key")
     data = bytearray(pair(key, size=9)[1])
     data[-1] ^= 1
@@ -70,7 +70,7 @@ def test_damage_is_like_nothing_else_and_found_by_who_is_asked_alone() -> None:
     assert told(ask(), (key, b"\x01")).lasts == (UNDECIDED,)
 
 
-def test_who_is_to_be_brief_tells_a_digest_of_the_same() -> None:
+def test_brief_response_is_a_digest_of_the_full_response() -> None:
     cluster = Cores(topology())
     keys = sorted(encode_key("default", b"%d" % number) for number in range(SLICE_STEP + 9))
     for key in keys:
@@ -87,7 +87,7 @@ def test_who_is_to_be_brief_tells_a_digest_of_the_same() -> None:
     assert full.digest == 0
 
 
-def test_records_are_told_as_far_as_there_is_room() -> None:
+def test_slice_with_records_stops_at_its_byte_limit() -> None:
     keys = sorted(encode_key("default", b"%d" % number) for number in range(4))
     pairs = [pair(key, size=SLICE_BYTES // 2) for key in keys]
     tell = told(ask(with_records=True), *pairs)
@@ -96,7 +96,7 @@ def test_records_are_told_as_far_as_there_is_room() -> None:
     assert told(ask(), *pairs).keys == tuple(keys)
 
 
-def test_a_record_larger_than_all_room_is_told_alone_and_not_in_company() -> None:
+def test_oversized_record_is_returned_only_if_the_request_has_the_full_byte_limit() -> None:
     key = encode_key("default", b"key")
     large = pair(key, size=2 * SLICE_BYTES)
     assert told(ask(with_records=True), large).keys == (key,)
@@ -105,13 +105,13 @@ def test_a_record_larger_than_all_room_is_told_alone_and_not_in_company() -> Non
     assert (tell.keys, tell.place) == ((), b"12345678")
 
 
-def test_who_goes_on_after_a_collection_begins_behind_it() -> None:
+def test_key_scan_resumes_after_the_end_of_a_collection() -> None:
     entry, key = encode_key("default", b"room", b"entry"), encode_key("default", b"room")
     assert told(ask(), pair(entry), is_whole=False).place == key[:-1] + b"\x02"
     assert told(ask(), pair(key), is_whole=False).place == key + b"\x00"
 
 
-def test_what_was_written_just_now_is_told_once_it_is_durable() -> None:
+def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
     replica, out = Cores(topology()).nodes[1].replica, Outbox()
     slices, key = SliceReader(replica), encode_key("default", b"key")
     replica._unsynced.add(key, 7)
@@ -122,7 +122,7 @@ def test_what_was_written_just_now_is_told_once_it_is_durable() -> None:
     assert len(out.held_peers[2]) == len(out.peers[2]) == 1
 
 
-def test_a_scan_stays_within_its_partition_and_their_number_is_bounded() -> None:
+def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() -> None:
     slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
     key = encode_key("default", b"key")
     partition = partition_of_key(key, 4)
@@ -143,7 +143,7 @@ def test_a_scan_stays_within_its_partition_and_their_number_is_bounded() -> None
     ]
 
 
-def test_what_cannot_be_read_is_an_abstention() -> None:
+def test_replica_abstains_if_the_range_is_unreadable() -> None:
     slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
     slices.on_ask(2, ask(), out)
     slices.on_scanned(Scanned(out.scans[0].id, None), out)
@@ -153,7 +153,7 @@ def test_what_cannot_be_read_is_an_abstention() -> None:
 
 
 @pytest.mark.parametrize("is_reverse", [False, True])
-def test_a_long_slice_is_read_turn_by_turn(is_reverse: bool) -> None:
+def test_long_slice_is_read_over_several_turns(is_reverse: bool) -> None:
     cluster = Cores(topology())
     count = SLICE_KEYS + 10
     keys = [encode_key("default", b"room", b"%05d" % number) for number in range(count)]
