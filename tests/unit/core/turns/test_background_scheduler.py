@@ -1,4 +1,4 @@
-"""When turns look after what a node does by itself."""
+"""Tests for when a turn polls the background jobs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PARTS = 1 + len(JobName)
 
 
 class Kept:
-    """An Upkeep over a fake agreement and fake jobs."""
+    """A BackgroundScheduler with a fake proposer and fake jobs."""
 
     def __init__(self) -> None:
         self.replica = SimpleNamespace(
@@ -58,13 +58,13 @@ class Kept:
         return [part.looks for part in self.parts]
 
 
-def test_turns_that_follow_one_another_look_after_it_once_in_a_while() -> None:
+def test_consecutive_turns_poll_the_jobs_at_most_once_per_interval() -> None:
     kept = Kept()
     assert kept.turn(at(UPKEEP_US - 1)) == [1] * PARTS
     assert kept.turn(at(UPKEEP_US)) == [2] * PARTS
 
 
-def test_what_an_operation_leaves_to_do_is_looked_after_though_no_other_comes() -> None:
+def test_jobs_are_polled_after_an_operation_even_if_no_other_follows() -> None:
     kept = Kept()
     assert kept.upkeep.next_wake() is None
     kept.turn(at(5))
@@ -74,7 +74,7 @@ def test_what_an_operation_leaves_to_do_is_looked_after_though_no_other_comes() 
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_a_part_is_looked_after_when_it_has_something_to_do(part: int) -> None:
+def test_jobs_are_polled_when_any_of_them_is_due(part: int) -> None:
     kept = Kept()
     kept.parts[part].wakes_at = at(SECOND_US)
     kept.turn(at(UPKEEP_US))
@@ -85,19 +85,19 @@ def test_a_part_is_looked_after_when_it_has_something_to_do(part: int) -> None:
 
 
 @pytest.mark.parametrize("found", ["damaged", "disputed"])
-def test_what_a_turn_finds_is_taken_up_in_that_turn(found: str) -> None:
+def test_damage_or_dispute_found_in_a_turn_polls_the_jobs_in_that_turn(found: str) -> None:
     kept = Kept()
     setattr(kept.replica, found, {b"key": None})
     assert kept.turn(at(1)) == [2] * PARTS
 
 
-def test_so_is_what_it_brings() -> None:
+def test_want_polls_the_jobs_in_the_same_turn() -> None:
     kept = Kept()
     kept.upkeep.want()
     assert kept.turn(at(1)) == [2] * PARTS
 
 
-def test_without_room_the_background_rests() -> None:
+def test_most_jobs_are_not_polled_when_the_disk_is_full() -> None:
     kept = Kept()
     kept.replica.has_reserve = False
     assert kept.turn(at(UPKEEP_US)) == [2, 2, 2, 1, 1, 1, 1, 1, 1]

@@ -1,4 +1,4 @@
-"""Writes that come for a copy which is gone: refused, unless their sender may know better."""
+"""Tests that writes for keys no longer replicated are refused, unless their epoch is newer."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.unit.core.builders import (
 )
 
 MADE, DROPPED, _ = lives_of_carts(5, n=1, r=1, w=1)
-"""`carts` has one copy, all else three."""
+"""`carts` has n = 1, and all other keyspaces have n = 3."""
 
 
 def at_place(place: int | None) -> StorageKey:
-    """Return a key of carts in whose partition node 1 has this place; None: it has none."""
+    """Return a key of `carts` whose partition has node 1 at this position, or not at all."""
     for number in range(1_000):
         key = cart(MADE, b"%d" % number)
         row = MADE.row(partition_of_key(key, MADE.partition_bits), 3)
@@ -43,7 +43,7 @@ def write(number: int, key: StorageKey, *, stand_in_for: int = 0) -> ReplicaWrit
 
 
 def heard(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
-    """Return the ids of the writes that are left, and of those that are refused."""
+    """Return the ids of the writes that pass, and of those that are refused."""
     out = Outbox()
     left = without_strays(replica, PeerRequests(2, writes, epoch=epoch), out)
     replies = out.peers.get(2, [])
@@ -52,7 +52,7 @@ def heard(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int
     return [each.id for each in left.writes], refused
 
 
-def test_a_write_is_refused_whose_copy_is_gone_and_all_others_are_left() -> None:
+def test_only_the_misrouted_write_is_refused() -> None:
     gone, held, elsewhere = at_place(1), at_place(0), at_place(None)
     writes = [write(1, held), write(2, gone), write(3, KEY), write(4, elsewhere)]
     unasked = write(0, gone)
@@ -60,18 +60,18 @@ def test_a_write_is_refused_whose_copy_is_gone_and_all_others_are_left() -> None
         assert heard(replica_at(MADE), *writes, unasked, epoch=epoch) == ([1, 3, 4], [2])
 
 
-def test_what_is_kept_for_another_is_left_to_who_keeps_it() -> None:
+def test_hinted_write_is_not_treated_as_misrouted() -> None:
     kept = write(1, at_place(1), stand_in_for=3)
     assert heard(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
 
 
-def test_who_goes_by_a_later_topology_is_believed_and_that_is_counted() -> None:
+def test_write_from_a_newer_epoch_is_accepted_and_counted() -> None:
     replica = replica_at(MADE)
     assert heard(replica, write(1, at_place(1)), epoch=MADE.epoch + 1) == ([1], [])
     assert replica.early == 1
 
 
-def test_where_all_have_as_many_copies_or_the_keyspace_is_no_more_nothing_strays() -> None:
+def test_no_write_is_misrouted_with_uniform_n_or_for_a_dropped_keyspace() -> None:
     gone = at_place(1)
     assert replica_at(MADE).is_stray(gone)
     assert not replica_at(DROPPED).is_stray(gone)

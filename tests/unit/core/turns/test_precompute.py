@@ -1,4 +1,4 @@
-"""A turn finds all that takes long of large values worked out, if nothing came between."""
+"""Tests that slow work on large values is precomputed, and redone if the state changed."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def replica() -> Replica:
 
 @pytest.fixture
 def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return the functions from bytes to bytes that are called from here on."""
+    """Return a list that records later calls of the encoded-record functions."""
     names: list[str] = []
 
     def noting(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -99,7 +99,7 @@ PUT = put(value=LARGE, ms=9)
         (PeerRequests(2, reads=[ReplicaRead(1, KEY, at(9), b"")]), lambda it: it.held(KEY)),
     ],
 )
-def test_a_turn_calls_nothing_that_was_foreseen(
+def test_turn_does_not_repeat_precomputed_work(
     replica: Replica, called: list[str], event: Event, act: Callable[[Replica], object]
 ) -> None:
     foresee(replica, [event], KEY, HELD)
@@ -128,7 +128,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
         ),
     ],
 )  # fmt: skip
-def test_so_it_is_with_what_is_mended_or_moved_or_kept_for_others(
+def test_repairs_hints_and_streamed_records_are_precomputed_too(
     replica: Replica,
     event: Event,
     key: StorageKey,
@@ -143,8 +143,10 @@ def test_so_it_is_with_what_is_mended_or_moved_or_kept_for_others(
     assert not replica.ahead.done
 
 
-def test_what_came_between_is_heeded(replica: Replica, called: list[str]) -> None:
-    """Another write of the partition has the dot that was foreseen."""
+def test_precomputed_result_is_redone_after_an_intervening_write(
+    replica: Replica, called: list[str]
+) -> None:
+    """Another write in the partition takes the dot that the precomputation assumed."""
     other = OTHER
     replica.begin({KEY: HELD, other: None}, frozenset(), WALL_MS)
     foresee(replica, [ClientOps(SESSION, (), [PUT])], KEY, HELD)
@@ -157,7 +159,7 @@ def test_what_came_between_is_heeded(replica: Replica, called: list[str]) -> Non
 
 
 @pytest.mark.parametrize("brought", [[put()], [put(), put()]])
-def test_small_records_are_left_to_the_turn(replica: Replica, brought: list[ClientPut]) -> None:
+def test_small_records_are_not_precomputed(replica: Replica, brought: list[ClientPut]) -> None:
     events: list[Event] = [ClientOps(SESSION, [get(epoch=1)], [one]) for one in brought]
     foresee(replica, [*events, *events], KEY, HELD[:9])
     foresee(replica, events[:1], KEY, HELD[:9])

@@ -1,4 +1,4 @@
-"""What a turn must see of the store, and what it need not."""
+"""Tests for which keys are fetched from the store before a turn."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.core.builders import KEY, at, get, owned_by, put, record, replic
 from tests.unit.core.test_node import ME, Life, clock, ops
 
 
-def test_a_turn_must_see_each_key_that_it_may_touch_once() -> None:
+def test_each_key_that_a_turn_may_touch_is_fetched_once() -> None:
     others = [StorageKey(KEY + suffix) for suffix in (b"1", b"2", b"3", b"4")]
     events: list[Event] = [
         PeerRequests(
@@ -32,7 +32,7 @@ def test_a_turn_must_see_each_key_that_it_may_touch_once() -> None:
     assert Life().node.plan(events).records == [KEY, others[0], others[1], others[2], others[3]]
 
 
-def test_what_clients_ask_of_keys_that_others_own_needs_no_record() -> None:
+def test_client_requests_for_keys_of_other_nodes_fetch_no_record() -> None:
     life = Life(members=5)
     owned = owned_by(life.node.topology, ME, is_owner=True)
     foreign = owned_by(life.node.topology, ME, is_owner=False)
