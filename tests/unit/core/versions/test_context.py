@@ -1,4 +1,4 @@
-"""Contexts in clients' hands: what was given out opens, anything else is refused with a reason."""
+"""Tests that a signed context opens, and that any other bytes are refused with a reason."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SEALED = seal_context(CLUSTER_KEY, KEY, SEEN)
 
 
 @pytest.mark.parametrize("seen", [NOTHING_SEEN, context("a1"), context(single=("a1",)), SEEN])
-def test_what_was_sealed_opens(seen: Context) -> None:
+def test_signed_context_round_trips(seen: Context) -> None:
     assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, seen)) == seen
 
 
@@ -51,7 +51,7 @@ def test_any_flipped_bit_is_refused() -> None:
                 open_context(CLUSTER_KEY, KEY, bytes(bad))
 
 
-def test_any_cut_is_refused() -> None:
+def test_truncated_context_is_refused() -> None:
     for end in range(1, len(SEALED)):
         with pytest.raises(ForgedContext):
             open_context(CLUSTER_KEY, KEY, SEALED[:end])
@@ -83,7 +83,7 @@ def test_a_watermark_is_pairs_of_actor_and_counter() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 15, 17, 16 * (WATERMARK_ENTRIES_MAX + 1)])
-def test_a_watermark_that_is_no_whole_pairs_or_too_many_is_refused(size: int) -> None:
+def test_watermark_with_a_partial_pair_or_too_many_pairs_is_refused(size: int) -> None:
     with pytest.raises(ForgedContext, match=f"at most 512 pairs of 16 bytes, got {size:,} bytes"):
         open_watermark(bytes(size))
 
@@ -93,7 +93,7 @@ def test_the_largest_watermark_opens() -> None:
     assert len(open_watermark(struct.pack(f"<{len(pairs)}Q", *pairs))) == WATERMARK_ENTRIES_MAX
 
 
-def test_a_widened_watermark_asks_for_what_both_name() -> None:
+def test_widened_watermark_takes_the_higher_counter_of_each_actor() -> None:
     seen = Context({1: 5, 2: 1}, frozenset({Dot(3, 7)}))
     data = widen_watermark(b"", seen)
     assert data is not None
@@ -103,7 +103,7 @@ def test_a_widened_watermark_asks_for_what_both_name() -> None:
     assert open_watermark(again) == {1: 5, 2: 9, 3: 7}
 
 
-def test_a_watermark_without_room_forgets_the_oldest_lives() -> None:
+def test_full_watermark_drops_the_oldest_actors() -> None:
     full = widen_watermark(b"", Context(dict.fromkeys(range(WATERMARK_ENTRIES_MAX), 1)))
     assert open_watermark(widen_watermark(full, Context({1: 5})))[1] == 5
     wider = open_watermark(widen_watermark(full, Context({1 << 40: 1})))

@@ -1,4 +1,4 @@
-"""Records that are counters: nothing but content supersedes what they say."""
+"""Tests that a counter version is superseded only by a version whose state includes it."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.unit.core.builders import WALL_MS, dot, names, record, tombstone, ver
 
 
 def counted(name: str, ms: int = 0, **of: int) -> Version:
-    """Return a version in which each writer has added so much, in as many increments."""
+    """Return a counter version in which each writer has added 1 the given number of times."""
     count = CounterState()
     for writer, total in of.items():
         count = count.add(ord(writer), WriterTotal(total, total))
     return version(name, encode(count), ms, type_tag=TYPE, is_explicit=True)
 
 
-def test_what_two_nodes_have_counted_is_one_number_and_no_conflict() -> None:
+def test_concurrent_counter_versions_are_summed_and_are_not_a_conflict() -> None:
     both = record(counted("a1", a=5), counted("b1", b=2))
     decision = decide(both, owners=(1, 2, 3), unheard=2, now_ms=WALL_MS, resolve=Resolve.MAJORITY)
     assert decision.winner is not None
@@ -34,12 +34,12 @@ def test_a_context_that_covers_an_increment_without_holding_it_does_not_supersed
     assert names(sync(mine, theirs)) == names(sync(theirs, mine)) == ["a2", "b1"]
 
 
-def test_what_says_less_goes_whoever_has_seen_it() -> None:
+def test_counter_version_included_in_another_is_dropped_regardless_of_context() -> None:
     less, more = record(counted("a1", a=5)), record(counted("b1", a=5, b=1))
     assert names(sync(less, more)) == names(sync(more, less)) == ["b1"]
 
 
-def test_neither_stamps_nor_verdicts_nor_names_take_an_increment_away() -> None:
+def test_timestamps_pruning_and_write_ids_never_remove_an_increment() -> None:
     old, put_later = record(counted("a1", a=5)), record(version("b1", ms=9))
     assert names(accept(old, put_later, dot("b1"))) == ["a1", "b1"]
     assert names(take_over(old, put_later)) == ["a1", "b1"]
@@ -49,18 +49,18 @@ def test_neither_stamps_nor_verdicts_nor_names_take_an_increment_away() -> None:
     assert names(put(both, version("c1", ms=9), seen=both.context)) == ["a1", "b1", "c1"]
 
 
-def test_a_put_that_had_not_heard_of_the_counter_is_added_to() -> None:
+def test_put_concurrent_with_a_counter_is_added_to_it() -> None:
     beside = record(counted("a1", a=5), version("b1", b"100", ms=9))
     assert is_counter(beside)
     assert shown(beside, WALL_MS).value == b"105"
 
 
-def test_an_ordinary_key_is_what_it_was_put_to() -> None:
+def test_ordinary_key_read_as_a_counter_shows_its_value() -> None:
     assert count_of(record(version("a1", b"7"))).shown(WALL_MS) == b"7"
     assert count_of(record(tombstone("a1"))).shown(WALL_MS) is None
 
 
-def test_a_reader_is_told_when_a_counter_expires() -> None:
+def test_read_returns_the_counters_expiry() -> None:
     lasting = record(version("a1", b"7", expires_ms=WALL_MS + 5), counted("b1", b=2))
     now, later = shown(lasting, WALL_MS), shown(lasting, WALL_MS + 5)
     assert (now.value, now.expires_ms) == (b"9", WALL_MS + 5)

@@ -34,39 +34,39 @@ def test_a_counter_shows_the_sum_of_its_writers() -> None:
     assert CounterState(None, totals(a=(1, 5), b=(7, -2))).shown(NOW_MS) == b"3"
 
 
-def test_a_number_that_was_put_is_added_to_and_what_the_put_had_seen_is_not() -> None:
+def test_counter_adds_to_a_put_only_the_increments_that_the_put_had_not_seen() -> None:
     count = CounterState(base(1, b"100", cut=totals(a=(1, 5))), totals(a=(2, 7), b=(1, 1)))
     assert count.shown(NOW_MS) == b"103"
 
 
-def test_a_deleted_counter_is_absent_until_somebody_counts_on() -> None:
+def test_deleted_counter_is_absent_until_the_next_increment() -> None:
     deleted = CounterState(None, totals(a=(1, 5))).put(base(1, None))
     assert deleted.shown(NOW_MS) is None
     again = deleted.add(ord("a"), WriterTotal(2, 6)).add(ord("b"), WriterTotal(1, -1))
     assert again.shown(NOW_MS) == b"0"
 
 
-def test_with_its_base_a_counter_expires() -> None:
+def test_counter_expires_with_its_base() -> None:
     count = CounterState(base(1, b"7", expires_ms=NOW_MS), totals(a=(1, 5)))
     assert count.shown(NOW_MS - 1) == b"12"
     assert count.shown(NOW_MS) is None
 
 
 @pytest.mark.parametrize("value", [b"x", b"", b"1.5", b"1 ", b"-", b"1_0", "\u0663".encode()])
-def test_what_is_no_whole_number_is_shown_and_not_counted(value: bytes) -> None:
+def test_non_integer_value_can_be_read_but_not_incremented(value: bytes) -> None:
     count = CounterState(base(1, value))
     assert count.shown(NOW_MS) == value
     with pytest.raises(NotCountable, match="not an integer"):
         count.add(1, WriterTotal(1, 1))
 
 
-def test_an_attempt_that_comes_late_or_again_changes_nothing() -> None:
+def test_late_or_repeated_increment_changes_nothing() -> None:
     count = CounterState().add(1, WriterTotal(2, 20))
     assert count.add(1, WriterTotal(1, 10)) == count
     assert count.add(1, WriterTotal(2, 20)) == count
 
 
-def test_more_writers_than_a_counter_knows_are_refused_and_those_known_go_on() -> None:
+def test_new_writer_beyond_the_limit_is_refused_but_known_writers_continue() -> None:
     full = CounterState(
         None, WriterTotals({n: WriterTotal(1, 1) for n in range(COUNTER_WRITERS_MAX)})
     )
@@ -75,7 +75,7 @@ def test_more_writers_than_a_counter_knows_are_refused_and_those_known_go_on() -
     assert full.add(0, WriterTotal(2, 2)).shown(NOW_MS) == b"4097"
 
 
-def test_writers_that_are_long_gone_are_one_sum_and_never_come_back() -> None:
+def test_old_writers_are_folded_into_one_sum_and_cannot_increment_again() -> None:
     whole = CounterState(base(1, b"0", cut=totals(a=(1, 5))), totals(a=(2, 7), c=(1, 1)))
     folded = whole.fold(ord("b"))
     assert [*folded.totals.of] == [ord("c")]
@@ -85,8 +85,8 @@ def test_writers_that_are_long_gone_are_one_sum_and_never_come_back() -> None:
         folded.add(ord("a"), WriterTotal(3, 9))
 
 
-def test_of_one_put_the_attempt_counts_that_knew_most() -> None:
-    """A stand-in that nobody told had seen little; a late one may have seen what came after."""
+def test_merge_prefers_the_earliest_quorum_informed_attempt_of_a_put() -> None:
+    """An isolated fallback saw too few increments, and a late attempt may have seen later ones."""
     alone = CounterState(base(1, b"0", cut=totals()))
     sure = CounterState(base(1, b"0", cut=totals(a=(1, 5)), is_sure=True), totals(a=(1, 5)))
     late = CounterState(base(1, b"0", cut=totals(a=(2, 6)), is_sure=True), totals(a=(2, 6)))
@@ -94,7 +94,7 @@ def test_of_one_put_the_attempt_counts_that_knew_most() -> None:
     assert merge(late, sure).shown(NOW_MS) == b"1"
 
 
-def test_of_several_states_those_are_outdone_whose_all_is_in_another() -> None:
+def test_outdone_returns_the_states_that_another_state_includes() -> None:
     less, more = (
         CounterState(None, totals(a=(1, 5))),
         CounterState(None, totals(a=(2, 7), b=(1, 1))),

@@ -1,4 +1,4 @@
-"""Writes to counters at their coordinator, against a real replica."""
+"""Tests for writes to counters on their coordinator, against a real replica."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WRITER = born_at(WALL_MS // 60_000) + 5
 
 
 class Owner:
-    """Node 1, and what it holds of the key."""
+    """Node 1 with its stored record of the key."""
 
     def __init__(self) -> None:
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
@@ -66,7 +66,7 @@ def test_an_increment_goes_on_from_a_number_that_was_put_before() -> None:
     assert owner.shows() == b"105"
 
 
-def test_what_is_no_number_is_left_as_it_is() -> None:
+def test_increment_of_a_non_integer_value_fails_and_leaves_it_unchanged() -> None:
     owner = Owner()
     owner.take(put(value=b"text"))
     with pytest.raises(NotCountable, match="not an integer"):
@@ -74,7 +74,7 @@ def test_what_is_no_number_is_left_as_it_is() -> None:
     assert owner.shows() == b"text"
 
 
-def test_a_put_over_a_counter_asks_others_first_and_takes_away_what_they_have_counted() -> None:
+def test_put_over_a_counter_reads_other_replicas_first_and_resets_their_increments() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
     with pytest.raises(NeedsRemoteState):
@@ -86,7 +86,7 @@ def test_a_put_over_a_counter_asks_others_first_and_takes_away_what_they_have_co
     assert owner.shows() == b"1"
 
 
-def test_a_late_attempt_of_a_put_takes_nothing_away_that_was_counted_since() -> None:
+def test_late_attempt_of_a_put_keeps_later_increments() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
     reset = put(value=b"0", ms=1, beside=RemoteCounterState(CounterState(), is_sure=True))
@@ -99,7 +99,7 @@ def test_a_late_attempt_of_a_put_takes_nothing_away_that_was_counted_since() -> 
 ALONE = RemoteCounterState(CounterState(), is_sure=True)
 
 
-def test_the_first_increment_of_a_window_says_when_it_ends_and_later_ones_do_not() -> None:
+def test_only_the_first_increment_of_a_window_sets_its_expiry() -> None:
     owner = Owner()
     with pytest.raises(NeedsRemoteState):
         owner.take(increment(1, 1, expires_ms=WALL_MS + 60))
@@ -109,7 +109,7 @@ def test_the_first_increment_of_a_window_says_when_it_ends_and_later_ones_do_not
     assert owner.shows(WALL_MS + 60) is None
 
 
-def test_a_window_that_ended_elsewhere_is_not_counted_again() -> None:
+def test_increments_of_a_window_that_expired_on_another_replica_are_not_counted() -> None:
     over = (
         CounterState()
         .put(CounterBase(1, bytes(16), None, WALL_MS - 1))
@@ -131,7 +131,7 @@ def test_a_window_begins_over_a_counter_that_was_deleted() -> None:
     assert (owner.shows(), owner.shows(WALL_MS + 60)) == (b"1", None)
 
 
-def test_a_counter_that_has_expired_begins_at_nothing() -> None:
+def test_expired_counter_restarts_at_zero() -> None:
     owner = Owner()
     owner.take(increment(1, 5, expires_ms=WALL_MS - 1, beside=ALONE))
     assert owner.shows() is None
@@ -145,13 +145,13 @@ def test_a_counter_that_has_expired_begins_at_nothing() -> None:
     assert owner.shows() == b"2"
 
 
-def test_a_writer_that_began_days_ago_must_take_another_name() -> None:
+def test_writer_id_older_than_a_day_is_refused() -> None:
     old = born_at((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
     with pytest.raises(NotCountable, match="more than a day old"):
         after(EMPTY, increment(1, 5, writer=old), WALL_MS)
 
 
-def test_a_writer_is_told_the_number_and_whether_its_name_is_anothers() -> None:
+def test_increment_result_has_the_value_and_reveals_a_reused_writer_id() -> None:
     known = CounterState().add(WRITER, WriterTotal(3, 9)).add(WRITER + 1, WriterTotal(1, 1))
     assert increment_result(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
     assert increment_result(increment(2, 8), known, WALL_MS).latest == 3

@@ -1,4 +1,4 @@
-"""Duplicates: versions of one write are one write, and what replaced one of them replaced all."""
+"""Tests that versions of one write count as one, so that replacing one replaces them all."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvnode.core.versions.dvvset import EMPTY, Version, check, covers, sync
 from tests.unit.core.builders import context, dot, record, version, write_id
 
 LATE = record(version("c1", write_id=write_id("b1"), ms=1))
-"""What a second coordinator made of the write that the first named b1."""
+"""A duplicate of write b1, created by a second coordinator."""
 
 
 def put_of(client: str, number: int) -> bytes:
@@ -39,7 +39,7 @@ def explicit(client: str, number: int) -> WriteIdentity:
 
 
 def heir(*replaced: WriteIdentity) -> bytes:
-    """Return what a write of another client than any of these remembers."""
+    """Return the replaced-writes extension of another client's write that replaces these."""
     return remember(plain("heir", 1), replaced, ())
 
 
@@ -52,13 +52,13 @@ def test_a_version_remembers_what_it_replaced_and_what_that_replaced() -> None:
     assert read_memory(memory) == ReplacedWrites((put_of("b", 1), put_of("a", 1)))
 
 
-def test_of_a_client_its_last_plain_put_stands_for_all_before_it() -> None:
+def test_clients_last_plain_put_represents_all_its_earlier_ones() -> None:
     memory = heir(plain("a", 3), plain("a", 9), plain("a", 5))
     assert read_memory(memory) == ReplacedWrites((put_of("a", 9),))
     assert remember(plain("b", 1), [plain("a", 2)], [memory]) == memory
 
 
-def test_a_put_stands_by_its_own_id_for_its_client_and_an_explicit_one_for_nothing_else() -> None:
+def test_plain_put_implies_its_clients_earlier_puts_but_an_explicit_put_lists_them() -> None:
     assert remember(plain("a", 2), [plain("a", 1)], ()) == b""
     memory = remember(explicit("a", 2), [plain("a", 1)], ())
     assert read_memory(memory) == ReplacedWrites((put_of("a", 1),))
@@ -100,18 +100,18 @@ def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
         heir(plain("c", 7), explicit("a", 1)),
     ],
 )
-def test_for_one_that_is_replaced_the_quick_way_comes_to_the_same(
+def test_remember_one_matches_remember(
     new: WriteIdentity, old: WriteIdentity, memory: bytes
 ) -> None:
     assert remember_one(new, old, memory) == remember(new, [old], [memory])
 
 
 @pytest.mark.parametrize("strange", [b"\x01" + bytes(8), b"\x02\x01short", b"\x03"])
-def test_an_extension_of_another_format_says_nothing(strange: bytes) -> None:
+def test_extension_of_an_unknown_format_lists_no_replaced_writes(strange: bytes) -> None:
     assert read_memory(strange) == ReplacedWrites()
 
 
-def test_a_late_duplicate_finds_that_it_is_replaced() -> None:
+def test_late_duplicate_of_a_replaced_write_is_dropped() -> None:
     new = record(version("d1", ms=5, is_explicit=True, extension=heir(OLD)))
     merged = drop_duplicates(sync(new, LATE), new, LATE)
     check(merged)
@@ -120,14 +120,14 @@ def test_a_late_duplicate_finds_that_it_is_replaced() -> None:
 
 
 def made(name: str, write: WriteIdentity, *, ms: int, extension: bytes = b"") -> Version:
-    """Return a client's write as some coordinator made it."""
+    """Return a version of a client's write, with the dot `name`."""
     return version(
         name, write_id=write.write_id, is_explicit=write.is_explicit, ms=ms, extension=extension
     )
 
 
 def survivors(*versions: Version) -> list[str]:
-    """Return what is left where versions meet of which no dot covers another."""
+    """Merge concurrent versions and return the survivors."""
     records = [record(each) for each in versions]
     merged = records[0]
     for each in records[1:]:
@@ -136,13 +136,13 @@ def survivors(*versions: Version) -> list[str]:
     return [each.value.decode() for each in merged.versions]
 
 
-def test_of_one_clients_plain_puts_the_last_survives_wherever_they_meet() -> None:
-    # However many others came between; and whatever the clock said: it may have been set back.
+def test_last_plain_put_of_one_client_survives_in_any_merge_order() -> None:
+    # This holds for any number of puts in between, and even if the clock was set back.
     stuck, last = made("b1", plain("a", 1), ms=9), made("c1", plain("a", 99), ms=5)
     assert survivors(stuck, last) == survivors(last, stuck) == ["c1"]
 
 
-def test_who_replaced_a_clients_put_replaced_all_before_it() -> None:
+def test_replacing_a_clients_put_also_replaces_its_earlier_puts() -> None:
     stuck = made("b1", plain("a", 1), ms=1)
     heirs = made("c1", plain("b", 1), ms=5, extension=heir(plain("a", 7)))
     assert survivors(stuck, heirs) == survivors(heirs, stuck) == ["c1"]
@@ -150,14 +150,14 @@ def test_who_replaced_a_clients_put_replaced_all_before_it() -> None:
     assert survivors(later, heirs) == ["c1", "d1"]
 
 
-def test_explicit_puts_of_one_client_stay_beside_each_other_and_beside_its_plain_ones() -> None:
+def test_explicit_puts_stay_siblings_of_the_same_clients_other_puts() -> None:
     first, second = made("b1", explicit("a", 1), ms=1), made("c1", explicit("a", 2), ms=2)
     assert survivors(first, second) == ["b1", "c1"]
     assert survivors(made("b1", plain("a", 1), ms=1), second) == ["b1", "c1"]
     assert survivors(first, made("d1", plain("a", 2), ms=2)) == ["b1", "d1"]
 
 
-def test_where_one_duplicate_is_superseded_the_others_go_with_it() -> None:
+def test_superseding_one_duplicate_drops_the_others() -> None:
     first = record(version("b1"))
     beside = record(
         version("d1", ms=5, is_explicit=True),
@@ -169,14 +169,14 @@ def test_where_one_duplicate_is_superseded_the_others_go_with_it() -> None:
     assert [each.dot for each in merged.versions] == [dot("d1")]
 
 
-def test_burying_twice_changes_nothing_and_another_order_comes_to_the_same() -> None:
+def test_dropping_duplicates_is_idempotent_and_commutative() -> None:
     new = record(version("d1", ms=5, is_explicit=True, extension=heir(OLD)))
     once = drop_duplicates(sync(new, LATE), new, LATE)
     assert drop_duplicates(sync(once, LATE), once, LATE) == once
     assert drop_duplicates(sync(LATE, new), LATE, new) == once
 
 
-def test_a_write_of_another_client_is_never_buried() -> None:
+def test_write_of_another_client_is_not_dropped_as_a_duplicate() -> None:
     new = record(version("d1", ms=5, is_explicit=True, extension=heir(OLD)))
     other = record(version("e1", ms=1))
     merged = sync(new, other)
@@ -189,11 +189,11 @@ def test_a_duplicate_is_kept_where_nothing_else_would_be_left() -> None:
     assert drop_duplicates(merged, first, second) == merged
 
 
-def test_nothing_is_buried_in_nothing() -> None:
+def test_dropping_duplicates_from_an_empty_record_changes_nothing() -> None:
     assert drop_duplicates(EMPTY, EMPTY, EMPTY) == EMPTY
 
 
-def test_a_retry_of_a_replaced_write_is_known_for_one() -> None:
+def test_retry_of_a_replaced_write_is_recognised() -> None:
     new = record(version("d1", extension=heir(OLD, explicit("e", 5))))
     assert has_replaced(new, OLD)
     assert has_replaced(new, explicit("e", 5))
@@ -202,7 +202,7 @@ def test_a_retry_of_a_replaced_write_is_known_for_one() -> None:
     assert not has_replaced(new, named(new.versions[0]))
 
 
-def test_the_latest_put_of_a_client_is_known_from_whatever_replaced_it() -> None:
+def test_latest_plain_put_of_a_client_is_found_among_replaced_writes() -> None:
     state = record(
         version("d1", write_id=put_of("a", 5), extension=heir(plain("b", 7))),
         version("e1", write_id=put_of("b", 6)),
@@ -211,7 +211,7 @@ def test_the_latest_put_of_a_client_is_known_from_whatever_replaced_it() -> None
     assert [latest_of(state, plain(name, 1)) for name in "abc"] == [5, 7, 0]
 
 
-def test_a_put_is_behind_a_later_one_of_its_client_and_no_explicit_one_is() -> None:
+def test_is_behind_orders_only_the_plain_puts_of_one_client() -> None:
     held = plain("a", 5)
     assert is_behind(plain("a", 4), held, b"")
     assert not is_behind(held, held, b"")

@@ -1,7 +1,6 @@
-"""Versions: what survives a join, a put and an acceptance, and what is covered for good.
+"""Tests for which versions survive a merge, a put and a replicated write.
 
-The algebraic laws, over any states, are in tests/property/test_version_laws.py; here are the cases
-that have a name.
+These are example cases. The algebraic properties are in tests/property/test_version_laws.py.
 """
 
 from __future__ import annotations
@@ -50,11 +49,11 @@ from tests.unit.core.builders import (
 
 
 def lives(first: int, count: int) -> Context:
-    """Return the context of a key that was written once in each of so many lives."""
+    """Return the context of a key that each of `count` incarnations wrote once."""
     return Context(dict.fromkeys(range(first, first + count), 1))
 
 
-def test_a_full_context_forgets_the_oldest_lives_but_not_what_is_alive() -> None:
+def test_full_context_drops_the_oldest_actors_but_keeps_live_dots() -> None:
     seen = lives(1, CONTEXT_ENTRIES_MAX)
     assert youngest(seen, ()) is seen
     more = join(seen, Context({1_000: 5}, frozenset((Dot(3, 7),))))
@@ -64,7 +63,7 @@ def test_a_full_context_forgets_the_oldest_lives_but_not_what_is_alive() -> None
     assert all(covers(kept, each) for each in (Dot(1, 1), Dot(4, 1), Dot(1_000, 5)))
 
 
-def test_all_holders_of_a_key_forget_the_same_lives() -> None:
+def test_all_replicas_drop_the_same_actors_from_a_full_context() -> None:
     one = record(version("a1", ms=2), seen=lives(1, CONTEXT_ENTRIES_MAX))
     other = record(version("a1", ms=2), seen=lives(200, CONTEXT_ENTRIES_MAX))
     both = sync(one, other)
@@ -104,7 +103,7 @@ def test_a_join_takes_the_higher_entry_of_each_actor() -> None:
     assert join(context("a3", "b1"), context("a2", "b4", "c1")) == context("a3", "b4", "c1")
 
 
-def test_a_join_says_nothing_twice() -> None:
+def test_join_drops_single_dots_that_an_entry_covers() -> None:
     joined = join(context("a3", single=("b2", "b9")), context("b4", single=("a2", "a7")))
     assert joined == context("a3", "b4", single=("a7", "b9"))
 
@@ -114,28 +113,26 @@ def test_a_join_keeps_an_entry_rather_than_the_dots_that_add_up_to_it() -> None:
     assert join(entry, single) == join(single, entry) == entry
 
 
-def test_a_join_with_what_is_known_is_the_same_object() -> None:
+def test_join_with_a_covered_context_returns_the_same_object() -> None:
     seen = context("a3")
     assert join(seen, context("a1")) is seen
 
 
-def test_who_was_not_shown_a_sibling_has_seen_what_is_older_in_its_run_and_not_the_sibling() -> (
-    None
-):
+def test_context_without_a_hidden_sibling_still_covers_its_actors_earlier_dots() -> None:
     seen = leave_out(context("a7", "b4"), dots("b4"), shown=dots("a7"))
     assert seen == context("a7", "b3")
 
 
-def test_a_hidden_sibling_that_begins_its_run_leaves_nothing_of_it() -> None:
+def test_hiding_an_actors_first_dot_removes_its_entry() -> None:
     assert leave_out(context("a7", "b1"), dots("b1"), shown=dots("a7")) == context("a7")
 
 
-def test_what_is_shown_later_in_the_run_of_a_hidden_sibling_is_named_by_itself() -> None:
+def test_shown_versions_after_a_hidden_sibling_become_single_dots() -> None:
     seen = leave_out(context("a9", "c2"), dots("a4", "a6"), shown=dots("a5", "a9", "c2"))
     assert seen == context("a3", "c2", single=("a5", "a9"))
 
 
-def test_a_hidden_sibling_may_be_a_single_dot_and_the_others_stay() -> None:
+def test_hiding_a_single_dot_keeps_the_other_single_dots() -> None:
     state = context("a3", single=("a5", "a8", "b2"))
     assert leave_out(state, dots("a5"), shown=dots("a8")) == context("a3", single=("a8", "b2"))
 
@@ -143,7 +140,7 @@ def test_a_hidden_sibling_may_be_a_single_dot_and_the_others_stay() -> None:
 # ---- sync ---------------------------------------------------------------------------------------
 
 
-def test_concurrent_versions_survive_beside_each_other_in_order() -> None:
+def test_concurrent_versions_survive_as_siblings_in_dot_order() -> None:
     assert names(sync(record(version("b1")), record(version("a1")))) == ["a1", "b1"]
 
 
@@ -163,12 +160,12 @@ def test_a_tombstone_that_covers_a_value_outlives_it() -> None:
     assert sync(record(version("a1")), deleted) == deleted
 
 
-def test_nothing_joined_with_a_state_is_that_state() -> None:
+def test_merge_with_an_empty_record_changes_nothing() -> None:
     state = record(version("a1"), version("b1"), votes=((1, "a1"),))
     assert sync(EMPTY, state) == sync(state, EMPTY) == state
 
 
-def test_a_join_unites_votes_and_drops_those_for_what_is_gone() -> None:
+def test_merge_unites_votes_and_drops_those_for_superseded_versions() -> None:
     left = record(version("a1"), version("c1"), votes=((1, "a1"), (1, "c1")))
     right = record(version("b1"), seen=context("a1", "b1"), votes=((2, "b1"),))
     joined = sync(left, right)
@@ -197,18 +194,18 @@ def test_votes_make_no_difference_to_whether_states_need_repair() -> None:
 # ---- put ----------------------------------------------------------------------------------------
 
 
-def test_a_put_to_nothing_stands_alone_under_its_own_dot() -> None:
+def test_put_to_an_empty_record_is_its_only_version() -> None:
     written = version("a1")
     assert put(EMPTY, written, seen=NOTHING_SEEN) == record(written)
 
 
-def test_a_plain_put_supersedes_what_is_older_here_without_having_seen_it() -> None:
+def test_plain_put_supersedes_an_older_version_without_having_seen_it() -> None:
     state = put(record(version("b1", ms=1)), version("a1", ms=2), seen=NOTHING_SEEN)
     assert state == record(version("a1", ms=2), seen=context("a1", "b1"))
 
 
 @pytest.mark.parametrize("ms", [2, 3])
-def test_a_plain_put_leaves_what_is_no_older(ms: int) -> None:
+def test_plain_put_keeps_a_version_with_an_equal_or_later_timestamp(ms: int) -> None:
     state = put(record(version("b1", ms=ms)), version("a1", ms=2), seen=NOTHING_SEEN)
     assert names(state) == ["a1", "b1"]
 
@@ -226,7 +223,7 @@ def test_an_explicit_put_supersedes_exactly_what_its_context_covers() -> None:
     check(state)
 
 
-def test_what_was_seen_and_is_not_here_yet_stays_out_when_it_comes() -> None:
+def test_version_covered_by_a_put_stays_superseded_when_it_arrives_later() -> None:
     state = put(EMPTY, version("a1"), seen=context("b7"))
     assert sync(state, record(version("b7"))) == state
 
@@ -245,13 +242,13 @@ def test_a_put_keeps_the_votes_for_what_survives_it() -> None:
 # ---- accept, votes ------------------------------------------------------------------------------
 
 
-def test_an_owner_that_accepts_a_plain_put_drops_what_is_older_and_keeps_it_covered() -> None:
+def test_accepting_a_plain_put_drops_older_versions_and_keeps_them_covered() -> None:
     mine, theirs = record(version("b1", ms=1)), record(version("a1", ms=2))
     state = accept(mine, theirs, dot("a1"))
     assert state == record(version("a1", ms=2), seen=context("a1", "b1"))
 
 
-def test_an_owner_that_accepts_an_older_put_keeps_what_is_newer() -> None:
+def test_accepting_an_older_put_keeps_the_newer_version() -> None:
     state = accept(record(version("b1", ms=3)), record(version("a1", ms=2)), dot("a1"))
     assert names(state) == ["a1", "b1"]
 
@@ -261,17 +258,17 @@ def test_accepting_an_explicit_put_drops_nothing_by_time() -> None:
     assert names(accept(record(version("b1", ms=1)), theirs, dot("a1"))) == ["a1", "b1"]
 
 
-def test_only_the_written_version_supersedes_by_time_not_what_travels_with_it() -> None:
+def test_only_the_written_version_supersedes_by_time_not_its_siblings() -> None:
     theirs = record(version("a1", ms=2), version("c1", ms=9))
     assert names(accept(record(version("b1", ms=5)), theirs, dot("a1"))) == ["a1", "b1", "c1"]
 
 
-def test_accepting_what_was_superseded_here_changes_nothing() -> None:
+def test_accepting_a_locally_superseded_write_changes_nothing() -> None:
     mine = record(version("b1", ms=1), version("c1", ms=1), seen=context("a1", "b1", "c1"))
     assert accept(mine, record(version("a1", ms=2)), dot("a1")) == mine
 
 
-def test_a_vote_is_cast_once_and_only_for_what_is_held() -> None:
+def test_vote_is_cast_once_and_only_for_a_stored_version() -> None:
     state = record(version("a1"))
     voted = with_vote(state, Vote(2, dot("a1")))
     assert voted.votes == (Vote(2, dot("a1")),)
@@ -321,58 +318,58 @@ def test_a_reader_sees_nothing_of_what_is_deleted_or_expired(
     assert written.is_absence(100 + now_offset) is is_absence  # type: ignore[attr-defined]
 
 
-# ---- a stand-in's hint --------------------------------------------------------------------------
+# ---- merging hints -------------------------------------------------------------------------------
 
 
-def test_a_plain_put_of_a_hint_supersedes_what_is_older_and_its_dot_stays_covered() -> None:
+def test_hinted_plain_put_supersedes_older_versions_and_keeps_them_covered() -> None:
     mine = record(version("a1", ms=1), version("b1", ms=3))
     taken = take_over(mine, record(version("c1", ms=2)))
     assert names(taken) == ["b1", "c1"]
     assert taken.context == context("a1", "b1", "c1")
 
 
-def test_an_explicit_put_of_a_hint_supersedes_only_what_it_covers() -> None:
+def test_hinted_explicit_put_supersedes_only_what_its_context_covers() -> None:
     hint = record(version("c1", ms=9, is_explicit=True), seen=context("b1", "c1"))
     taken = take_over(record(version("a1"), version("b1")), hint)
     assert names(taken) == ["a1", "c1"]
 
 
-def test_what_is_not_of_the_hint_supersedes_nothing() -> None:
+def test_newer_local_version_does_not_supersede_a_hinted_one() -> None:
     newer = record(version("a1", ms=9))
     assert names(take_over(newer, record(version("b1", ms=1)))) == ["a1", "b1"]
 
 
-def test_versions_of_one_stamp_stand_beside_each_other() -> None:
+def test_hinted_version_with_an_equal_timestamp_becomes_a_sibling() -> None:
     assert names(take_over(record(version("a1")), record(version("b1")))) == ["a1", "b1"]
 
 
-def test_a_hint_that_is_superseded_here_brings_nothing_back() -> None:
+def test_locally_superseded_hint_changes_nothing() -> None:
     mine = record(version("b1", ms=1), seen=context("a1", "b1"))
     assert take_over(mine, record(version("a1", ms=9))) == mine
 
 
-def test_a_votes_fate_is_that_of_its_version_when_a_hint_comes_in() -> None:
+def test_merging_a_hint_keeps_only_the_votes_of_surviving_versions() -> None:
     mine = record(version("a1", ms=1), version("b1", ms=9), votes=((1, "a1"), (1, "b1")))
     taken = take_over(mine, record(version("c1", ms=5), votes=((3, "c1"),)))
     assert taken.votes == (Vote(1, dot("b1")), Vote(3, dot("c1")))
 
 
-# ---- puts of a stand-in -------------------------------------------------------------------------
+# ---- puts on a fallback --------------------------------------------------------------------------
 
 
-def test_a_put_that_may_not_know_all_of_its_actor_covers_its_own_dot_alone() -> None:
+def test_put_on_a_fallback_covers_only_its_own_dot() -> None:
     taken = put(EMPTY, version("a3"), seen=NOTHING_SEEN, holds_all=False)
     assert taken.context == context(single=("a3",))
     assert put(EMPTY, version("a3"), seen=NOTHING_SEEN).context == context("a3")
 
 
-def test_a_put_that_may_not_know_all_of_its_actor_does_not_bury_what_was_handed_over() -> None:
+def test_put_on_a_fallback_does_not_supersede_an_already_delivered_hint() -> None:
     handed = record(version("a1", ms=9, is_explicit=True))
     later = put(EMPTY, version("a2", is_explicit=True), seen=NOTHING_SEEN, holds_all=False)
     assert names(sync(handed, later)) == ["a1", "a2"]
 
 
-def test_a_put_that_may_not_know_all_of_its_actor_supersedes_the_same_of_what_is_held() -> None:
+def test_put_on_a_fallback_supersedes_the_same_stored_versions_as_on_a_replica() -> None:
     held = record(version("a1", ms=1), version("b1", ms=2), version("c1", ms=9))
     written, seen = version("a2", ms=5), context("c1")
     narrow = put(held, written, seen=seen, holds_all=False)
@@ -405,7 +402,7 @@ def test_a_broken_record_is_noticed(broken: Record) -> None:
         check(broken)
 
 
-def test_a_sound_record_passes() -> None:
+def test_valid_record_passes_the_invariant_check() -> None:
     check(EMPTY)
     check(record(A1, B1, seen=context("a1", single=("b1",)), votes=((1, "a1"), (1, "b1"))))
 
@@ -413,7 +410,7 @@ def test_a_sound_record_passes() -> None:
 # ---- settling -----------------------------------------------------------------------------------
 
 
-def test_what_is_pruned_stays_covered_and_takes_its_votes_along() -> None:
+def test_pruned_version_stays_covered_and_loses_its_votes() -> None:
     state = record(A1, B1, votes=((1, "a1"), (2, "b1")))
     left = prune(state, (dot("a1"),))
     check(left)

@@ -1,4 +1,4 @@
-"""Hybrid clocks: they rise, follow physical time, and are dragged along by nobody."""
+"""Tests that hybrid clocks are monotonic, follow physical time and ignore excessive skew."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_more_ticks_than_a_millisecond_counts_carry_into_the_next(clock: HybridC
     assert clock.tick(1_000) == timestamp(1_001)
 
 
-def test_reading_claims_nothing(clock: HybridClock) -> None:
+def test_reading_does_not_advance_the_clock(clock: HybridClock) -> None:
     assert clock.read(1_000) == clock.read(1_000) == timestamp(1_000)
     assert clock.last == 0
     assert clock.tick(1_000) == timestamp(1_000)
@@ -64,7 +64,7 @@ def test_a_clock_that_is_too_far_ahead_does_not_raise_ours(
     assert clock.read(1_000) == timestamp(1_000 + ahead_ms * is_taken)
 
 
-def test_after_physical_time_was_set_right_it_is_followed_again(clock: HybridClock) -> None:
+def test_clock_follows_physical_time_again_after_it_is_corrected(clock: HybridClock) -> None:
     wrong_ms = 1_000 + 365 * 86_400_000
     for _ in range(2):
         clock.tick(wrong_ms)
@@ -76,7 +76,7 @@ def test_after_physical_time_was_set_right_it_is_followed_again(clock: HybridClo
         assert clock.tick(1_000) == timestamp(1_500, 1)
 
 
-def test_what_a_clock_noted_while_it_was_wrong_does_not_count_once_that_time_comes(
+def test_timestamp_from_a_wrong_clock_stays_discarded_as_time_catches_up(
     clock: HybridClock,
 ) -> None:
     clock.tick(1_000 + 2 * SKEW_MS)
@@ -94,7 +94,7 @@ def test_a_write_is_too_far_ahead_beyond_max_skew(
     assert clock.is_too_far(timestamp(now_ms + ahead_ms, 65_535), now_ms) is is_refused
 
 
-def test_the_greatest_possible_timestamp_is_refused_and_drags_nothing(clock: HybridClock) -> None:
+def test_maximum_timestamp_is_refused_and_does_not_advance_the_clock(clock: HybridClock) -> None:
     utmost = Timestamp((1 << 64) - 1)
     assert clock.is_too_far(utmost, 1_000)
     clock.observe(utmost, 1_000)

@@ -1,4 +1,4 @@
-"""Where what lies in a record's bytes: the parts are as long as the format says."""
+"""Tests for the sizes and offsets of the parts of an encoded record."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ def test_a_context_of_any_length_can_be_read() -> None:
     assert [pairs_of(count).size for count in (0, 1, 8, 9, 300)] == [0, 16, 128, 144, 4800]
 
 
-def test_a_core_ends_before_the_votes() -> None:
+def test_metadata_ends_before_the_votes() -> None:
     data = encode(KEY, record(version("a1", b"x"), seen=context("a1", "b2"), votes=((1, "a1"),)))
     assert core_end(data) == len(data) - VOTE_HEAD.size - VOTE.size - 1

@@ -1,4 +1,4 @@
-"""The bytes of a record: they round-trip, they are bound to their key, and damage never passes."""
+"""Tests that encoded records round-trip, are bound to their key, and reveal any damage."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_trailing_bytes_are_damage() -> None:
         decode(KEY, encode(KEY, FULL) + b"\x00")
 
 
-def test_a_sound_record_under_another_key_is_damaged() -> None:
+def test_valid_record_under_another_key_is_damaged() -> None:
     with pytest.raises(DamagedRecord, match="head checksum differs"):
         decode(OTHER_KEY, encode(KEY, FULL))
 
@@ -104,7 +104,7 @@ def test_a_newer_format_is_named_in_the_refusal() -> None:
         decode(KEY, bytes(data))
 
 
-def test_more_entries_than_a_record_may_have_are_refused_however_sound(
+def test_record_with_too_many_entries_is_refused_despite_valid_checksums(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     data = encode(KEY, record(version("a1"), version("b1")))
@@ -122,10 +122,10 @@ def test_a_vote_for_a_version_that_is_not_there_is_damage(monkeypatch: pytest.Mo
         decode(KEY, data)
 
 
-# ---- cores --------------------------------------------------------------------------------------
+# ---- metadata ------------------------------------------------------------------------------------
 
 
-def test_equal_states_have_equal_cores_whatever_their_votes() -> None:
+def test_records_that_differ_only_in_votes_have_equal_metadata() -> None:
     one = encode(KEY, record(version("a1"), votes=((1, "a1"),)))
     other = encode(KEY, record(version("a1"), votes=((2, "a1"), (3, "a1"))))
     assert one != other
@@ -142,17 +142,17 @@ def test_equal_states_have_equal_cores_whatever_their_votes() -> None:
         record(tombstone("a1")),
     ],
 )
-def test_different_states_have_different_cores(other: Record) -> None:
+def test_different_records_have_different_metadata(other: Record) -> None:
     assert core_of(encode(KEY, other)) != core_of(encode(KEY, record(version("a1"))))
 
 
-def test_no_core_begins_with_another() -> None:
+def test_no_records_metadata_is_a_prefix_of_anothers() -> None:
     states = [EMPTY, record(version("a1")), FULL, record(seen=context("a1"))]
     cores = [core_of(encode(KEY, state)) for state in states]
     assert not any(a.startswith(b) for a in cores for b in cores if a is not b)
 
 
-# ---- what lies in it ----------------------------------------------------------------------------
+# ---- reading without decoding --------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_no_core_begins_with_another() -> None:
         record(version("a1", b"", extension=b"ext")),
     ],
 )
-def test_the_only_version_is_read_as_decode_would(state: Record) -> None:
+def test_single_version_is_read_the_same_as_by_decode(state: Record) -> None:
     data, (held,) = encode(KEY, state), state.versions
     shown = (held.value, held.timestamp, held.expires_ms, held.is_tombstone)
     assert (
@@ -185,12 +185,12 @@ def test_the_only_version_is_read_as_decode_would(state: Record) -> None:
         record(version("a1"), seen=context("a1", single=("b1",))),
     ],
 )
-def test_any_other_record_is_to_be_decoded(state: Record) -> None:
+def test_records_that_are_not_plain_single_versions_need_a_full_decode(state: Record) -> None:
     assert visible_value(KEY, encode(KEY, state)) is None
     assert context_in(encode(KEY, state)) == state.context
 
 
-# ---- seals --------------------------------------------------------------------------------------
+# ---- checksums -----------------------------------------------------------------------------------
 
 
 def sealed(**changes: object) -> Version:
@@ -209,11 +209,11 @@ def sealed(**changes: object) -> Version:
     ],
     ids=lambda change: next(iter(change)),
 )  # fmt: skip
-def test_the_seal_is_over_every_field(change: dict[str, object]) -> None:
+def test_version_checksum_covers_every_field(change: dict[str, object]) -> None:
     assert sealed(**change).checksum != sealed().checksum
 
 
-def test_bytes_moved_from_the_extension_to_the_value_break_the_seal() -> None:
+def test_moving_bytes_from_the_extension_to_the_value_changes_the_checksum() -> None:
     one, other = sealed(extension=b"ab", value=b"c"), sealed(extension=b"a", value=b"bc")
     assert one.checksum != other.checksum
 
@@ -256,6 +256,6 @@ def test_siblings_fit_up_to_what_one_message_can_carry() -> None:
 
 
 @pytest.mark.parametrize("seen", [context(), context("a1"), context("b2", "a1", single=("c3",))])
-def test_pairs_round_trip_from_any_place(seen: Context) -> None:
+def test_context_pairs_round_trip_at_any_offset(seen: Context) -> None:
     data = b"###" + encode_pairs(seen)
     assert decode_pairs(data, 3, len(seen.vector), len(seen.dots)) == seen

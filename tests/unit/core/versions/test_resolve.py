@@ -1,6 +1,6 @@
-"""Which sibling wins: majority of votes, ties, provisional answers, and the other two rules.
+"""Tests for choosing the winning sibling: by majority, by newest, or by the client.
 
-That repair and its order change nothing is in tests/property/test_vote_rules.py.
+tests/property/test_vote_rules.py shows that repair, in any order, does not change the winner.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ def winner(state: Record, **how: object) -> str:
 
 
 def rivals(*votes: tuple[int, str]) -> Record:
-    """Return a1 (older) beside b1 (newer)."""
+    """Return a record with the siblings a1 (older) and b1 (newer)."""
     return record(version("a1", ms=1), version("b1", ms=2), votes=votes)
 
 
 # ---- no conflict --------------------------------------------------------------------------------
 
 
-def test_nothing_held_is_agreed_absence() -> None:
+def test_empty_record_is_agreed_to_be_absent() -> None:
     assert judge(EMPTY, unheard=2) == Decision(None, Confidence.AGREED, "no version is held")
 
 
@@ -54,7 +54,7 @@ def test_one_version_is_agreed_on_without_votes() -> None:
     assert judge(record(version("a1")), unheard=1).confidence is Confidence.AGREED
 
 
-def test_equal_bytes_are_one_value_and_the_newest_stands_for_it() -> None:
+def test_equal_values_are_not_a_conflict_and_the_newest_version_wins() -> None:
     state = record(version("a1", b"same", ms=2), version("b1", b"same", ms=1))
     assert not is_conflict(state, WALL_MS)
     assert judge(state).confidence is Confidence.AGREED
@@ -71,13 +71,13 @@ def test_an_empty_value_is_not_absence() -> None:
     assert is_conflict(record(tombstone("a1"), version("b1", b"")), WALL_MS)
 
 
-def test_a_version_that_has_not_yet_expired_is_a_rival() -> None:
+def test_expiring_version_conflicts_with_a_tombstone_until_it_expires() -> None:
     state = record(tombstone("a1"), version("b1", expires_ms=WALL_MS + 1))
     assert is_conflict(state, WALL_MS)
     assert not is_conflict(state, WALL_MS + 1)
 
 
-def test_equal_bytes_that_expire_at_different_times_are_open_though_no_conflict_yet() -> None:
+def test_equal_values_with_different_expiry_are_open_but_not_yet_a_conflict() -> None:
     state = record(version("a1", b"same"), version("b1", b"same", expires_ms=WALL_MS + 1))
     assert not is_conflict(state, WALL_MS)
     assert is_open(state)
@@ -88,14 +88,14 @@ def test_equal_bytes_that_expire_at_different_times_are_open_though_no_conflict_
 # ---- majority -----------------------------------------------------------------------------------
 
 
-def test_the_value_that_most_owners_voted_for_wins_over_a_newer_one() -> None:
+def test_value_with_the_most_votes_wins_over_a_newer_one() -> None:
     decision = judge(rivals((1, "a1"), (2, "a1"), (3, "b1")))
     assert decision.winner == version("a1", ms=1)
     assert decision.confidence is Confidence.VOTED
     assert decision.rule == "most votes: 2 to 1"
 
 
-def test_each_owner_counts_once_for_the_newest_that_it_voted_for() -> None:
+def test_each_replica_counts_once_for_the_newest_version_it_voted_for() -> None:
     state = rivals((1, "a1"), (1, "b1"), (2, "a1"), (2, "b1"), (3, "a1"))
     assert counted_votes(state) == {1: dot("b1"), 2: dot("b1"), 3: dot("a1")}
     assert winner(state) == "b1"
@@ -113,7 +113,7 @@ def test_at_equal_times_the_greater_dot_is_the_newer() -> None:
     assert counted_votes(state) == {1: dot("b1")}
 
 
-def test_votes_decide_between_writes_that_were_made_at_a_time_and_not_for_an_old_one() -> None:
+def test_votes_decide_only_between_writes_that_are_close_in_time() -> None:
     for apart_ms, expected in ((AT_A_TIME_MS, "a1"), (AT_A_TIME_MS + 1, "b1")):
         votes = ((1, "a1"), (2, "a1"), (3, "b1"))
         assert winner(record(version("a1"), version("b1", ms=apart_ms), votes=votes)) == expected
@@ -121,7 +121,7 @@ def test_votes_decide_between_writes_that_were_made_at_a_time_and_not_for_an_old
         assert winner(record(version("a1"), version("b1", ms=apart_ms), votes=votes)) == expected
 
 
-def test_votes_count_whoever_owns_the_key_now() -> None:
+def test_votes_of_former_replicas_count() -> None:
     state = rivals((1, "b1"), (8, "a1"), (9, "a1"))
     assert counted_votes(state) == {1: dot("b1"), 8: dot("a1"), 9: dot("a1")}
     assert winner(state) == "a1"
@@ -149,7 +149,7 @@ def test_votes_for_tombstones_and_expired_versions_are_votes_for_absence() -> No
     assert decision.winner.is_absence(WALL_MS)
 
 
-def test_the_newest_version_of_the_winning_value_stands_for_it_even_unvoted() -> None:
+def test_newest_version_of_the_winning_value_wins_even_without_a_vote() -> None:
     state = record(
         version("a1", b"same", ms=1),
         version("b1", b"other", ms=2),
@@ -202,7 +202,7 @@ def test_the_order_in_which_votes_were_learnt_changes_nothing(votes: Votes) -> N
         (((1, "a1"), (2, "a1"), (3, "a1")), 2, False),
     ],
 )
-def test_an_answer_is_provisional_when_the_unheard_could_overturn_it(
+def test_result_is_provisional_if_the_missing_replicas_could_overturn_it(
     votes: Votes, unheard: int, is_provisional: bool
 ) -> None:
     decision = judge(rivals(*votes), unheard=unheard)
@@ -214,20 +214,20 @@ def test_an_answer_is_provisional_when_the_unheard_could_overturn_it(
 # ---- the other rules ----------------------------------------------------------------------------
 
 
-def test_newest_decides_by_time_whatever_the_votes() -> None:
+def test_resolve_newest_ignores_votes() -> None:
     state = rivals((1, "a1"), (2, "a1"), (3, "a1"))
     decision = judge(state, resolve=Resolve.NEWEST, unheard=1)
     assert decision.confidence is Confidence.NEWEST
     assert decision.winner == version("b1", ms=2)
 
 
-def test_siblings_leaves_it_to_the_client_and_shows_the_newest() -> None:
+def test_resolve_siblings_shows_the_newest_and_leaves_merging_to_the_client() -> None:
     decision = judge(rivals((1, "a1")), resolve=Resolve.SIBLINGS)
     assert decision.confidence is Confidence.SIBLINGS
     assert decision.winner == version("b1", ms=2)
 
 
-def test_of_siblings_a_newer_absence_hides_no_value_unless_it_was_written_plainly() -> None:
+def test_with_resolve_siblings_only_a_plain_delete_or_expiry_hides_an_older_value() -> None:
     value, newer = version("a1", ms=1), version("d1", ms=4)
     deleted, expired = tombstone("b1", ms=2), version("c1", ms=3, expires_ms=WALL_MS)
     unseen = [each._replace(is_explicit=True) for each in (deleted, expired)]
@@ -262,7 +262,7 @@ def losers(state: Record, ms: int = 0, resolve: Resolve = Resolve.MAJORITY) -> l
     return names(record(*kept))
 
 
-def test_the_losers_are_the_versions_of_other_values_than_the_answers() -> None:
+def test_losers_are_the_versions_whose_value_differs_from_the_winners() -> None:
     state = record(
         version("a1", b"x", ms=3),
         version("b1", b"y", ms=1),
@@ -275,21 +275,21 @@ def test_the_losers_are_the_versions_of_other_values_than_the_answers() -> None:
     assert found.rule == judge(state).rule
 
 
-def test_of_one_value_or_of_nothing_no_version_may_leave() -> None:
+def test_record_without_differing_values_has_no_losers() -> None:
     assert verdict(EMPTY) is None
     assert verdict(record(version("a1", b"x"), version("b1", b"x"))) is None
     assert verdict(record(tombstone("a1"), tombstone("b1"))) is None
 
 
-def test_what_is_left_to_clients_never_settles() -> None:
+def test_resolve_siblings_is_never_settled() -> None:
     assert verdict(rivals((1, "a1"), (2, "a1")), resolve=Resolve.SIBLINGS) is None
 
 
-def test_newest_settles_by_the_clock_whatever_was_voted() -> None:
+def test_resolve_newest_settles_by_timestamp_regardless_of_votes() -> None:
     assert losers(rivals((1, "a1"), (2, "a1")), resolve=Resolve.NEWEST) == ["a1"]
 
 
-def test_versions_that_expire_settle_where_their_expiry_cuts_nothing_else() -> None:
+def test_expiring_versions_are_settled_if_expiry_would_not_change_the_losers() -> None:
     both = record(
         version("a1", ms=1, expires_ms=WALL_MS + 5), version("b1", expires_ms=WALL_MS + 9)
     )
@@ -298,8 +298,8 @@ def test_versions_that_expire_settle_where_their_expiry_cuts_nothing_else() -> N
     assert verdict(both, ms=9) is None
 
 
-def test_a_conflict_that_expiry_would_decide_otherwise_waits_for_it() -> None:
-    # The value leads by age now; with its rival expired, absence will have two votes.
+def test_settling_waits_for_an_expiry_that_would_change_the_winner() -> None:
+    # a1 leads now because it is the newest. Once b1 expires, absence has two votes.
     state = record(
         version("a1", ms=3),
         version("b1", ms=1, expires_ms=WALL_MS + 5),
@@ -313,7 +313,7 @@ def test_a_conflict_that_expiry_would_decide_otherwise_waits_for_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("resolve", [Resolve.MAJORITY, Resolve.NEWEST])
-def test_of_two_verdicts_whenever_given_one_cuts_no_more_than_the_other(resolve: Resolve) -> None:
+def test_losers_chosen_at_any_two_times_are_subsets_of_one_another(resolve: Resolve) -> None:
     instants = (0, 5, 9)
     values = (b"x", b"y")
     for expiry in itertools.product((0, WALL_MS + 5, WALL_MS + 9), repeat=3):

@@ -1,4 +1,4 @@
-"""What a backup keeps of a record: the same whoever held it, and taken back as it was."""
+"""Tests that a record's backup form round-trips and does not depend on the node that stored it."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ KEY = encode_key("carts", b"room", b"entry")
 
 
 @given(st.lists(versions, max_size=3))
-def test_versions_come_back_as_they_were(several: list[SavedVersion]) -> None:
+def test_saved_versions_round_trip(several: list[SavedVersion]) -> None:
     assert saved_versions(packed(several)) == sorted(several)
 
 
 @given(st.lists(versions, max_size=3), st.data())
-def test_what_is_cut_short_or_goes_on_is_refused(
+def test_truncated_or_overlong_saved_record_is_refused(
     several: list[SavedVersion], data: st.DataObject
 ) -> None:
     whole = packed(several)

@@ -1,4 +1,4 @@
-"""A touch at its coordinator: kvnode.core.versions.touch."""
+"""Tests for kvnode.core.versions.touch, which applies a touch on its coordinator."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LATER_MS = WALL_MS + 60_000
 TOUCH = put(ms=5, expires_ms=LATER_MS, is_touch=True)
 
 
-def test_a_value_gets_another_expiry_and_stays_what_it_is() -> None:
+def test_touch_changes_the_expiry_but_keeps_value_write_id_and_timestamp() -> None:
     old = version("a1", b"value", ms=1, expires_ms=WALL_MS + 1)
     held, new = renew(record(old), TOUCH, dot("b4"), WALL_MS)
     check(held)
@@ -27,7 +27,7 @@ def test_a_value_gets_another_expiry_and_stays_what_it_is() -> None:
     assert (new.value, new.write_id, new.timestamp) == (old.value, old.write_id, old.timestamp)
 
 
-def test_all_siblings_are_renewed_and_the_newest_is_told() -> None:
+def test_touch_renews_all_siblings_and_returns_the_newest() -> None:
     held, new = renew(
         record(version("a1", ms=1), version("c1", ms=3), tombstone("d1")), TOUCH, dot("b4"), WALL_MS
     )
@@ -36,14 +36,14 @@ def test_all_siblings_are_renewed_and_the_newest_is_told() -> None:
     assert new.value == b"c1"
 
 
-def test_an_attempt_that_comes_again_or_late_changes_nothing() -> None:
+def test_repeated_or_late_touch_changes_nothing() -> None:
     once, _ = renew(record(version("a1")), TOUCH, dot("b4"), WALL_MS)
     assert renew(once, TOUCH, dot("b5"), WALL_MS)[0] == once
     earlier = TOUCH._replace(timestamp=TOUCH.timestamp - 1, expires_ms=0)
     assert renew(once, earlier, dot("b5"), WALL_MS)[0] == once
 
 
-def test_a_touch_that_is_older_than_what_is_there_leaves_it() -> None:
+def test_touch_older_than_the_stored_version_changes_nothing() -> None:
     newer = record(version("a1", ms=900))
     held, told = renew(newer, TOUCH, dot("b4"), WALL_MS)
     assert held == newer
