@@ -69,7 +69,7 @@ def scans_of(out: Outbox, kind: int) -> list[Scan]:
     return [scan for scan in out.scans if scan.id >> 60 == kind >> 60]
 
 
-def test_a_node_without_peers_only_looks_for_conflicts_and_graves() -> None:
+def test_node_without_peers_scans_only_conflicts_and_tombstones() -> None:
     each = Jobs()
     out = due(each)
     assert {scan.family for scan in out.scans} == {Family.CONFLICTS}
@@ -80,7 +80,7 @@ def test_a_node_without_peers_only_looks_for_conflicts_and_graves() -> None:
     assert due(each).scans == []
 
 
-def test_a_peer_that_comes_is_asked_after_a_while_and_one_that_goes_is_not() -> None:
+def test_exchange_starts_shortly_after_a_peer_connects_and_stops_when_it_is_down() -> None:
     each = Jobs()
     each.supervisor.on_up(PEER, Tick(NOW, WALL_MS, Outbox()))
     assert due(each).held_peers == {}
@@ -91,7 +91,7 @@ def test_a_peer_that_comes_is_asked_after_a_while_and_one_that_goes_is_not() -> 
     assert due(each, at(60_000_000)).held_peers == {}
 
 
-def test_a_slice_comes_to_the_answer_that_asked_for_it() -> None:
+def test_scan_result_is_routed_to_the_responder_that_requested_it() -> None:
     each = Jobs()
     partition = each.trees.partition_of(KEY)
     out = each.requested(KeysRequest(5, partition, b"", b"", 8))
@@ -103,7 +103,7 @@ def test_a_slice_comes_to_the_answer_that_asked_for_it() -> None:
     assert told.keys == (KEY,)
 
 
-def test_floors_are_taken_over_only_where_there_is_room_for_them() -> None:
+def test_peer_node_clock_is_merged_only_if_there_is_disk_space() -> None:
     each = Jobs()
     partition = each.trees.partition_of(KEY)
     theirs = NodeClock()
@@ -119,7 +119,7 @@ def test_floors_are_taken_over_only_where_there_is_room_for_them() -> None:
     assert Family.FLOORS in stored[1]
 
 
-def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> None:
+def test_unknown_trees_are_rebuilt_one_at_a_time_and_tombstones_are_indexed() -> None:
     each = Jobs()
     trees, place = each.trees, each.trees.partition_of(KEY)
     other = Partition((place + 1) % TOPOLOGY.partitions)
@@ -129,7 +129,8 @@ def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> N
     put = []
     for number in range(2):
         (scan,) = scans_of(due(each, at(number * 10_000)), REBUILD_ID)
-        assert scans_of(due(each, at(number * 10_000 + 9_000)), REBUILD_ID) == []  # awaited
+        # The previous scan is still in flight.
+        assert scans_of(due(each, at(number * 10_000 + 9_000)), REBUILD_ID) == []
         each.replica.begin({}, frozenset(), WALL_MS)
         each.scanned(scan.id, answer_scan(scan, {KEY: dead}))
         put += [family for family, _, _ in each.replica.end().changes]
@@ -139,7 +140,7 @@ def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> N
     assert Family.TOMBSTONES in put
 
 
-def test_a_range_that_cannot_be_read_is_tried_again_much_later() -> None:
+def test_rebuild_of_an_unreadable_range_is_retried_after_a_minute() -> None:
     each = Jobs()
     place = each.trees.partition_of(KEY)
     each.trees.doubt(place)
@@ -150,7 +151,7 @@ def test_a_range_that_cannot_be_read_is_tried_again_much_later() -> None:
     assert len(scans_of(due(each, at(60_000_000)), REBUILD_ID)) == 1
 
 
-def test_it_tells_how_this_node_stands() -> None:
+def test_background_status_reports_roots_and_unproven_partitions() -> None:
     each = Jobs()
     place = each.trees.partition_of(KEY)
     each.trees.note(KEY, None, encode(KEY, record(version("a1"))))

@@ -1,4 +1,4 @@
-"""What owners ask each other: every ask that may be refused has an answer that says so."""
+"""Tests that every background request that can be refused has a refusal response."""
 
 from __future__ import annotations
 
@@ -41,13 +41,11 @@ REFUSED: list[tuple[Ask | SettleAsk, object]] = [
 
 
 @pytest.mark.parametrize(("ask", "tell"), REFUSED, ids=lambda each: type(each).__name__)
-def test_a_refusal_answers_under_the_id_of_the_ask_and_tells_nothing(
-    ask: Ask | SettleAsk, tell: object
-) -> None:
+def test_refusal_has_the_request_id_and_no_data(ask: Ask | SettleAsk, tell: object) -> None:
     told = refuse(ask)
     assert type(told) is type(tell)  # a named tuple equals another with the same fields
     assert told == tell
 
 
-def test_what_asks_for_no_answer_is_refused_in_silence() -> None:
+def test_one_way_message_has_no_refusal_response() -> None:
     assert refuse(TakeOver(7, P, b"", is_proven=True)) is None

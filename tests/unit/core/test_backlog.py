@@ -1,4 +1,4 @@
-"""How much one turn reads; and that everything is heard, in time, whatever its size."""
+"""Tests that a turn reads a bounded amount, and that every event is still handled in time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def name(number: int) -> StorageKey:
 
 
 def plan(events: Sequence[Event]) -> PrefetchKeys:
-    """A get needs its record, a put its hint, a slice the records and tombstones that it names."""
+    """Prefetch a record for a get, a hint for a put, and records and tombstones for a slice."""
     records: dict[StorageKey, None] = {}
     hints: dict[bytes, None] = {}
     tombstones: dict[StorageKey, None] = {}
@@ -45,12 +45,12 @@ def plan(events: Sequence[Event]) -> PrefetchKeys:
 
 
 class Bench:
-    """A store in which each record is as long as its test says."""
+    """A backlog over a store whose records have the given sizes."""
 
     def __init__(self, *sizes: int) -> None:
         self.sizes = {name(number): size for number, size in enumerate(sizes)}
         self.reads: list[int] = []
-        """Of records and hints, how many each had."""
+        """The number of keys in each read of records or hints."""
         self.backlog = Backlog(plan, self.read)
 
     def read(self, family: Family, keys: Sequence[Any]) -> dict[Any, bytes | None]:
@@ -67,7 +67,7 @@ class Bench:
         return found
 
     def turns(self, *fresh: Event) -> list[list[int]]:
-        """Return the ids that each turn hears until nothing waits."""
+        """Run turns until the backlog is empty, and return the ids that each one handled."""
         heard = [ids(self.turn(*fresh))]
         while self.backlog:
             heard.append(ids(self.turn()))
@@ -91,7 +91,7 @@ def ids(found: Portion) -> list[int]:
     ]
 
 
-def test_what_goes_into_a_turn_is_heard_as_it_came() -> None:
+def test_events_that_fit_into_one_turn_are_passed_unchanged() -> None:
     bench = Bench(*[1] * 50)
     events = [gets(*range(50)), PeerUp(2)]
     assert bench.turn(*events).events == events
@@ -99,7 +99,7 @@ def test_what_goes_into_a_turn_is_heard_as_it_came() -> None:
     assert bench.reads == [4, 16, 30]
 
 
-def test_more_than_that_is_heard_turn_by_turn_in_order() -> None:
+def test_events_beyond_the_byte_limit_are_spread_over_turns_in_order() -> None:
     bench = Bench(*[60] * 12)
     heard = bench.turns(gets(*range(12)), PeerUp(2))
     assert [one for turn in heard for one in turn] == [*range(12)]
@@ -107,19 +107,19 @@ def test_more_than_that_is_heard_turn_by_turn_in_order() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, ROOM, 10 * ROOM])
-def test_a_record_of_any_size_has_its_turn(size: int) -> None:
+def test_record_of_any_size_is_eventually_handled(size: int) -> None:
     bench = Bench(*[size] * 6)
     for event in (gets(*range(6)), puts(*range(6))):
         assert sorted(one for turn in bench.turns(event) for one in turn) == [*range(6)]
 
 
-def test_what_comes_meanwhile_does_not_wait_behind_it() -> None:
+def test_new_event_does_not_wait_behind_the_backlog() -> None:
     bench = Bench(*[ROOM] * 20, 1)
     bench.turn(gets(*range(20)))
     assert ids(bench.turn(gets(20)))[0] == 20
 
 
-def test_whoever_is_first_in_line_has_the_next_turn_whatever_comes_meanwhile() -> None:
+def test_oldest_deferred_event_is_always_handled_in_the_next_turn() -> None:
     bench = Bench(*[ROOM] * 40)
     bench.turn(gets(*range(9)), puts(9))
     for number in range(10, 16):
@@ -130,14 +130,14 @@ def test_whoever_is_first_in_line_has_the_next_turn_whatever_comes_meanwhile() -
         assert bench.backlog.first is not first
 
 
-def test_of_a_slice_as_much_is_heard_as_its_records_allow() -> None:
+def test_slice_is_truncated_to_the_records_that_fit() -> None:
     bench = Bench(*[ROOM] * 20)
     (heard,) = bench.turn(Scanned(1, [(name(number), b"") for number in range(20)])).events
     assert heard == Scanned(1, [(name(number), b"") for number in range(4)], is_cut=True)
     assert not bench.backlog
 
 
-def test_a_slice_whose_first_record_has_no_room_is_heard_in_the_next_turn() -> None:
+def test_slice_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() -> None:
     bench = Bench(*[ROOM] * 20)
     slice_ = Scanned(1, [(name(number), b"") for number in range(10, 20)])
     assert ids(bench.turn(gets(*range(4)), slice_)) == [0, 1, 2, 3]
@@ -147,7 +147,7 @@ def test_a_slice_whose_first_record_has_no_room_is_heard_in_the_next_turn() -> N
     assert heard.is_cut
 
 
-def test_it_tells_since_when_the_first_waits() -> None:
+def test_since_is_the_arrival_time_of_the_oldest_deferred_event() -> None:
     bench = Bench(*[ROOM] * 9)
     assert (bench.backlog.since, bench.backlog.first) == (None, None)
     bench.turn(gets(*range(9)))

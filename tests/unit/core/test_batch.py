@@ -1,4 +1,4 @@
-"""The write batch: what a turn changes, in order."""
+"""Tests for the write batch, which lists a turn's changes in order."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_an_empty_batch_is_false_and_one_with_a_deletion_is_true() -> None:
     assert (bool(batch), len(batch)) == (True, 1)
 
 
-def test_ranges_are_apart_from_single_changes_and_count() -> None:
+def test_range_deletes_are_kept_separately_and_count_towards_the_length() -> None:
     batch = WriteBatch()
     batch.put(Family.RECORDS, b"k", b"1")
     batch.delete_range(Family.RECORDS, b"a", b"z")
@@ -41,7 +41,7 @@ def test_ranges_are_apart_from_single_changes_and_count() -> None:
         only.delete_range(Family.FLOORS, b"b", b"b")
 
 
-def test_the_numbers_of_the_families_are_part_of_the_format() -> None:
+def test_column_family_numbers_are_part_of_the_storage_format() -> None:
     assert {family.name: int(family) for family in Family} == {
         "RECORDS": 0,
         "FLOORS": 1,

@@ -1,4 +1,4 @@
-"""The core's small numbers are those of the wire, by name."""
+"""Tests that the core's enums have the same names and numbers as the protobuf enums."""
 
 from __future__ import annotations
 
@@ -21,5 +21,7 @@ from kvproto import peer_pb2
     ],
     ids=["kinds of writes", "statuses", "verdicts"],
 )
-def test_numbers_are_those_of_the_wire(codes: type[enum.IntEnum], wire: EnumTypeWrapper) -> None:
+def test_enum_values_match_the_wire_protocol(
+    codes: type[enum.IntEnum], wire: EnumTypeWrapper
+) -> None:
     assert {code.name: code.value for code in codes} == dict(wire.items())

@@ -1,6 +1,6 @@
-"""The bounds: formats can hold what they allow, and settings agree with one another.
+"""Tests that the formats can hold what the constants allow, and that settings are consistent.
 
-That every setting has a unit, a range and a sentence is held by tests/unit/test_house.py.
+tests/unit/test_house.py checks that every setting has a unit, a range and a description.
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ from kvnode.core.settings import Limits
 from kvproto.messages import MESSAGE_BYTES_MAX
 
 
-def test_a_record_can_hold_what_the_bounds_allow() -> None:
-    assert constants.SIBLINGS_MAX <= 0xFF  # one byte counts versions, one byte names them in a vote
+def test_record_format_can_hold_the_maximum_counts() -> None:
+    # The version count and a vote's version index are one byte each.
+    assert constants.SIBLINGS_MAX <= 0xFF
     assert constants.CONTEXT_ENTRIES_MAX <= 0xFFFF
     assert constants.VOTES_MAX <= 0xFFFF
 
 
-def test_a_frame_that_is_sent_by_default_is_one_that_every_node_accepts() -> None:
+def test_largest_configurable_frame_is_accepted_by_every_node() -> None:
     highest = {field.name: field.metadata["high"] for field in fields(Limits)}
     assert highest["frame_operations"] <= constants.FRAME_OPERATIONS_MAX
 
 
-def test_an_answer_with_all_siblings_and_the_newest_value_once_more_fits_a_message() -> None:
+def test_response_with_all_siblings_and_a_copy_of_the_winner_fits_a_message() -> None:
     highest = {field.name: field.metadata["high"] for field in fields(Limits)}
     beside = 1 << 20  # contexts, votes, a topology
     assert constants.RECORD_BYTES_MAX + highest["value_bytes"] + beside <= MESSAGE_BYTES_MAX
 
 
-def test_votes_of_the_usual_three_owners_fit_whatever_the_number_of_siblings() -> None:
+def test_votes_of_three_replicas_fit_for_the_maximum_number_of_siblings() -> None:
     assert 3 * constants.SIBLINGS_MAX <= constants.VOTES_MAX
 
 
@@ -45,6 +46,6 @@ def test_the_defaults_agree_with_one_another() -> None:
     assert limits.timeout_ms <= constants.CLIENT_TIMEOUT_MS_MAX
 
 
-def test_a_nodes_limits_do_not_change_under_it() -> None:
+def test_limits_are_immutable() -> None:
     with pytest.raises(FrozenInstanceError):
         Limits().value_bytes = 1  # type: ignore[misc]

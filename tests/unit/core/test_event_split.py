@@ -1,4 +1,4 @@
-"""What can be decided now, and what waits: operations one by one, slices from where they must."""
+"""Tests for splitting events into parts that can run now and parts that wait for their data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MISSING_ID = 7
 
 
 def waits(event: Event) -> bool:
-    """Say whether anything that is named in an event is missing."""
+    """Return whether the event refers to a key that has not been fetched."""
     match event:
         case ClientOps(_, gets, puts):
             return MISSING in [one.key for one in (*gets, *puts)]
@@ -46,7 +46,7 @@ def parted(*events: Event) -> tuple[list[Event], list[Event]]:
     return part(events, waits)
 
 
-def test_of_a_frame_only_the_operations_that_lack_something_wait_in_order() -> None:
+def test_only_operations_with_missing_data_are_deferred_and_keep_their_order() -> None:
     gets = [get(id=1), get(id=2, key=MISSING), get(id=3), get(id=4, key=MISSING)]
     puts = [put(id=5, key=MISSING), put(id=6)]
     session = SessionId(9)
@@ -64,7 +64,7 @@ def test_of_a_frame_only_the_operations_that_lack_something_wait_in_order() -> N
     )
 
 
-def test_whatever_other_nodes_ask_and_answer_is_parted_alike() -> None:
+def test_peer_requests_and_replies_are_split_like_client_operations() -> None:
     writes = [replica_write(record(version("a1")), key=key) for key in (KEY, MISSING)]
     reads = [ReplicaRead(1, key, Instant(0), b"") for key in (MISSING, KEY)]
     puts: list[Any] = [put(key=MISSING)]
@@ -91,7 +91,7 @@ def test_whatever_other_nodes_ask_and_answer_is_parted_alike() -> None:
     )
 
 
-def test_a_slice_is_heard_up_to_what_is_missing_and_waits_only_for_its_first_entry() -> None:
+def test_slice_is_cut_at_the_first_missing_record_or_deferred_if_that_is_its_first() -> None:
     slices = [
         Scanned(1, [(KEY, b""), (MISSING, b""), (KEY, b"")]),
         Scanned(2, [(MISSING, b""), (KEY, b"")]),
@@ -104,7 +104,7 @@ def test_a_slice_is_heard_up_to_what_is_missing_and_waits_only_for_its_first_ent
     )
 
 
-def test_what_is_of_one_piece_is_that_piece_itself() -> None:
+def test_event_that_cannot_be_split_is_returned_unchanged() -> None:
     for event in (
         ClientOps(SessionId(9), [get()], ()),
         PeerUp(2),

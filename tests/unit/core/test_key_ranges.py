@@ -1,4 +1,4 @@
-"""Ranges by name: exactly the entries that a user means lie in them."""
+"""Tests that key ranges contain exactly the keys and entries that the user asked for."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ def test_a_range_of_a_collection_holds_its_entries_and_no_others(
 
 
 @given(_AWKWARD, _AWKWARD, _AWKWARD)
-def test_a_prefix_of_keys_is_told_by_their_heads(key: bytes, prefix: bytes, sort: bytes) -> None:
+def test_key_prefix_is_matched_against_the_head_of_the_storage_key(
+    key: bytes, prefix: bytes, sort: bytes
+) -> None:
     head = keys_of(DEFAULT, prefix=prefix).head
     assert has_head(encode_key("default", key), head) is key.startswith(prefix)
     assert not has_head(encode_key("default", key, life=1), head)

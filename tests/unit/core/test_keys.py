@@ -1,4 +1,4 @@
-"""Storage keys: partition order, sort order for any bytes, one key for one name."""
+"""Tests that storage keys are unique, grouped by partition, and sort correctly for any bytes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_decode_gives_back_the_name(partition_part: bytes, sort_part: bytes) -> 
 
 
 @pytest.mark.parametrize("name", [b"a", b"\x00", b"\xff\x00\x01"])
-def test_a_storage_key_is_told_by_its_form(name: bytes) -> None:
+def test_is_storage_key_checks_the_key_format(name: bytes) -> None:
     assert is_storage_key(encode_key("läden", name))
     assert not is_storage_key(encode_key("logs", name).replace(b"logs", b"lo\x00\xff"))
     assert not is_storage_key(encode_key("logs", name).replace(b"logs", b"\xff\xfe"))
@@ -64,7 +64,7 @@ def test_a_path_is_a_key_like_any_other() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"\x00" * 8, b"12345678name", b"12345678name\x00\x01part", b"12345678\x00\xff"]
 )
-def test_what_is_no_storage_key_is_refused(data: bytes) -> None:
+def test_malformed_storage_key_is_refused(data: bytes) -> None:
     assert not is_storage_key(data)
     with pytest.raises(ValueError, match="terminator is missing"):
         decode_key(StorageKey(data))
@@ -95,5 +95,5 @@ def test_partitions_follow_one_another_without_a_gap_and_the_last_is_open() -> N
     assert ranges[-1][1] is None
 
 
-def test_a_single_partition_is_everything() -> None:
+def test_single_partition_covers_all_keys() -> None:
     assert partition_bounds(Partition(0), 0) == (bytes(8), None)

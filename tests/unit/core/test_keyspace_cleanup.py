@@ -1,4 +1,4 @@
-"""Cleanup: what is left of dropped keyspaces goes, whole, once, and nothing else does."""
+"""Tests that cleanup removes all data of dropped keyspaces exactly once, and nothing else."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ from tests.unit.core.builders import (
 
 MADE, DROPPED, AGAIN = lives_of_carts(n=1, r=1, w=1)
 COUNT = 700
-"""More than a slice."""
+"""More records than fit into one slice."""
 
 
 def key(name: str, of: Topology | None = None) -> StorageKey:
-    """Return a key of `default`, or of the carts of a topology."""
+    """Return a key of `default`, or of `carts` in the given topology."""
     return cart(of, name.encode()) if of else encode_key("default", name.encode())
 
 
 class Store:
-    """A node's records, through its lives."""
+    """A node's store, which survives restarts."""
 
     def __init__(self, *, at: Topology = MADE) -> None:
         self.engine = MemoryEngine()
@@ -71,7 +71,7 @@ class Store:
         return [name for name, _ in scan_all(self.engine, family)]
 
     def turn(self, *events: Scanned) -> list[Scanned]:
-        """Take slices, and return those that are asked for."""
+        """Deliver scan results, and return the results of the newly requested scans."""
         out = Outbox()
         self.replica.begin({}, frozenset(), WALL_MS)
         for event in events:
@@ -85,14 +85,14 @@ class Store:
         ]
 
     def clean(self, *events: Scanned, turns: int = 100) -> None:
-        """Go on until nothing is left to do, or for so many turns."""
+        """Run until no work remains, or for at most `turns` turns."""
         asked = self.turn(*events)
         while turns and (asked or self.cleanup.next_wake() is not None):
             self.now = max(self.now, self.cleanup.next_wake() or self.now)
             asked, turns = self.turn(*asked), turns - 1
 
     def check(self) -> None:
-        """Assert that trees, count and indexes speak of what is held."""
+        """Assert that the hash trees, the record count and the indexes match the records."""
         held = dict(scan_all(self.engine, Family.RECORDS))
         assert self.replica.trees.census.records == len(held)
         fresh = trees_of(self.replica.topology)
@@ -121,7 +121,7 @@ def filled() -> Store:
     return store
 
 
-def test_all_that_is_left_of_a_dropped_keyspace_goes_and_all_else_stays() -> None:
+def test_cleanup_removes_all_data_of_a_dropped_keyspace_and_nothing_else() -> None:
     store = filled()
     before = {family: len(store.names(family)) for family in Family}
     store.replica.follow(DROPPED)
@@ -134,7 +134,7 @@ def test_all_that_is_left_of_a_dropped_keyspace_goes_and_all_else_stays() -> Non
     store.check()
 
 
-def test_what_was_made_again_under_the_name_stays() -> None:
+def test_data_of_a_recreated_keyspace_is_kept() -> None:
     store = Store()
     store.hold(key("a", MADE), record(version("a1", key=key("a", MADE))))
     store.replica.follow(AGAIN)
@@ -144,7 +144,7 @@ def test_what_was_made_again_under_the_name_stays() -> None:
     store.check()
 
 
-def test_nothing_is_read_while_nothing_was_dropped_nor_once_all_is_cleaned() -> None:
+def test_nothing_is_scanned_before_a_drop_or_after_its_cleanup() -> None:
     store = filled()
     store.clean()
     assert (store.scans, store.cleanup.next_wake()) == (0, None)
@@ -155,14 +155,14 @@ def test_nothing_is_read_while_nothing_was_dropped_nor_once_all_is_cleaned() -> 
     assert (store.scans, store.cleanup.next_wake()) == (0, None)
     store.start_incarnation(DROPPED)
     store.clean()
-    assert store.scans == 1  # the row that says so
+    assert store.scans == 1  # only the stored progress
     store.replica.follow(changed(AGAIN, [DropKeyspace("carts")], b"4"))
     store.clean()
     assert store.scans > 1
 
 
 @pytest.mark.parametrize("keeps", [0, 1])
-def test_a_crash_between_any_two_batches_loses_nothing_but_time(keeps: int) -> None:
+def test_cleanup_survives_a_crash_between_any_two_batches(keeps: int) -> None:
     store = Store()
     for number in range(COUNT):
         name = key(f"{number}", MADE if number % 2 else None)
@@ -182,7 +182,7 @@ def test_a_crash_between_any_two_batches_loses_nothing_but_time(keeps: int) -> N
     ) == CleanupProgress(DROPPED.epoch)
 
 
-def test_after_a_restart_it_goes_on_where_it_was_unless_the_store_is_in_doubt() -> None:
+def test_cleanup_resumes_after_a_restart_but_starts_over_if_the_node_is_unproven() -> None:
     place = key("m", MADE)
     for is_in_doubt in (False, True):
         store = Store()
@@ -198,7 +198,7 @@ def test_after_a_restart_it_goes_on_where_it_was_unless_the_store_is_in_doubt() 
         assert len(store.names(Family.RECORDS)) == (0 if is_in_doubt else 1)
 
 
-def test_it_rests_while_clients_are_served() -> None:
+def test_cleanup_is_throttled_under_client_load() -> None:
     store = filled()
     store.replica.follow(DROPPED)
     store.is_busy = True
@@ -209,7 +209,7 @@ def test_it_rests_while_clients_are_served() -> None:
     assert store.cleanup.next_wake() == store.now + REST_TIMES * took
 
 
-def test_a_slice_that_cannot_be_read_is_asked_for_again_much_later() -> None:
+def test_unreadable_slice_is_retried_after_a_minute() -> None:
     store = filled()
     store.replica.follow(DROPPED)
     (asked,) = store.turn(*store.turn())
@@ -219,12 +219,12 @@ def test_a_slice_that_cannot_be_read_is_asked_for_again_much_later() -> None:
     assert store.cleanup.cleaned == 2
 
 
-def test_what_others_removed_meanwhile_is_not_counted_twice() -> None:
+def test_concurrently_removed_records_are_not_counted_twice() -> None:
     store = filled()
     store.replica.follow(DROPPED)
     (asked,) = store.turn(*store.turn())
     store.replica.begin({}, frozenset(), WALL_MS)
-    store.replica.floors.drop(Partition(0))  # as who gives up a partition
+    store.replica.floors.drop(Partition(0))  # as when a partition is dropped
     store.engine.write(store.replica.end())
     again = store.turn(asked)
     assert store.cleanup.cleaned == 0
@@ -233,7 +233,7 @@ def test_what_others_removed_meanwhile_is_not_counted_twice() -> None:
     store.check()
 
 
-def test_damage_in_what_goes_has_its_trees_rebuilt() -> None:
+def test_removing_a_damaged_record_triggers_a_tree_rebuild() -> None:
     store = filled()
     name = key("a", MADE)
     data = store.engine.spaces.families[Family.RECORDS][name]
@@ -245,7 +245,7 @@ def test_damage_in_what_goes_has_its_trees_rebuilt() -> None:
     assert store.replica.trees.census.records == len(store.names(Family.RECORDS))
 
 
-def test_a_partition_that_is_given_up_goes_whole_also_in_mid_walk() -> None:
+def test_partition_dropped_during_cleanup_is_removed_completely() -> None:
     store = filled()
     store.replica.follow(DROPPED)
     asked = store.turn(*store.turn())
@@ -260,7 +260,7 @@ def test_a_partition_that_is_given_up_goes_whole_also_in_mid_walk() -> None:
     assert (store.cleanup.given_up, store.replica.trees.census.records) == (1, 1)
 
 
-def test_of_a_keyspace_with_fewer_copies_what_is_not_owned_here_goes() -> None:
+def test_lowering_n_removes_the_records_that_the_node_no_longer_replicates() -> None:
     *others, carts = MADE.keyspaces
     two = replace(MADE, keyspaces=(*others, replace(carts, n=2)))
     store = Store(at=two)
@@ -283,8 +283,8 @@ def test_of_a_keyspace_with_fewer_copies_what_is_not_owned_here_goes() -> None:
     assert store.cleanup.next_wake() is None
 
 
-def test_of_a_partition_that_moves_it_stays_until_all_who_own_it_now_have_it() -> None:
-    """One of them may have taken the place of a disk that was lost."""
+def test_excess_records_of_a_moving_partition_are_kept_until_the_transfer_ends() -> None:
+    """One of the replicas may be replacing a lost disk."""
     *others, carts = MADE.keyspaces
     store = Store()
     names = [key(str(each), MADE) for each in range(COUNT)]
@@ -302,13 +302,13 @@ def test_of_a_partition_that_moves_it_stays_until_all_who_own_it_now_have_it() -
     still = replace(settled, epoch=10)
     store.start_incarnation(still)
     store.clean(turns=1)
-    store.start_incarnation(still)  # in mid-walk
+    store.start_incarnation(still)  # in the middle of the scan
     store.clean()
     assert {*store.names(Family.RECORDS)} == owned
     assert store.cleanup.next_wake() is None
 
 
-def test_what_is_left_of_it_in_a_partition_that_is_owned_again_goes_too() -> None:
+def test_excess_records_are_removed_from_a_partition_that_is_replicated_again() -> None:
     default, *_, carts = MADE.keyspaces
     fewer = replace(carts, n=1, since=9)
     store = Store()
@@ -326,8 +326,8 @@ def test_what_is_left_of_it_in_a_partition_that_is_owned_again_goes_too() -> Non
     assert store.names(Family.RECORDS) == sorted(owned)
 
 
-def test_what_was_written_since_the_slice_was_read_is_read_again_and_goes() -> None:
-    """By who knew a later topology, which took it back: the trees tell of what is there now."""
+def test_record_written_after_the_scan_is_reread_and_removed() -> None:
+    """The writer knew a later topology that was then cancelled. The trees must stay correct."""
     *others, carts = MADE.keyspaces
     store = Store(at=replace(MADE, keyspaces=(*others, replace(carts, since=9)), epoch=9))
     members, partition_of = store.replica.topology, store.replica.trees.partition_of
@@ -345,8 +345,8 @@ def test_what_was_written_since_the_slice_was_read_is_read_again_and_goes() -> N
     store.check()
 
 
-def test_who_owns_a_partition_again_keeps_nothing_that_it_owned_only_before() -> None:
-    """It has another place in the row, and some keyspaces have fewer copies."""
+def test_returning_replica_removes_records_that_it_replicated_only_earlier() -> None:
+    """The node now has a different position, and some keyspaces have a lower n."""
     store = Store()
     partition_of = store.replica.trees.partition_of
     for number in range(100):

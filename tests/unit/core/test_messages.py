@@ -1,4 +1,4 @@
-"""Messages: the numbers of the wire, and the outbox that sorts what may leave at once."""
+"""Tests for wire enum values, and for the outbox that holds messages until the WAL is synced."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def numbers_of(enum: type[IntEnum]) -> dict[str, int]:
     return {member.name: int(member) for member in enum}
 
 
-def test_peer_messages_have_the_numbers_of_the_wire() -> None:
+def test_peer_message_enums_match_the_wire_protocol() -> None:
     assert numbers_of(WriteKind) == dict(peer_pb2.WriteKind.items())
     assert numbers_of(Status) == dict(peer_pb2.ReplyStatus.items())
 
 
-def test_answers_to_clients_have_the_numbers_of_the_wire() -> None:
+def test_client_response_enums_match_the_wire_protocol() -> None:
     codes = {name: code for name, code in kv_pb2.ErrorCode.items() if code}
     assert numbers_of(ErrorCode) == codes
     assert numbers_of(Confidence) == dict(kv_pb2.Confidence.items())
@@ -48,7 +48,7 @@ def test_an_outbox_keeps_the_order_of_messages_to_one_node() -> None:
     assert out.held_peers == {}
 
 
-def test_what_waits_for_the_log_is_kept_apart() -> None:
+def test_messages_that_wait_for_the_wal_sync_are_kept_separately() -> None:
     out = Outbox()
     out.send(2, REPLY, durable=True)
     out.send(2, OTHER, durable=False)

@@ -1,4 +1,4 @@
-"""A node's turn: what it must see, what it writes in one batch, and what may leave at once."""
+"""Tests for a node's turn: what it fetches, what it writes, and which messages wait for the WAL."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ SESSION = SessionId(3)
 
 
 class Life:
-    """One life of node 1 with a store under it; `turn` fetches, applies and stores."""
+    """One incarnation of node 1 with an in-memory store. `turn` fetches, applies and stores."""
 
     def __init__(self, members: int = 3, *, actor: int = 1, job_failures=None) -> None:
         self.node = Node(
@@ -133,27 +133,27 @@ def refusal(turn: Turn) -> Failure:
 # ---- requests of peers --------------------------------------------------------------------------
 
 
-def test_the_answer_to_a_write_waits_for_the_log() -> None:
+def test_write_acknowledgement_waits_for_the_wal_sync() -> None:
     turn = Life().turn(writes("b1"))
     assert turn.out.held_peers == {2: [ReplicaWriteReply(3, Status.DONE, Encoded(b""))]}
     assert turn.out.peers == {}
 
 
-def test_a_refusal_waits_for_nothing() -> None:
+def test_refusal_is_sent_immediately() -> None:
     late = PeerRequests(2, writes=[replica_write(record(version("b1")), "b1", deadline_us=at(-1))])
     turn = Life().turn(late)
     assert turn.out.peers == {2: [ReplicaWriteReply(3, Status.REFUSED_LATE, Encoded(b""))]}
     assert turn.out.held_peers == {}
 
 
-def test_nobody_is_answered_about_a_repair_that_nobody_waits_for() -> None:
+def test_repair_with_id_zero_is_applied_without_a_reply() -> None:
     life = Life()
     turn = life.turn(PeerRequests(ME, writes=[replica_write(record(version("b1")), id=0)]))
     assert (turn.out.peers, turn.out.held_peers) == ({}, {})
     assert life.store[KEY] == encode(KEY, record(version("b1")))
 
 
-def test_a_read_of_what_a_crash_could_take_back_waits_for_the_log() -> None:
+def test_read_of_an_unsynced_write_waits_for_the_wal_sync() -> None:
     life = Life()
     ask = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
     dirty = life.turn(writes("b1"), ask)
@@ -164,7 +164,7 @@ def test_a_read_of_what_a_crash_could_take_back_waits_for_the_log() -> None:
     }
 
 
-def test_records_floors_and_conflicts_of_a_turn_are_one_batch() -> None:
+def test_records_node_clock_and_conflicts_of_a_turn_are_written_in_one_batch() -> None:
     turn = Life().turn(writes("b1", "c1"))
     families = [family for family, _, _ in turn.batch.changes]
     assert families.count(Family.RECORDS) == 2
@@ -205,7 +205,7 @@ def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_th
     assert (done.acked, value.value) == ((ME, 2), b"v")
 
 
-def test_the_outcome_of_a_write_that_was_sent_on_reaches_its_client() -> None:
+def test_result_of_a_forwarded_write_reaches_its_client() -> None:
     life = Life(members=5)
     foreign = owned_by(life.node.topology, ME, is_owner=False)
     up = [PeerUp(node) for node in (2, 3, 4, 5)]
@@ -215,7 +215,7 @@ def test_the_outcome_of_a_write_that_was_sent_on_reaches_its_client() -> None:
     assert turn.out.clients == {SESSION: [result._replace(id=8)]}
 
 
-def test_a_write_that_was_sent_here_is_coordinated_for_its_sender() -> None:
+def test_forwarded_write_is_coordinated_and_answered_to_its_sender() -> None:
     life = Life()
     turn = life.turn(PeerUp(2), PeerUp(3), PeerRequests(2, forwards=[put(w=3)]))
     assert set(turn.out.peers) == {2, 3}
@@ -237,10 +237,10 @@ def test_a_turn_without_events_writes_and_sends_nothing() -> None:
     assert (turn.out.peers, turn.out.clients, turn.out.held_peers) == ({}, {}, {})
 
 
-def test_without_room_the_background_rests_and_looks_for_some_each_second() -> None:
+def test_background_jobs_pause_on_a_full_disk_and_recheck_every_second() -> None:
     life = Life()
     life.node.replica.has_reserve = False
-    turn = life.turn(PeerUp(2), clock(2, 0))  # reaping waits for others to confirm the time
+    turn = life.turn(PeerUp(2), clock(2, 0))  # Reaping waits for peers to confirm the clock.
     assert [scan.id for scan in turn.out.scans if not is_scrub(scan.id)] == []
     assert life.node.next_wake() == at(SECOND_US)
     life.node.replica.has_reserve = True
@@ -261,7 +261,7 @@ def test_within_one_frame_writes_come_before_reads() -> None:
     assert [reply.record for reply in own] == [life.store[KEY]]
 
 
-def test_alarms_are_told_once() -> None:
+def test_each_alarm_is_returned_once() -> None:
     life = Life()
     life.store[KEY] = b"\x01#"
     life.turn(writes("b1"))
@@ -303,20 +303,20 @@ def test_a_node_whose_clock_differs_from_most_peers_coordinates_nothing(
     assert is_refused(Life(), *clocks) is refused
 
 
-def test_a_node_whose_clock_seems_wrong_tells_clients_no_time() -> None:
+def test_node_with_clock_skew_sends_clients_no_time() -> None:
     life = Life()
     assert life.node.time_for_clients(WALL_MS) >> 16 >= WALL_MS
     life.turn(PeerUp(2), PeerUp(3), clock(2, 99_000), clock(3, 99_000))
     assert life.node.time_for_clients(WALL_MS) == 0
 
 
-def test_what_a_wrong_clock_noted_before_is_not_told_to_clients() -> None:
+def test_timestamp_observed_while_the_clock_was_wrong_is_not_sent_to_clients() -> None:
     life = Life()
     life.node.clock.observe(Timestamp(WALL_MS + 300_000 << 16), WALL_MS + 300_000)
     assert life.node.time_for_clients(WALL_MS) >> 16 == WALL_MS
 
 
-def test_a_peer_that_is_gone_has_no_say_about_the_clock() -> None:
+def test_clock_of_a_down_peer_is_ignored() -> None:
     life = Life()
     assert is_refused(life, clock(2, 99_000), clock(3, 99_000))
     assert is_refused(life, clock(3, 0)) is False
@@ -328,7 +328,7 @@ def test_a_peer_that_is_gone_has_no_say_about_the_clock() -> None:
 # ---- topology -----------------------------------------------------------------------------------
 
 
-def test_a_newer_topology_is_in_force_at_once() -> None:
+def test_newer_topology_takes_effect_immediately() -> None:
     life, grown = Life(members=3), topology(5)
     life.turn(TopologyChanged(grown))
     assert life.node.topology is grown
@@ -336,7 +336,7 @@ def test_a_newer_topology_is_in_force_at_once() -> None:
     assert life.node.plan([ops(gets=[get(key=foreign)])]).records == []
 
 
-def test_a_key_owned_only_since_this_turn_is_written_by_way_of_a_turn_that_fetches_it() -> None:
+def test_write_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
     large, small = topology(5), topology(3)
     life = Life(members=5)
     key = owned_by(large, ME, is_owner=False)
@@ -348,7 +348,7 @@ def test_a_key_owned_only_since_this_turn_is_written_by_way_of_a_turn_that_fetch
     assert not turn.batch
 
 
-def test_a_write_under_way_goes_to_who_holds_its_key_by_a_new_topology() -> None:
+def test_write_in_flight_is_sent_to_the_pending_replicas_of_a_new_topology() -> None:
     born = topology(4)
     life = Life(members=4)
     partition = partition_of_key(KEY, born.partition_bits)
@@ -362,14 +362,14 @@ def test_a_write_under_way_goes_to_who_holds_its_key_by_a_new_topology() -> None
     assert fresh in asked
 
 
-def test_a_key_owned_only_since_this_turn_is_read_by_way_of_a_turn_that_fetches_it() -> None:
+def test_read_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
     life = Life(members=5)
     key = owned_by(topology(5), ME, is_owner=False)
     turn = life.turn(TopologyChanged(topology(3)), PeerUp(2), ops(gets=[get(key=key, r=1)]))
     assert [(to, type(ask)) for to, [ask] in turn.out.peers.items()] == [(ME, ReplicaRead)]
 
 
-def test_all_parts_know_which_keyspaces_are_no_more() -> None:
+def test_all_components_know_which_keyspaces_are_dropped() -> None:
     made, dropped, again = lives_of_carts()
     life = Life()
     for known, is_gone in ((made, False), (dropped, True), (again, True)):
@@ -381,7 +381,7 @@ def test_all_parts_know_which_keyspaces_are_no_more() -> None:
     assert not life.node.handoff.is_dropped(cart(again))
 
 
-# ---- what needs no turn -------------------------------------------------------------------------
+# ---- events handled without a turn ---------------------------------------------------------------
 
 
 def ack(node: int, number: int, record: bytes = b"") -> PeerReplies:
@@ -402,7 +402,7 @@ def test_acknowledgements_are_counted_without_a_turn() -> None:
     assert life.node.hear(ack(3, number), NOW, WALL_MS) == Outbox()
 
 
-def test_what_has_to_be_stored_or_read_for_an_answer_waits_for_a_turn() -> None:
+def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
     life = Life()
     life.turn(PeerUp(2), PeerUp(3))
     (number,) = {each.id for each in life.turn(ops(puts=[put()])).out.peers[2]}
@@ -414,11 +414,11 @@ def test_what_has_to_be_stored_or_read_for_an_answer_waits_for_a_turn() -> None:
     assert life.node.coordinator.in_flight == 1
 
 
-# ---- comparing ----------------------------------------------------------------------------------
+# ---- anti-entropy --------------------------------------------------------------------------------
 
 
-def test_what_is_told_of_floors_and_trees_is_of_one_instant_in_the_turn() -> None:
-    """Floors that spoke of a write which the root does not show would pass it for superseded."""
+def test_roots_response_has_a_consistent_node_clock_and_hash_tree() -> None:
+    """A write that is in the node clock but not in the root would look superseded."""
     life = Life()
     life.turn(PeerUp(2))
     partition = life.node.replica.trees.partition_of(KEY)
@@ -431,7 +431,7 @@ def test_what_is_told_of_floors_and_trees_is_of_one_instant_in_the_turn() -> Non
     assert answer.verdict is RootComparison.DIFFER
 
 
-def test_what_is_asked_about_is_as_it_is_at_the_end_of_the_turn() -> None:
+def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
     life = Life()
     life.turn(PeerUp(2))
     life.node.background.schedule.kick(NOW)
@@ -457,7 +457,7 @@ def test_what_is_asked_about_is_as_it_is_at_the_end_of_the_turn() -> None:
     ],
     ids=["get", "put", "write of another node's client", "its read", "a forwarded put"],
 )
-def test_for_a_second_after_a_client_asked_a_node_counts_as_serving(event: Event) -> None:
+def test_node_counts_as_serving_for_one_second_after_a_client_request(event: Event) -> None:
     life = Life(members=1)
     assert not life.node.is_serving(NOW)
     life.turn(event)
@@ -465,15 +465,15 @@ def test_for_a_second_after_a_client_asked_a_node_counts_as_serving(event: Event
     assert life.node.coordinator.in_flight > 0 or not life.node.is_serving(Instant(NOW + SERVED_US))
 
 
-def test_what_nodes_do_by_themselves_is_no_serving() -> None:
+def test_background_traffic_does_not_count_as_serving() -> None:
     life = Life()
     handed = replica_write(record(version("b1")), "b1")._replace(id=HANDOFF_ID | 1)
     life.turn(PeerUp(2), PeerRequests(2, writes=[handed]), SyncedUpTo(1))
     assert not life.node.is_serving(NOW)
 
 
-def test_a_topology_that_comes_late_into_a_turn_undoes_no_newer_one() -> None:
-    """Both were put in force before the turn: what it stores is of the newer one."""
+def test_late_topology_event_does_not_undo_a_newer_topology() -> None:
+    """Both topologies were applied before the turn, so the turn must use the newer one."""
     made, dropped, _ = lives_of_carts()
     life, key = Life(), cart(made)
     life.node.replica.follow(made)

@@ -1,4 +1,4 @@
-"""Rests of the background while clients are served."""
+"""Tests for the pauses that throttle background work under client load."""
 
 from __future__ import annotations
 
@@ -12,17 +12,13 @@ from kvnode.core.pacing import page_rests_until, rests_until
     ("took_us", "rest_us"),
     [(0, 0), (1, 3), (40_000, 120_000), (333_333, 999_999), (400_000, 1_000_000)],
 )
-def test_a_rest_is_three_times_as_long_as_the_work_and_a_second_at_most(
-    took_us: int, rest_us: int
-) -> None:
+def test_pause_is_three_times_the_work_and_at_most_one_second(took_us: int, rest_us: int) -> None:
     began = Instant(5_000)
     now = Instant(began + took_us)
     assert rests_until(began, now) == now + rest_us
 
 
 @pytest.mark.parametrize(("took_us", "rest_us"), [(0, 0), (1_000, 2_000), (9_000, 12_000)])
-def test_a_listing_rests_twice_as_long_as_a_step_and_twelve_ms_at_most(
-    took_us: int, rest_us: int
-) -> None:
+def test_scan_pause_is_twice_the_step_and_at_most_12_ms(took_us: int, rest_us: int) -> None:
     began, now = Instant(5_000), Instant(5_000 + took_us)
     assert page_rests_until(began, now) == now + rest_us

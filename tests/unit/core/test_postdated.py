@@ -1,4 +1,4 @@
-"""What a delete that was reaped had postdated, at owners that no longer know of it."""
+"""Tests for older writes that reach a replica after it has reaped a newer delete."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SKEW_MS = 60_000
 
 
 class Owner:
-    """An owner with what its store holds of one key, and of its node."""
+    """A replica with the stored record and tombstone index entry of one key."""
 
     def __init__(self, held: Record = EMPTY) -> None:
         self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=SKEW_MS), NodeClock())
@@ -63,15 +63,15 @@ class Owner:
 
 
 @pytest.mark.parametrize("ms", [-9, -1], ids=["older", "newer"])
-def test_a_delete_that_comes_back_beside_a_value_is_taken_back(ms: int) -> None:
-    """Elsewhere both are in conflict: the value may have been acknowledged, and goes to the log."""
+def test_reaped_delete_is_restored_if_it_returns_with_a_sibling_value(ms: int) -> None:
+    """The two conflict on other replicas. The value may be acknowledged, so it must be logged."""
     owner = Owner().sees(dot("a1"), dot("a2"))
     conflict = record(DELETE, version("b1", ms=ms))
     told = owner.merge(conflict, WriteKind.REPAIR)
     assert owner.held == told == conflict
 
 
-def test_a_delete_that_comes_back_alone_is_gone() -> None:
+def test_reaped_delete_that_returns_alone_is_discarded() -> None:
     owner = Owner().sees(dot("a1"), dot("a2"))
     told = owner.merge(record(DELETE), WriteKind.REPAIR)
     assert owner.held == EMPTY
@@ -79,8 +79,8 @@ def test_a_delete_that_comes_back_alone_is_gone() -> None:
     assert covers(told.context, DELETE.dot)
 
 
-def test_a_delete_is_taken_back_that_covers_what_no_floor_here_does() -> None:
-    """Else whoever told of it would drop it, too, and nobody knew of that any more."""
+def test_reaped_delete_is_restored_if_its_context_exceeds_the_local_node_clock() -> None:
+    """Otherwise the sender would drop it too, and the extra context would be lost."""
     owner = Owner().sees(dot("a1"), dot("a2"))
     wider = Record(Context({**context("a2").vector, dot("b1").actor: 1}), (DELETE,), ())
     told = owner.merge(wider, WriteKind.REPAIR)
@@ -100,17 +100,17 @@ def test_a_delete_is_taken_back_that_covers_what_no_floor_here_does() -> None:
     ],
     ids=["deleted", "over by every clock", "expired"],
 )
-def test_older_absence_is_kept_since_it_may_cover_what_no_floor_does(
+def test_older_tombstone_or_long_expired_value_is_kept_after_a_reap(
     late: Version, is_kept: bool
 ) -> None:
-    """It goes as others do: once the floors of all owners cover its context."""
+    """It may cover unseen dots. It is reaped normally, once all node clocks cover its context."""
     owner = Owner(record(DELETE))
     owner.merge(Record(context("a2"), (), ()), WriteKind.REPAIR)
     told = owner.merge(record(late), WriteKind.REPAIR)
     assert owner.held.versions == told.versions == (late,) * is_kept
 
 
-def test_what_was_reaped_counts_beside_an_older_delete_and_once_that_is_reaped() -> None:
+def test_reaped_delete_outranks_older_hints_while_and_after_an_older_tombstone_exists() -> None:
     owner = Owner(record(DELETE))
     late = record(tombstone("c7", ms=-20))
     for state in (Record(context("a2"), (), ()), late):
@@ -123,7 +123,7 @@ def test_what_was_reaped_counts_beside_an_older_delete_and_once_that_is_reaped()
     assert owner.held == EMPTY
 
 
-def test_what_was_reaped_does_not_count_where_the_key_was_written_since() -> None:
+def test_reaped_delete_no_longer_outranks_hints_once_the_key_is_written_again() -> None:
     owner = Owner(record(DELETE))
     owner.merge(Record(context("a2"), (), ()), WriteKind.REPAIR)
     new = tombstone("c7", ms=-1, is_explicit=True)
@@ -132,8 +132,8 @@ def test_what_was_reaped_does_not_count_where_the_key_was_written_since() -> Non
     assert owner.held.versions == (OLD, new)
 
 
-def test_a_record_that_goes_since_another_owner_has_reaped_it_is_remembered() -> None:
-    """An old put stood beside the tombstone; another one, of another stand-in, is yet to come."""
+def test_record_removed_because_another_replica_reaped_it_is_remembered() -> None:
+    """The tombstone had an old put as a sibling. Another fallback has yet to deliver another."""
     owner = Owner(record(DELETE, OLD))
     owner.merge(Record(context("a2", "b1"), (), ()), WriteKind.REPAIR)
     assert owner.held == EMPTY
@@ -141,7 +141,7 @@ def test_a_record_that_goes_since_another_owner_has_reaped_it_is_remembered() ->
     assert owner.held == EMPTY
 
 
-def test_a_clients_write_is_taken_whatever_was_reaped_beside_it() -> None:
+def test_client_write_is_accepted_despite_a_newer_reaped_delete() -> None:
     owner = Owner(record(DELETE))
     owner.merge(Record(context("a2"), (), ()), WriteKind.REPAIR)
     owner.merge(record(OLD, OLDER), WriteKind.WRITE)

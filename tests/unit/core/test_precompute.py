@@ -1,4 +1,4 @@
-"""What was worked out ahead is what the turn would have worked out, and is given once."""
+"""Tests that a precomputed result equals the turn's own result and is used only once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def calls() -> list[tuple[str, int]]:
     return []
 
 
-def test_a_turn_that_asks_for_the_same_finds_it_once(calls: list[tuple[str, int]]) -> None:
+def test_precomputed_result_is_used_once_for_the_same_call(calls: list[tuple[str, int]]) -> None:
     def double(name: str, number: int) -> int:
         calls.append((name, number))
         return 2 * number
@@ -29,7 +29,9 @@ def test_a_turn_that_asks_for_the_same_finds_it_once(calls: list[tuple[str, int]
     assert len(calls) == 3
 
 
-def test_what_was_worked_out_of_something_else_is_forgotten(calls: list[tuple[str, int]]) -> None:
+def test_precomputed_result_is_discarded_if_the_call_has_other_arguments(
+    calls: list[tuple[str, int]],
+) -> None:
     def double(name: str, number: int) -> int:
         calls.append((name, number))
         return 2 * number
@@ -42,7 +44,7 @@ def test_what_was_worked_out_of_something_else_is_forgotten(calls: list[tuple[st
     assert not ahead.done
 
 
-def test_several_results_about_one_thing_are_told_apart() -> None:
+def test_results_with_the_same_first_argument_are_distinguished() -> None:
     ahead = Precomputed()
     for number in (1, 2, 3):
         ahead.work(max, "a", str(number))
@@ -50,14 +52,14 @@ def test_several_results_about_one_thing_are_told_apart() -> None:
     assert [ahead.call(max, "a", "7"), len(ahead.done)] == ["a", 0]
 
 
-def test_what_nobody_asks_for_makes_room() -> None:
+def test_oldest_unused_results_are_evicted() -> None:
     ahead = Precomputed()
     for number in range(AHEAD_MAX + 2):
         ahead.work(str, number)
     assert [each.result for each in ahead.done] == [str(n + 2) for n in range(AHEAD_MAX)]
 
 
-def test_what_no_turn_asks_for_is_gone_after_a_few() -> None:
+def test_unused_result_expires_after_a_few_turns() -> None:
     ahead = Precomputed()
     ahead.work(str, 1)
     for _ in range(AHEAD_MAX):
@@ -68,7 +70,7 @@ def test_what_no_turn_asks_for_is_gone_after_a_few() -> None:
     assert [each.result for each in ahead.done] == ["2"]
 
 
-def test_what_a_function_raises_is_left_for_the_turn() -> None:
+def test_failed_precomputation_stores_no_result() -> None:
     ahead = Precomputed()
     with pytest.raises(ValueError, match="invalid"):
         ahead.work(int, "x")

@@ -1,4 +1,4 @@
-"""The wheel: never early, at most one notch late, in order."""
+"""Tests that timers fire in order, never early, and at most one tick late."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NOTCH = 4_096
 ALL = range(100)
 
 
-def test_the_earliest_is_the_first_that_is_due_at_all() -> None:
+def test_earliest_returns_the_smallest_instant_and_ignores_none() -> None:
     assert earliest() is earliest(None, None) is None
     assert earliest(None, Instant(3), Instant(0), None, Instant(2)) == 0
 
@@ -23,7 +23,7 @@ def test_an_empty_wheel_is_never_due() -> None:
 
 
 @pytest.mark.parametrize("at", [0, 1, NOTCH - 1, NOTCH, NOTCH + 1, 10 * NOTCH])
-def test_nothing_is_woken_early_or_more_than_a_notch_late(at: int) -> None:
+def test_timer_fires_neither_early_nor_more_than_one_tick_late(at: int) -> None:
     wheel = TimerWheel()
     wheel.add(Instant(at), 5)
     due = wheel.next_due(ALL)
@@ -33,14 +33,14 @@ def test_nothing_is_woken_early_or_more_than_a_notch_late(at: int) -> None:
     assert wheel.take_due(due) == [5]
 
 
-def test_what_is_due_comes_in_order_of_instants_and_then_of_arrival() -> None:
+def test_due_timers_are_ordered_by_time_then_by_insertion() -> None:
     wheel = TimerWheel()
     for at, op_id in [(9 * NOTCH, 1), (NOTCH, 2), (9 * NOTCH + 1, 3), (5 * NOTCH, 4)]:
         wheel.add(Instant(at), op_id)
     assert wheel.take_due(Instant(20 * NOTCH)) == [2, 4, 1, 3]
 
 
-def test_what_is_taken_is_gone_and_the_rest_stays_due() -> None:
+def test_take_due_removes_only_the_due_timers() -> None:
     wheel = TimerWheel()
     wheel.add(Instant(NOTCH), 1)
     wheel.add(Instant(9 * NOTCH), 2)
@@ -58,7 +58,7 @@ def test_an_earlier_instant_added_later_moves_the_next_one_forward() -> None:
     assert wheel.next_due(ALL) == 4 * NOTCH
 
 
-def test_nobody_is_woken_for_operations_that_have_ended() -> None:
+def test_timers_of_completed_operations_cause_no_wakeup() -> None:
     wheel = TimerWheel()
     for at, op_id in [(NOTCH, 1), (NOTCH, 2), (NOTCH + 1, 3), (3 * NOTCH, 4), (9 * NOTCH, 5)]:
         wheel.add(Instant(at), op_id)
@@ -71,7 +71,7 @@ def test_nobody_is_woken_for_operations_that_have_ended() -> None:
 @pytest.mark.parametrize(
     ("ahead", "late"), [(0, 0), (65_536, 0), (65_537, 16_383), (10**6, 16_383)]
 )
-def test_only_what_is_far_off_waits_for_a_common_instant(ahead: int, late: int) -> None:
+def test_only_distant_wakeups_are_coalesced(ahead: int, late: int) -> None:
     now = Instant(7 << 20)
     at = at_common_instant(now + ahead, now=now)
     assert 0 <= at - now - ahead <= late
