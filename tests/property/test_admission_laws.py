@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.quorum.admission, under any order of arrivals, ends and departures."""
+"""Properties of kvnode.core.quorum.admission for any order of arrivals and completions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ sizes = st.tuples(st.integers(1, 50), st.integers(0, 200), st.integers(1, 200))
 
 
 class Model:
-    """What went in, and what came out of it."""
+    """Tracks the operations that enter and leave admission control."""
 
     def __init__(self, running: int, waiting: int, target_ms: int) -> None:
         self.gate = Admission(running=running, waiting=waiting, target_ms=target_ms)
@@ -78,7 +78,7 @@ class Model:
 
 
 @given(sizes, steps)
-def test_all_come_out_once_and_the_bounds_hold(
+def test_every_operation_starts_or_is_refused_once_and_the_limits_hold(
     size: tuple[int, int, int], todo: list[tuple[object, ...]]
 ) -> None:
     model = Model(*size)
@@ -95,7 +95,7 @@ def test_all_come_out_once_and_the_bounds_hold(
 
 @pytest.mark.slow
 @given(st.integers(1, 40), st.lists(st.integers(1, 200), min_size=2, max_size=SHARES))
-def test_no_share_waits_for_more_than_a_quantum_of_each_other(
+def test_no_client_waits_for_more_than_one_quantum_of_each_other_client(
     running: int, lengths: list[int]
 ) -> None:
     model = Model(running, 10_000, 10_000)

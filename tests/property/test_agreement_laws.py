@@ -1,4 +1,4 @@
-"""No two topologies under one epoch, whatever is late, lost, killed or wiped (one at a time)."""
+"""Tests that no epoch gets two topologies despite delays, losses, crashes and single wipes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.seeds import derive, run_seed
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", range(60))
-def test_one_topology_an_epoch_in_any_history(history: int) -> None:
+def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
     chance = random.Random(derive(run_seed(), f"agreement {history}"))
     council = Council(chance.choice((3, 4, 5)))
     outcomes, changes = [], 0
@@ -26,7 +26,7 @@ def test_one_topology_an_epoch_in_any_history(history: int) -> None:
         if what < 0.7 and council.letters:
             letter = council.letters.pop(chance.randrange(len(council.letters)))
             if chance.random() < 0.05:
-                council.letters.append(letter)  # it comes twice
+                council.letters.append(letter)  # delivered twice
             if chance.random() > 0.05:
                 council.turn(letter[1], letter[0], letter[2])
         elif what < 0.85:
@@ -40,7 +40,8 @@ def test_one_topology_an_epoch_in_any_history(history: int) -> None:
         elif what < 0.96 and sum(s.agreement is None for s in council.seats.values()) < 2:
             council.stop(number)
         elif what < 0.965 and council.now > wiped_at + 30_000_000 and council.all_vote:
-            # What two lost at a time have promised nobody else may know, nor can one go on alone.
+            # Wipe one store at a time. With two lost at once, no node may know their promises, and
+            # one node cannot continue alone.
             council.wipe(number)
             wiped_at = council.now
         elif not is_up:

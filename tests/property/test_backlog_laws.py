@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.backlog, whatever comes when, and however large it is."""
+"""Properties of kvnode.core.backlog for events of any size and arrival order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ turns = st.lists(frames, max_size=12)
 
 @pytest.mark.slow
 @given(turns)
-def test_everything_is_heard_once_and_within_as_many_turns_as_wait_before_it(
+def test_every_event_is_handled_once_within_as_many_turns_as_events_before_it(
     plan: list[list[tuple[bool, list[int]]]],
 ) -> None:
     with patch.object(backlog, "TURN_BYTES", ROOM):

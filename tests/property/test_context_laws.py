@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.versions.context: a context that was not given out masks nothing."""
+"""Properties of kvnode.core.versions.context: only contexts that the cluster issued are valid."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ contexts = st.builds(
 
 
 @given(contexts)
-def test_open_inverts_seal(context: Context) -> None:
+def test_signed_context_round_trips(context: Context) -> None:
     assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, context)) == context
 
 
@@ -37,13 +37,13 @@ def test_any_flipped_or_missing_byte_is_refused(context: Context, data: st.DataO
 
 
 @given(contexts)
-def test_a_context_says_nothing_about_another_key_or_in_another_cluster(context: Context) -> None:
+def test_context_of_another_key_or_cluster_is_refused(context: Context) -> None:
     _assert_refused(seal_context(CLUSTER_KEY, OTHER_KEY, context))
     _assert_refused(seal_context(bytes(32), KEY, context))
 
 
 @given(st.binary(min_size=1, max_size=100))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_random_bytes_are_refused(noise: bytes) -> None:
     _assert_refused(noise)
 
 

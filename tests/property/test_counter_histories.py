@@ -1,9 +1,9 @@
-"""Counters through random histories: no increment is lost, none counts twice.
+"""Tests over random histories that no increment is lost or counted twice.
 
-One key at three owners and two stand-ins; whatever goes wrong between them does: frames are lost,
-late and doubled, clients try elsewhere, nodes are cut off from one another, a disk is lost, others
-put and delete the key, with contexts of other nodes, too. Each increment adds another power of
-four: so the digits of the number tell how often each one counts.
+One key has three replicas and two fallbacks. Frames are lost, delayed and duplicated, clients retry
+on other nodes, the network is partitioned, and a disk is lost. Other clients put and delete the
+key, also with contexts from other nodes. Each increment adds a different power of four, so the
+digits of the result show how often each one was counted.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ class Increment:
     by: int
     begun: int
     done: int = 0
-    """When it was acknowledged; 0: never."""
+    """When the increment was acknowledged, or 0 if it never was."""
     is_strict: bool = False
-    """By owners alone."""
+    """Whether replicas alone acknowledged it."""
 
 
 @dataclass
 class Put:
     begun: int
     over: int = 0
-    """When its last attempt had ended."""
+    """When the put's last attempt ended."""
     is_strict: bool = False
 
 
 class Answer(NamedTuple):
     is_done: bool
     is_strict: bool = False
-    """Owners alone took part, and as many as it takes."""
+    """Whether a quorum of replicas took part, without fallbacks."""
     is_beside: bool = False
-    """A put that had not heard of the counter when it came."""
+    """Whether this was a put whose coordinator did not know of the counter."""
 
 
 @dataclass
@@ -74,15 +74,15 @@ class World:
     lives: list[int] = field(default_factory=lambda: [n + 1 for n in NODES])
     counters: list[int] = field(default_factory=lambda: [0] * len(NODES))
     late: list[Any] = field(default_factory=list)
-    """What was sent and may come again."""
+    """Messages that were sent and may be delivered again."""
     time: int = 0
     lost: int | None = None
-    """The owner whose disk is not made good yet."""
+    """The replica that has lost its disk and is not yet repaired."""
     writers: dict[int, list[int]] = field(default_factory=dict)
     increments: list[Increment] = field(default_factory=list)
     puts: dict[bytes, Put] = field(default_factory=dict)
 
-    # ---- what a node does ----
+    # ---- node behaviour --------------------------------------------------------------------------
 
     def reaches(self, here: int, there: int) -> bool:
         return self.sides[here] == self.sides[there]
@@ -110,13 +110,13 @@ class World:
                 meets |= self.take(other, record, version)
                 acked.add(other)
         is_strict = len(acked) >= W
-        if not is_strict:  # stand-ins make up the number
+        if not is_strict:  # Fallbacks complete the quorum.
             for other in (3, 4):
                 if self.reaches(node, other) and (other == node or self.rng.random() < 0.8):
                     self.take(other, record, version)
                     acked.add(other)
         if meets and version.type_tag != TYPE:
-            for other in OWNERS:  # it had not heard of the counter: now it has
+            for other in OWNERS:  # The coordinator now learns of the counter.
                 if other in acked:
                     self.records[node] = sync(self.records[node], self.records[other])
             return Answer(len(acked) >= W, is_strict=False, is_beside=True)
@@ -141,21 +141,21 @@ class World:
         return put(mine, version, seen=request.seen, holds_all=node in OWNERS), version
 
     def take(self, node: int, record: Record, version: Any) -> bool:
-        """Take a write from its coordinator; return whether a counter stands there."""
+        """Apply a replicated write, and return whether the node's record is a counter."""
         self.records[node] = accept(self.records[node], record, version.dot)
         return is_counter(self.records[node])
 
-    # ---- what happens ----
+    # ---- events ----------------------------------------------------------------------------------
 
     def attempt(self, request: ClientPut) -> Answer:
-        """Try a write at one node after another until it is acknowledged."""
+        """Try a write on one node after another until it is acknowledged."""
         side, is_strict = self.rng.choice(self.sides), True
         for tries in range(self.rng.randint(1, 3)):
             node = self.rng.choice([n for n in NODES if self.sides[n] == side])
             self.late.append(request)
             answer = self.coordinate(node, request)
             is_strict &= answer.is_strict
-            if answer.is_done and self.rng.random() < 0.8:  # else the answer is lost
+            if answer.is_done and self.rng.random() < 0.8:  # Otherwise the response is lost.
                 return answer._replace(
                     is_strict=is_strict, is_beside=answer.is_beside and not tries
                 )
@@ -183,7 +183,8 @@ class World:
             seen = self.records[self.rng.choice(NODES)].context
             request = request._replace(is_explicit=True, seen=seen)
         answer = self.attempt(request)
-        if answer.is_beside and not request.is_explicit:  # once more, above what it has met
+        # Retry with a timestamp above the counter's.
+        if answer.is_beside and not request.is_explicit:
             self.puts[again := b"r" + name[1:]] = mine
             stamp = self.request(again, b"").timestamp
             answer = self.attempt(request._replace(write_id=again, timestamp=stamp))
@@ -238,7 +239,7 @@ class World:
         self.hand_all_over()
 
     def hand_all_over(self) -> None:
-        """All owners have met, and whatever was kept for them has come."""
+        """Merge all replicas and deliver all hints."""
         joined = EMPTY
         for owner in OWNERS:
             joined = sync(joined, self.records[owner])
@@ -249,7 +250,7 @@ class World:
         self.records[3] = self.records[4] = EMPTY
         self.lost = None
 
-    # ---- what must hold ----
+    # ---- invariants ------------------------------------------------------------------------------
 
     def judge(self) -> None:
         self.heal()

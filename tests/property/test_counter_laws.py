@@ -1,5 +1,4 @@
-"""The laws of kvnode.core.versions.counter_state: states merge in any order, and nothing is
-lost."""
+"""Properties of kvnode.core.versions.counter_state: states merge in any order without loss."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ def totals(numbers: dict[int, int], *, is_folded: bool = False) -> WriterTotals:
     of = {writer: WriterTotal(n, n * (n + 1) // 2) for writer, n in numbers.items()}
     if not is_folded:
         return WriterTotals(of)
-    # Writers are folded once their totals are final, the same wherever that happens.
+    # Writers are folded only once their totals are final, so every node folds the same sum.
     final = {writer: WriterTotal(4, 10) for writer in range(HORIZON)}
     return WriterTotals(of | final).fold(HORIZON)
 
@@ -65,7 +64,7 @@ def test_a_merge_has_the_newest_total_of_each_writer(a: CounterState, b: Counter
 
 @pytest.mark.slow
 @given(st.lists(counts(), max_size=5))
-def test_what_is_outdone_adds_nothing_to_the_others(states: list[CounterState]) -> None:
+def test_dropping_outdone_states_does_not_change_the_merge(states: list[CounterState]) -> None:
     encoded = {at: encode(state) for at, state in enumerate(states)}
     gone = outdone(encoded)
     whole, left = CounterState(), CounterState()

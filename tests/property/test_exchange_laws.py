@@ -1,4 +1,4 @@
-"""The laws of exchanges: whatever was written, lost or superseded where, owners become equal."""
+"""Tests that exchanges make replicas converge after any writes and message losses."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ KEYS = keys_of(0, 3) + keys_of(1, 3)
 write = st.tuples(
     st.sampled_from(KEYS),
     st.integers(1, 3),  # the coordinator
-    st.sets(st.integers(1, 3)),  # who gets it at once
-    st.integers(0, 20),  # its stamp
+    st.sets(st.integers(1, 3)),  # the replicas that receive it immediately
+    st.integers(0, 20),  # its timestamp
 )
 history = st.lists(write, max_size=25)
 LETTERS = {1: "a", 2: "b", 3: "c"}
 
 
 def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> list[Dot]:
-    """Have clients write; returns the dots of what they wrote, by when."""
+    """Apply the client writes, and return their dots in order."""
     counters: dict[tuple[int, int], int] = {}
     written = []
     for key, coordinator, reach, ms in events:
@@ -46,7 +46,7 @@ def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> l
 @pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(0, 40), st.randoms(use_true_random=False))
-def test_owners_become_equal_and_stay_so(
+def test_replicas_converge_and_then_need_no_more_repairs(
     events: list[tuple[StorageKey, int, set[int], int]], losses: int, chance: random.Random
 ) -> None:
     sides = Sides(limits=Limits(exchange_interval_ms=3_000))
@@ -81,11 +81,11 @@ def test_owners_become_equal_and_stay_so(
 @pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(1, 3))
-def test_an_owner_that_lost_a_partition_is_whole_again_and_nothing_else_is_lost(
+def test_replica_that_lost_a_partition_recovers_it_without_data_loss(
     events: list[tuple[StorageKey, int, set[int], int]], loser: int
 ) -> None:
     sides = Sides(limits=Limits(exchange_interval_ms=3_000))
-    # Each write is at two owners at least: that is what w = 2 has promised.
+    # Each write is on at least two replicas, as w = 2 guarantees.
     safe = [(k, c, reach | {1 + c % 3}, ms) for k, c, reach, ms in events]
     play(sides, safe)
     before = {key: sync(sides[1].state(key), sides[2].state(key)) for key in KEYS}

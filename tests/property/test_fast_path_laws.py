@@ -1,4 +1,4 @@
-"""The law of kvnode.core.replica.fast_path: it comes to what the general way comes to."""
+"""Tests that kvnode.core.replica.fast_path gives the same results as the general path."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ from tests.unit.core.builders import (
 
 
 class General(Replica):
-    """Knows no other way."""
+    """A replica that always takes the general path."""
 
     def renew(self, *_: Any) -> None:
         return None
@@ -61,7 +61,7 @@ class General(Replica):
 
 
 class Foreseeing(Replica):
-    """Has all worked out ahead, for what is held and for what is not."""
+    """A replica that precomputes every write, both for the stored record and for an absent one."""
 
     def coordinate(self, request: ClientPut, now: Instant) -> LocalWrite:
         for held in (None, self._records[KEY]):
@@ -88,7 +88,7 @@ def writes(draw: st.DrawFn) -> ClientPut:
 
 
 Step = tuple[int, ClientPut, bool, list[bool]]
-"""Who coordinates, what, whether its writer has seen what is held there, and who hears of it."""
+"""The coordinator, the write, whether the writer saw that node's record, and the receivers."""
 steps = st.lists(
     st.tuples(
         st.integers(0, 2),
@@ -102,7 +102,7 @@ steps = st.lists(
 
 
 def played(kind: type[Replica], history: list[Step]) -> list[object]:
-    """Return all that three owners have stored, turn by turn, and what they know."""
+    """Return everything that three replicas store and return, turn by turn."""
     owners = [
         kind(number, number, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         for number in (1, 2, 3)
@@ -145,19 +145,19 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
 
 @pytest.mark.slow
 @given(steps)
-def test_the_common_way_comes_to_what_the_general_way_comes_to(history: list[Step]) -> None:
+def test_fast_path_matches_the_general_path(history: list[Step]) -> None:
     assert played(Replica, history) == played(General, history)
 
 
 @pytest.mark.slow
 @given(steps)
-def test_what_was_worked_out_ahead_changes_nothing(history: list[Step]) -> None:
+def test_precomputation_does_not_change_any_result(history: list[Step]) -> None:
     assert played(Replica, history) == played(Foreseeing, history)
 
 
 @pytest.mark.slow
 @given(steps)
-def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> None:
+def test_c_write_path_matches_python_implementation(history: list[Step]) -> None:
     pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")
     held: bytes | None = None
     for number, (place, request, has_seen, _) in enumerate(history, 1):
@@ -179,7 +179,7 @@ def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> Non
 
 
 @given(st.integers(0, 400), st.integers(0, 7), st.integers(0, 9))
-def test_what_is_compiled_takes_nothing_that_is_damaged(place: int, bit: int, cut: int) -> None:
+def test_c_write_path_rejects_damaged_records(place: int, bit: int, cut: int) -> None:
     kept = encoded.apply_at_coordinator(put(ms=5), None, Dot(1, 1), 1)
     assert kept is not None
     newer = encoded.apply_at_coordinator(put("x", ms=6), kept.record, Dot(1, 2), 1)
@@ -197,7 +197,7 @@ def test_what_is_compiled_takes_nothing_that_is_damaged(place: int, bit: int, cu
     st.dictionaries(st.integers(0, MASK), st.integers(0, MASK), max_size=20),
     st.integers(0, 400),
 )
-def test_contexts_are_sealed_and_opened_the_same_by_what_is_compiled(
+def test_c_context_signing_matches_python_implementation(
     secret: bytes, name: bytes, vector: dict[int, int], place: int
 ) -> None:
     key, pairs = StorageKey(name), encode_pairs(Context(vector))
@@ -211,7 +211,7 @@ def test_contexts_are_sealed_and_opened_the_same_by_what_is_compiled(
 
 
 @given(writes(), st.integers(0, 400), st.integers(0, 7))
-def test_readers_are_told_the_same_by_what_is_compiled(
+def test_c_record_reader_matches_python_implementation(
     request: ClientPut, place: int, bit: int
 ) -> None:
     kept = encoded.apply_at_coordinator(request, None, Dot(1, 1), 1)
@@ -244,7 +244,7 @@ _records = st.sampled_from(
     st.sampled_from([b"", b"k", b"\x00"]),
     st.none() | st.integers(0, 200),
 )
-def test_a_compiled_slice_is_what_the_text_gives(
+def test_c_slice_matches_python_implementation(
     stored: list[tuple[bytes, bytes, Record]], is_plain: bool, prefix: bytes, cut: int | None
 ) -> None:
     made = pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")

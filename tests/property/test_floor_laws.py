@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.replica.node_clock, against a plain set of dots."""
+"""Properties of kvnode.core.replica.node_clock, compared with a plain set of dots."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def after(arrived: Arrivals) -> NodeClock:
     for partition, dot in arrived:
         floors.add(partition, dot)
         floors.check()
-        floors.report(partition)  # kept until something changes, and checked from here on
+        floors.report(partition)  # This caches the report, so later checks verify the cache.
     return floors
 
 
 @given(arrivals)
-def test_what_is_seen_is_what_has_been_here(arrived: Arrivals) -> None:
+def test_node_clock_has_seen_exactly_the_added_dots(arrived: Arrivals) -> None:
     floors, here = after(arrived), set(arrived)
     for partition in map(Partition, range(3)):
         for actor in (1, 2):
@@ -49,7 +49,7 @@ def test_the_order_of_arrival_does_not_matter(arrived: Arrivals, chance: object)
 
 
 @given(arrivals, arrivals)
-def test_what_was_saved_is_what_is_loaded(first: Arrivals, more: Arrivals) -> None:
+def test_node_clock_round_trips_through_storage(first: Arrivals, more: Arrivals) -> None:
     floors = NodeClock()
     disk: dict[bytes, bytes] = {}
     for arrived in (first, more):
@@ -66,7 +66,7 @@ def test_what_was_saved_is_what_is_loaded(first: Arrivals, more: Arrivals) -> No
 
 
 @given(arrivals, st.dictionaries(st.integers(1, 2), st.integers(1, 40)))
-def test_a_watermark_is_passed_when_every_dot_up_to_it_has_been_here(
+def test_watermark_is_passed_exactly_if_every_dot_up_to_it_was_added(
     arrived: Arrivals, watermark: dict[int, int]
 ) -> None:
     floors, here = after(arrived), set(arrived)
@@ -77,7 +77,7 @@ def test_a_watermark_is_passed_when_every_dot_up_to_it_has_been_here(
 
 @pytest.mark.slow
 @given(st.permutations(range(2, 2 * SEEN_INTERVALS_MAX + 40, 2)))
-def test_runs_that_do_not_fit_are_forgotten_never_invented(counters: list[int]) -> None:
+def test_excess_intervals_are_dropped_and_no_dots_are_invented(counters: list[int]) -> None:
     floors = after([(Partition(0), Dot(1, counter)) for counter in counters])
     seen = [c for c in range(1, 2 * max(counters)) if floors.has_seen(Partition(0), Dot(1, c))]
     assert set(seen) <= set(counters)
@@ -86,7 +86,7 @@ def test_runs_that_do_not_fit_are_forgotten_never_invented(counters: list[int]) 
 
 
 @given(arrivals)
-def test_a_dropped_partition_is_forgotten_alone(arrived: Arrivals) -> None:
+def test_dropping_a_partition_does_not_affect_the_others(arrived: Arrivals) -> None:
     floors = after(arrived)
     saved(floors)
     floors.drop(Partition(0))
@@ -101,8 +101,10 @@ def test_a_dropped_partition_is_forgotten_alone(arrived: Arrivals) -> None:
 
 @pytest.mark.slow
 @given(arrivals, arrivals, arrivals)
-def test_taking_over_is_having_seen_both(first: Arrivals, second: Arrivals, more: Arrivals) -> None:
-    """In any order, and whatever comes in between: as if all dots had been here."""
+def test_merging_a_report_gives_the_union_of_both_node_clocks(
+    first: Arrivals, second: Arrivals, more: Arrivals
+) -> None:
+    """The result is the same in any order, and with other dots added in between."""
     mine, theirs = after(first), after(second)
     reports = {p: ClockReport.decode(theirs.report(p)) for p in map(Partition, range(3))}
     for partition, dot in more:
@@ -116,7 +118,7 @@ def test_taking_over_is_having_seen_both(first: Arrivals, second: Arrivals, more
 
 
 @given(arrivals)
-def test_a_report_is_read_as_it_was_written(arrived: Arrivals) -> None:
+def test_report_round_trips(arrived: Arrivals) -> None:
     floors = after(arrived)
     for partition in map(Partition, range(3)):
         told = ClockReport.decode(floors.report(partition))

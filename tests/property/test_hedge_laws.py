@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.quorum.hedging: the budget is kept in every order of reads and hedges."""
+"""Properties of kvnode.core.quorum.hedging: the budget holds for any order of reads and hedges."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SHARES = st.sampled_from([0.0, 0.01, 0.05, 0.5, 1.0])
 
 
 @given(SHARES, st.lists(st.integers(-20, 40), max_size=60))
-def test_what_is_spent_never_exceeds_the_share_of_reads(share: float, steps: list[int]) -> None:
+def test_hedges_never_exceed_their_share_of_reads(share: float, steps: list[int]) -> None:
     hedging, reads, spent = Hedging(Limits(hedge_share=share)), 0, 0
     for step in steps:
         for _ in range(abs(step)):
@@ -29,7 +29,7 @@ def test_what_is_spent_never_exceeds_the_share_of_reads(share: float, steps: lis
     st.lists(st.tuples(st.integers(1, 3), st.integers(0, 10_000_000)), max_size=200),
     st.lists(st.integers(1, 4), min_size=1, max_size=4, unique=True),
 )
-def test_patience_stays_within_its_bounds(
+def test_hedge_delay_stays_within_its_bounds(
     answers: list[tuple[int, int]], owners: list[int]
 ) -> None:
     limits = Limits()

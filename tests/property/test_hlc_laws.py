@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.versions.hlc, whatever physical clocks do."""
+"""Properties of kvnode.core.versions.hlc for any behaviour of the physical clock."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ steps = st.lists(st.tuples(st.booleans(), _WALL, _STAMPS), max_size=30)
 
 
 @given(steps)
-def test_each_tick_is_greater_than_all_before_that_is_not_too_far_ahead(
+def test_each_tick_exceeds_all_earlier_timestamps_within_the_allowed_skew(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
     clock, greatest = HybridClock(max_skew_ms=SKEW_MS), Timestamp(0)
@@ -33,7 +33,7 @@ def test_each_tick_is_greater_than_all_before_that_is_not_too_far_ahead(
 
 
 @given(steps)
-def test_nobody_drags_a_clock_beyond_the_skew(
+def test_observed_timestamps_never_advance_the_clock_beyond_the_allowed_skew(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
     clock, latest_ms = HybridClock(max_skew_ms=SKEW_MS), 0
@@ -44,7 +44,7 @@ def test_nobody_drags_a_clock_beyond_the_skew(
 
 
 @given(steps)
-def test_reading_claims_nothing_and_runs_back_only_from_what_is_too_far_ahead(
+def test_reading_changes_the_clock_only_to_discard_a_timestamp_too_far_ahead(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
     clock = HybridClock(max_skew_ms=SKEW_MS)
@@ -58,6 +58,8 @@ def test_reading_claims_nothing_and_runs_back_only_from_what_is_too_far_ahead(
 
 
 @given(_WALL, st.integers(0, 200_000))
-def test_what_is_refused_as_too_far_is_what_the_bound_says(now_ms: int, ahead_ms: int) -> None:
+def test_timestamp_is_too_far_ahead_exactly_if_it_exceeds_the_allowed_skew(
+    now_ms: int, ahead_ms: int
+) -> None:
     clock = HybridClock(max_skew_ms=SKEW_MS)
     assert clock.is_too_far(timestamp(now_ms + ahead_ms), now_ms) == (ahead_ms > SKEW_MS)

@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.keys."""
+"""Properties of the storage keys of kvnode.core.keys."""
 
 from __future__ import annotations
 

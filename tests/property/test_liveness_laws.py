@@ -1,5 +1,4 @@
-"""The laws of kvnode.core.liveness.detector: few changes whatever a link does, none without a
-reason."""
+"""Properties of kvnode.core.liveness.detector: state changes are rare and always have a cause."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ S = 1_000_000
 @pytest.mark.slow
 @pytest.mark.parametrize("asks_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
 @pytest.mark.parametrize("both_ways", [False, True], ids=["one way", "both ways"])
-def test_links_that_lose_a_fifth_of_all_frames_change_at_most_three_times_a_minute(
+def test_peer_state_changes_at_most_three_times_a_minute_with_20_percent_frame_loss(
     rng: random.Random, asks_every_us: int | None, both_ways: bool
 ) -> None:
     for _ in range(scaled(3, soak=100)):
@@ -75,7 +74,7 @@ STEPS = st.lists(
 
 
 def take(detector: FailureDetector, step: str, number: int, now: Instant) -> list[str]:
-    """Have one thing happen; return the names of the changes."""
+    """Apply one event, and return the names of the resulting state changes."""
     match step:
         case "look":
             changes = detector.look(now).changes
@@ -106,7 +105,7 @@ NEXT = {
 
 
 @given(STEPS)
-def test_events_alternate_and_tell_the_standing_whatever_happens(
+def test_events_are_valid_transitions_that_match_the_peer_state(
     steps: list[tuple[str, int]],
 ) -> None:
     now = Instant(1)
@@ -128,11 +127,13 @@ def test_events_alternate_and_tell_the_standing_whatever_happens(
 
 
 @given(STEPS)
-def test_nobody_is_accused_in_two_looks_that_were_not_waited_for(
+def test_two_late_polls_never_make_a_peer_suspect(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Time alone accuses nobody: a late look counts for no more than one that came in time. Four
-    of them do (test_frequently_paused_node_still_detects_a_failed_peer)."""
+    """A late poll counts for no more than a punctual one, so elapsed time alone suspects no peer.
+
+    Four late polls can (see test_frequently_paused_node_still_detects_a_failed_peer).
+    """
     now = Instant(1)
     detector = FailureDetector(Limits(), now)
     detector.add(2, now)

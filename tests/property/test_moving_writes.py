@@ -1,9 +1,9 @@
-"""Writes while the copies of their keys move: what is `ok` is held by w owners of each row.
+"""Tests that a write acknowledged during rebalancing is on w replicas of each preference list.
 
-Six nodes with the core's own coordinators, replicas and stand-ins; one partition, each write to a
-key of its own. Rows change at random, are cancelled and begun again, answers are late or lost,
-links come and go. A frame names the epoch in which it left, and brings its topology before anything
-in it is heard. Left out: what newcomers learn of older writes (anti-entropy), and disks that fail.
+Six nodes run the core's real coordinators, replicas and fallbacks. There is one partition, and each
+write has its own key. Transfers start, are cancelled and restart at random, responses are delayed
+or lost, and links fail and recover. Each frame carries its sender's epoch, and the receiver
+installs that topology first. Anti-entropy for older writes and disk failures are not modelled.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def first_epoch() -> Topology:
 
 
 def following(now: Topology, chance: Random) -> Topology:
-    """Return the next step of a transfer, its end by a cancel, or the beginning of one."""
+    """Return the next topology, which starts, advances or cancels a transfer."""
     epoch, [row] = now.epoch + 1, now.owner_numbers
     transfer = now.transfer(0)
     if transfer is None:
@@ -88,17 +88,17 @@ class Frame:
 
 @dataclass
 class Life:
-    """One node: a coordinator over a replica and its hints, with a store under them."""
+    """One node: a coordinator, a replica and its hints, with an in-memory store."""
 
     number: int
     topology: Topology
     store: dict[bytes, bytes] = field(default_factory=dict)
     given_up: list[tuple[int, frozenset[bytes]]] = field(default_factory=list)
-    """In which epoch it began anew, and what it held until then."""
+    """Each epoch in which the node dropped the partition, with the keys that it had until then."""
     held: list[tuple[int, dict[int, list[PeerMessage]]]] = field(default_factory=list)
     own: list[PeerMessage] = field(default_factory=list)
     forwards: dict[tuple[int, int], ClientPut] = field(default_factory=dict)
-    """What it was asked to coordinate, by who asked and under which number."""
+    """The writes forwarded to this node, by sender and request id."""
 
     def __post_init__(self) -> None:
         clock = HybridClock(max_skew_ms=60_000)
@@ -114,7 +114,7 @@ class Life:
         )
 
     def follow(self, topology: Topology) -> None:
-        """Give up what is held if this node is no holder now, or is one anew."""
+        """Apply a topology. Drop the data if this node's term as a replica has ended."""
         before, self.topology = self.topology, topology
         was, is_now = (self.number in each.holders(0, 3) for each in (before, topology))
         if was and not (is_now and before.term(0, self.number) == topology.term(0, self.number)):
@@ -161,7 +161,7 @@ class Life:
             self.desk.on_forward_reply(sender, message)
 
     def holds(self, key: StorageKey, slot: int, epoch: int) -> bool:
-        """Say whether this node fills a slot as of an epoch: with what it has, or gave up later."""
+        """Return whether this node has the write for replica `slot`, or had it in `epoch`."""
         name = key if slot == self.number else _HINT + hint_key(slot, key)
         return name in self.store or any(at > epoch and name in had for at, had in self.given_up)
 
@@ -240,7 +240,7 @@ class World:
         self.turn(life, puts=[request])
 
     def judge(self, life: Life, request: ClientPut, result: PutResult) -> None:
-        """As it leaves its coordinator, which knows the newest rows that who acknowledged knew."""
+        """Check a result as it leaves its coordinator, whose topology is the newest involved."""
         if request.write_id in self.judged:
             return
         self.judged.add(request.write_id)
@@ -280,7 +280,7 @@ class World:
             self.shake(life)
 
     def shake(self, life: Life) -> None:
-        """A link goes or comes back, or a node is silent."""
+        """Take a link down or up, or make a node suspect."""
         desk, other = life.desk, self.chance.choice([n for n in NODES if n != life.number])
         desk.begin(out := Outbox(), self.now, WALL_MS)
         ups = [desk.on_peer_up] * 4
@@ -296,7 +296,7 @@ class World:
 
 
 def refusal(ask: ReplicaWrite | ReplicaRead | ClientPut) -> PeerMessage:
-    """Return what a node of a newer epoch answers."""
+    """Return the refusal that a node with a newer epoch sends."""
     if isinstance(ask, ClientPut):
         return Failure(ask.id, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "older", 0, ())
     return ReplicaWriteReply(ask.id, Status.REFUSED_EPOCH, Encoded(b""))
@@ -304,7 +304,7 @@ def refusal(ask: ReplicaWrite | ReplicaRead | ClientPut) -> PeerMessage:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
-def test_what_is_ok_is_held_by_w_of_each_row(seed: int, part: int) -> None:
+def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=True)
     world.play(3_000)
     assert world.found["ok while it moves"]
@@ -312,7 +312,7 @@ def test_what_is_ok_is_held_by_w_of_each_row(seed: int, part: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
-def test_no_write_fails_for_a_change_of_the_topology(seed: int, part: int) -> None:
+def test_topology_changes_alone_never_fail_a_write(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=False)
     world.play(3_000)
     assert world.found["ok"] == len(world.puts) > 50
@@ -320,7 +320,7 @@ def test_no_write_fails_for_a_change_of_the_topology(seed: int, part: int) -> No
 
 
 def _keep_number(self: PutCoordinator, op_id: int, op: PutOp) -> None:
-    """As `follow`, but who still answers to the earlier question is believed."""
+    """Act like `follow`, but keep the request id, so that late responses still count."""
     ops = self._ops
     ops._next_id, kept = op_id - 1, ops._next_id
     FOLLOW(self, op_id, op)
@@ -342,7 +342,7 @@ BUGS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
-def test_each_part_of_the_rule_is_needed(
+def test_breaking_any_part_of_the_joint_quorum_rule_is_detected(
     seed: int, bug: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(*BUGS[bug])

@@ -1,15 +1,16 @@
-"""The laws of ownership, for 3 to 200 nodes with racks and weights that come, change and leave.
+"""Properties of partition assignment for 3 to 200 nodes with racks and weights that change.
 
-What moves is compared with a bound from below. No law lets fewer copies move than
+The number of moved replicas is compared with a lower bound, which is the greater of:
 
-    gaps     copies of former owners and of those above their share rounded up, or
-    dues     what those below their share rounded down lack,
+- gaps: the replicas on departed nodes, and those above a node's share rounded up;
+- dues: the replicas that nodes lack to reach their share rounded down.
 
-whichever is more. Equal nodes without racks come within one copy a node (whose share is rounded up
-is decided anew). With weights or racks the bound itself is too low, for it sees no rows: a newcomer
-that is due every partition pushes one owner out of each that has no gap. What is allowed beyond it
-there, a tenth and a quarter of all copies, catches blunders; docs/decisions/0002-ownership.md says
-how near the true optimum is.
+Equal nodes without racks come within one replica per node of this bound, because each assignment
+chooses again whose share is rounded up. With weights or racks the bound is too low, because it
+ignores preference lists: a new node that needs every partition displaces one replica from each
+partition that has no gap. There the tests allow a further tenth (weights) or quarter (racks) of all
+replicas, which catches only gross errors. docs/decisions/0002-ownership.md compares the result with
+the true optimum.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hypothesis import strategies as st
 from kvnode.core.ring.assignment.ownership import Owners, assign, shares
 
 EXAMPLES = settings(max_examples=settings().max_examples * 3 // 5)
-"""Fewer than the profile says: an example assigns up to 512 partitions to 200 nodes, twice."""
+"""Fewer examples than the profile's, because each assigns up to 512 partitions twice."""
 
 pytestmark = pytest.mark.timeout(900)  # the thorough profile tries 1,200 examples
 
@@ -78,7 +79,7 @@ def counts(owners: Owners) -> Counter[int]:
 
 
 def least_moves(case: Case, first: Owners) -> int:
-    """The lower bound that the module's docstring states."""
+    """Return the lower bound that the module's docstring describes."""
     share = shares(case.after, partitions=case.partitions, replicas=case.replicas)
     owned = counts(first)
     copies = case.partitions * min(case.replicas, len(case.after))
@@ -94,7 +95,7 @@ def moved(before: Owners, after: Owners) -> int:
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_owners_are_distinct_and_as_many_as_there_can_be(case: Case) -> None:
+def test_each_partition_has_as_many_distinct_replicas_as_possible(case: Case) -> None:
     width = min(case.replicas, len(case.after))
     known = {node.number for node in case.after}
     for row in owners_of(case)[1]:
@@ -105,7 +106,7 @@ def test_owners_are_distinct_and_as_many_as_there_can_be(case: Case) -> None:
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_every_prefix_of_the_owners_lies_in_as_many_racks_as_it_can(case: Case) -> None:
+def test_every_prefix_of_a_replica_list_spans_as_many_racks_as_possible(case: Case) -> None:
     rack_of = {node.number: node.rack for node in case.after}
     racks = len(set(rack_of.values()))
     for row in owners_of(case)[1]:
@@ -116,7 +117,7 @@ def test_every_prefix_of_the_owners_lies_in_as_many_racks_as_it_can(case: Case) 
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_a_racks_copies_differ_by_at_most_one_from_partition_to_partition(case: Case) -> None:
+def test_replica_count_of_a_rack_differs_by_at_most_one_between_partitions(case: Case) -> None:
     rack_of = {node.number: node.rack for node in case.after}
     held = [Counter(rack_of[number] for number in row) for row in owners_of(case)[1]]
     for rack in sorted(set(rack_of.values())):
@@ -148,7 +149,7 @@ def test_equal_nodes_own_equal_parts_within_five_percent_of_the_mean(case: Case)
 @pytest.mark.slow
 @given(cases(most_racks=1))
 @EXAMPLES
-def test_without_racks_every_place_is_shared_evenly(case: Case) -> None:
+def test_without_racks_every_replica_position_is_shared_evenly(case: Case) -> None:
     owners = owners_of(case)[1]
     owned, width = counts(owners), len(owners[0])
     for place in range(width):
@@ -160,7 +161,7 @@ def test_without_racks_every_place_is_shared_evenly(case: Case) -> None:
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_the_first_place_is_shared_evenly_whatever_the_racks(case: Case) -> None:
+def test_first_replica_position_is_shared_evenly_for_any_racks(case: Case) -> None:
     owners = owners_of(case)[1]
     owned, width = counts(owners), len(owners[0])
     first = Counter(row[0] for row in owners)
@@ -169,7 +170,7 @@ def test_the_first_place_is_shared_evenly_whatever_the_racks(case: Case) -> None
 
 
 def exchanges(owners: Owners, place: int, rack_of: Mapping[int, str]) -> dict[int, set[int]]:
-    """Return by whom each owner at a place could be replaced from later in one of its rows."""
+    """Return, for each node at a position, the later nodes in its lists that it could swap with."""
     result: dict[int, set[int]] = {}
     for row in owners:
         used = {rack_of[number] for number in row[:place]}
@@ -190,7 +191,7 @@ def reached(starts: set[int], edges: Mapping[int, set[int]]) -> set[int]:
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_no_chain_of_exchanges_would_make_a_place_more_even(case: Case) -> None:
+def test_no_chain_of_swaps_would_make_a_replica_position_more_even(case: Case) -> None:
     owners = owners_of(case)[1]
     rack_of = {node.number: node.rack for node in case.after}
     width = len(owners[0])
@@ -207,7 +208,7 @@ def test_no_chain_of_exchanges_would_make_a_place_more_even(case: Case) -> None:
 @pytest.mark.slow
 @given(cases(most_racks=1, weights=(1,)))
 @EXAMPLES
-def test_equal_nodes_move_no_more_than_the_laws_demand_and_one_copy_a_node(case: Case) -> None:
+def test_equal_nodes_move_at_most_the_lower_bound_plus_one_replica_per_node(case: Case) -> None:
     first, then = owners_of(case)
     assert moved(first, then) <= least_moves(case, first) + len(case.after)
 
@@ -215,7 +216,7 @@ def test_equal_nodes_move_no_more_than_the_laws_demand_and_one_copy_a_node(case:
 @pytest.mark.slow
 @given(cases(most_racks=1))
 @EXAMPLES
-def test_without_racks_little_moves_beyond_what_the_laws_demand(case: Case) -> None:
+def test_without_racks_moves_stay_close_to_the_lower_bound(case: Case) -> None:
     first, then = owners_of(case)
     copies = sum(map(len, then))
     assert moved(first, then) <= least_moves(case, first) + len(case.after) + copies * 0.1
@@ -224,7 +225,7 @@ def test_without_racks_little_moves_beyond_what_the_laws_demand(case: Case) -> N
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_with_racks_that_stay_not_much_moves_beyond_what_the_laws_demand(case: Case) -> None:
+def test_with_unchanged_racks_moves_stay_close_to_the_lower_bound(case: Case) -> None:
     if {node.rack for node in case.before} != {node.rack for node in case.after}:
         return
     first, then = owners_of(case)
@@ -235,7 +236,7 @@ def test_with_racks_that_stay_not_much_moves_beyond_what_the_laws_demand(case: C
 @pytest.mark.slow
 @given(cases())
 @EXAMPLES
-def test_a_second_look_moves_nothing(case: Case) -> None:
+def test_assignment_is_idempotent(case: Case) -> None:
     then = owners_of(case)[1]
     again = assign(then, case.after, partitions=case.partitions, replicas=case.replicas)
     assert again == then
@@ -244,7 +245,7 @@ def test_a_second_look_moves_nothing(case: Case) -> None:
 @pytest.mark.slow
 @given(cases(), st.integers(0, 2**32))
 @EXAMPLES
-def test_a_second_look_moves_nothing_whatever_was_there_before(case: Case, chance: int) -> None:
+def test_assignment_is_idempotent_from_any_starting_point(case: Case, chance: int) -> None:
     rng = random.Random(chance)
     ever = sorted({node.number for node in case.before + case.after})
     before = tuple(

@@ -1,5 +1,4 @@
-"""The laws of kvnode.core.versions.record: what is decoded is what was encoded, or it is
-refused."""
+"""Properties of kvnode.core.versions.record: decoding returns the encoded record or fails."""
 
 from __future__ import annotations
 
@@ -79,7 +78,9 @@ def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.D
 
 @pytest.mark.slow
 @given(keyed, st.data())
-def test_any_cut_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject) -> None:
+def test_truncated_or_overlong_record_is_refused(
+    pair: tuple[StorageKey, Record], data: st.DataObject
+) -> None:
     key, record = pair
     sound = encode(key, record)
     _assert_refused(key, sound[: data.draw(st.integers(0, len(sound) - 1))])
@@ -97,13 +98,13 @@ def test_a_record_under_a_foreign_key_is_refused(
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_random_bytes_are_refused(noise: bytes) -> None:
     _assert_refused(encode_key("default", b"k"), noise)
 
 
 @pytest.mark.slow
 @given(keyed)
-def test_votes_are_no_part_of_the_core(pair: tuple[StorageKey, Record]) -> None:
+def test_votes_are_not_part_of_the_metadata(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair
     bare = encode(key, record._replace(votes=()))
     assert core_of(encode(key, record)) == core_of(bare)

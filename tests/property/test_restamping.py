@@ -1,11 +1,14 @@
-"""A plain put never loses to a write that was acknowledged before it began (2w > n): is it so?
+"""Tests that a plain put never loses to a write acknowledged before it began, if 2w > n.
 
-Random histories of plain puts by three clients whose clocks lag by up to 30 s, with lost and late
-messages, abandoned attempts and repair. After every step every set of r or more owners is read. A
-*loss* is an answer that was acknowledged before another acknowledged put even began.
-What is tried: the rule of accepting owners alone; with a new stamp after a newer rival
-(docs/decisions/0004-newer-rival-restamping.md); and with what an acknowledgement brought back
-spread to the owners that count towards w before the put is called ok.
+The histories are random plain puts by three clients whose clocks lag by up to 30 s, with lost and
+late messages, abandoned attempts and repair. After every step, every set of r or more replicas is
+read. A *loss* is a read that returns a value which was acknowledged before another acknowledged put
+began. Three variants are compared:
+
+- Replicas only apply their rule for accepting a write.
+- The put is also repeated with a higher timestamp if it meets a newer sibling
+  (docs/decisions/0004-newer-rival-restamping.md).
+- The state that acknowledgements return is also sent to the w replicas before the put succeeds.
 """
 
 from __future__ import annotations
@@ -34,9 +37,9 @@ class Plain:
     write_id: bytes
     began: int
     sent: Sent | None = None
-    """Its latest attempt."""
+    """The put's latest attempt."""
     states: dict[int, Record] = field(default_factory=dict)
-    """What its coordinator and the owners that acknowledged hold."""
+    """The records of the coordinator and of the replicas that acknowledged."""
     seen: Context = NOTHING_SEEN
     acked: int | None = None
     is_redone: bool = False
@@ -48,7 +51,7 @@ class Plain:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Message:
-    """A write on its way to an owner, or (with a state) its acknowledgement on its way back."""
+    """A write in flight to a replica or, if it has a state, the acknowledgement of that write."""
 
     put: Plain
     sent: Sent
@@ -57,7 +60,7 @@ class Message:
 
 
 class Lagging:
-    """One history."""
+    """One random history of clients with lagging clocks."""
 
     def __init__(self, seed: int, *, n: int, restamps: bool, spreads: bool) -> None:
         self._chance = random.Random(seed)
@@ -71,7 +74,7 @@ class Lagging:
         self._now = 0
 
     def first_loss(self, *, heard_least: int) -> str | None:
-        """Play; return the first answer that should not have been, if readers ask so many."""
+        """Run the history, and describe the first loss that a read of enough replicas sees."""
         for self._now in range(1, STEPS):
             self._step()
             if told := self._loss(heard_least):
@@ -157,13 +160,13 @@ def losses(
     return {seed: loss for seed, loss in told.items() if loss is not None}
 
 
-def test_without_a_new_stamp_a_put_by_a_lagging_clock_is_lost(rng: random.Random) -> None:
+def test_put_from_a_lagging_clock_can_be_lost_without_restamping(rng: random.Random) -> None:
     lost = losses(rng, n=3, restamps=False, heard_least=2, spreads=False, count=100)
     assert len(lost) > 5
 
 
 @pytest.mark.slow
-def test_with_a_new_stamp_no_put_loses_to_what_was_acknowledged_before_it_began(
+def test_with_restamping_no_put_loses_to_a_write_acknowledged_before_it_began(
     rng: random.Random,
 ) -> None:
     assert (
@@ -174,7 +177,7 @@ def test_with_a_new_stamp_no_put_loses_to_what_was_acknowledged_before_it_began(
     )
 
 
-def test_with_five_owners_it_holds_for_whoever_reads_them_all(rng: random.Random) -> None:
+def test_with_five_replicas_restamping_suffices_for_reads_of_all_five(rng: random.Random) -> None:
     assert (
         losses(
             rng, n=5, restamps=True, heard_least=5, spreads=False, count=scaled(300, soak=10_000)
@@ -184,7 +187,7 @@ def test_with_five_owners_it_holds_for_whoever_reads_them_all(rng: random.Random
 
 
 @pytest.mark.slow
-def test_with_five_owners_it_holds_for_any_three_only_if_contexts_spread_before_the_ok(
+def test_with_five_replicas_reads_of_three_are_safe_if_contexts_spread_before_success(
     rng: random.Random,
 ) -> None:
     assert (
@@ -193,7 +196,7 @@ def test_with_five_owners_it_holds_for_any_three_only_if_contexts_spread_before_
     )
 
 
-def test_a_reader_of_three_in_five_may_miss_what_only_the_coordinator_learned() -> None:
+def test_read_of_three_of_five_replicas_may_miss_what_only_the_coordinator_learned() -> None:
     owners = Owners(5)
     old = owners.write(0, value=b"old", stamp=88, write_id=b"o" * 16)
     owners.deliver(old, 2)

@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.replica.chunk_digests, against a plain walk over all records."""
+"""Properties of kvnode.core.replica.chunk_digests, compared with a full scan of the records."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ Records = dict[StorageKey, int]
 
 
 def state(key: StorageKey, at: int) -> int:
-    """Return a fingerprint; 0: the record is gone."""
+    """Return a fingerprint, or 0 for a removed record."""
     return mmh3.hash64(key, at)[0] & (1 << 64) - 1 if at else 0
 
 
-changes = st.tuples(st.sampled_from([*KEYS, OUTSIDE]), st.integers(0, 9))  # 0: the record goes
+changes = st.tuples(st.sampled_from([*KEYS, OUTSIDE]), st.integers(0, 9))  # 0 removes the record
 steps = st.lists(changes | st.sampled_from(["ask", "read", "take"]), max_size=120)
 
 
 class Store:
-    """Records, the sums of one collection, and a slice on its way between the two."""
+    """Records, the chunk digests of one collection, and the slice that is in flight."""
 
     def __init__(self) -> None:
         self.records: Records = {}
@@ -70,7 +70,7 @@ class Store:
 
 
 @given(steps, steps)
-def test_sums_are_those_of_a_walk_and_tell_in_which_runs_two_owners_differ(
+def test_chunk_digests_match_a_full_scan_and_locate_every_difference(
     first: list[str | tuple[StorageKey, int]], second: list[str | tuple[StorageKey, int]]
 ) -> None:
     with patch.object(chunk_digests, "RUN", 4):

@@ -1,16 +1,18 @@
-"""Settling in a model: the comparison of docs/internals/conflicts.md, with losers that leave.
+"""Compares ways of settling conflicts in a model, as in docs/internals/conflicts.md.
 
-Random histories of one key at three owners, as in test_vote_rules.py, while settlers (two of them,
-who do not know of each other) ask, log and prune in small steps between all else. Their frames come
-late, in any order, or never; owners restart, one of them perhaps from an older state of its store.
-    lost       an acknowledged value that is neither live nor superseded nor in any log
-    changed    a full read that differs from the one before it, with no write since it was asked who
-               holds what
-    overtaken  such a read where a client has written since: the write may have replaced the winner
-               alone, and have been behind the loser
-    stale      such a read because an owner pruned another record than it had told of
-Three ways are compared: as this store does it; pruning without waiting for the logs; pruning
-without the fence on record, life and epoch.
+The histories are random writes of one key on three replicas, as in test_vote_rules.py. Two
+independent settlers query, log and prune in small steps between the other events. Their frames are
+delayed, reordered or lost. Replicas restart, and one may return with an older state of its store.
+The model counts these outcomes:
+
+- lost: an acknowledged value is neither live, nor superseded, nor in any conflict log.
+- changed: a full read differs from the previous one, with no write since the settler's first query.
+- overtaken: a full read differs, but a client has written since that query. The write may have
+  replaced only the winner, and have been behind the loser.
+- stale: a full read differs because a replica pruned a different record from the one it reported.
+
+Three ways are compared: kvnode's, pruning without waiting for the logs, and pruning without the
+fence on record, incarnation and epoch.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ OWNERS, W, CLIENTS, SETTLERS = 3, 2, 2, 2
 
 @dataclass(frozen=True)
 class Way:
-    """How losers leave."""
+    """The safeguards that apply when losers are pruned."""
 
     logs_first: bool = True
     is_fenced: bool = True
@@ -50,15 +52,15 @@ class Way:
 
 @dataclass(slots=True)
 class Attempt:
-    """One settler's conversation."""
+    """One settler's attempt to settle the conflict."""
 
     told: dict[int, tuple[Record, int]] = field(default_factory=dict)
-    """What each owner told, and in which life."""
+    """The record that each replica reported, with its incarnation."""
     verdict: SettlementDecision | None = None
     logged: set[int] = field(default_factory=set)
     has_pruned: bool = False
     writes: int = 0
-    """How many writes there had been when it began."""
+    """The number of writes when the attempt began."""
 
 
 class History:
@@ -82,7 +84,7 @@ class History:
         self._cause, self._is_stale = "changed", False
 
     def play(self) -> None:
-        """Let it happen, to the end of all repair and settling."""
+        """Run the history until repair and settling are complete."""
         for _ in range(self._chance.randint(3, 8)):
             self._write(self._chance.randrange(CLIENTS))
             if self._chance.random() < 0.3:
@@ -93,7 +95,7 @@ class History:
             self._quiet(5)
 
     def is_lost(self) -> bool:
-        """Say whether a value that was acknowledged is gone without a trace."""
+        """Return whether an acknowledged value has disappeared without being logged."""
         joined = self._owners.joined(self._owners.numbers)
         for sent, _, acked in self._written:
             dot = sent.version.dot
@@ -104,7 +106,7 @@ class History:
         return False
 
     def _quiet(self, steps: int) -> None:
-        """Anything but a write; no answer may change by it."""
+        """Run steps other than writes, none of which should change the result of a read."""
         acts = (self._mend, self._settle, self._deliver, self._restart)
         told, held = self._answer(), self._owners.records[:]
         self._cause, self._is_stale = "changed", False
@@ -155,13 +157,13 @@ class History:
             owners.merge(a, owners.records[b])
 
     def _restart(self) -> None:
-        """A new life; now and then on an older state, which all others then complete."""
+        """Restart a replica, sometimes with an older state that the others then repair."""
         owner = self._chance.randrange(OWNERS)
         self._lives[owner] += 1
         if self._restores and self._chance.random() < 0.5:
             self._restores = False
             others = [each for each in range(OWNERS) if each != owner]
-            for each in others:  # what it alone held of an unfinished write may go
+            for each in others:  # It could otherwise lose an unfinished write that only it had.
                 self._owners.merge(each, self._owners.records[owner])
             self._owners.records[owner] = self._before[owner]
             self._logs[owner].clear()
@@ -171,7 +173,7 @@ class History:
     # ---- settlers ------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Have a settler ask one more owner, or go on with what all have told."""
+        """Have a settler query one more replica, or act on the reports of all."""
         at = self._chance.randrange(SETTLERS)
         attempt = self._attempts[at]
         attempt.writes = attempt.writes or self._writes
@@ -201,7 +203,7 @@ class History:
         return settle(states[0], owners=numbers, now_ms=0, resolve=Resolve.MAJORITY)
 
     def _deliver(self) -> None:
-        """One frame of a settler arrives, or is lost."""
+        """Deliver or lose one frame of a settler."""
         if not self._frames:
             return
         what, owner, attempt = self._frames.pop(self._chance.randrange(len(self._frames)))
@@ -231,8 +233,7 @@ class History:
 def outcomes(
     rng: random.Random, way: Way, *, restores: bool, enough: str | None = None
 ) -> Counter[str]:
-    """Return in how many histories values were lost, answers changed and losers pruned; as soon as
-    `enough` is found, if only that is asked for."""
+    """Return the number of histories with each outcome. Stop once `enough` occurs, if given."""
     found: Counter[str] = Counter()
     for _ in range(HISTORIES):
         history = History(rng.getrandbits(64), way, restores=restores)
@@ -253,7 +254,7 @@ def test_settling_loses_no_value_and_changes_no_answer(rng: random.Random) -> No
 
 
 @pytest.mark.slow
-def test_settling_loses_no_value_where_an_owner_comes_back_with_an_older_state(
+def test_settling_loses_no_value_if_a_replica_returns_with_an_older_state(
     rng: random.Random,
 ) -> None:
     found = outcomes(rng, Way(), restores=True)
@@ -269,6 +270,6 @@ def test_pruning_without_the_fence_changes_answers(rng: random.Random) -> None:
     assert outcomes(rng, Way(is_fenced=False), restores=True, enough="stale")["stale"]
 
 
-def test_pruning_without_either_loses_values(rng: random.Random) -> None:
+def test_pruning_with_neither_logs_nor_fence_loses_values(rng: random.Random) -> None:
     neither = Way(logs_first=False, is_fenced=False)
     assert outcomes(rng, neither, restores=True, enough="lost")["lost"]

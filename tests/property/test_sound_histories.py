@@ -1,9 +1,10 @@
-"""kvclient.testing.checks accepts any history of a sound store, and finds an error in any of them.
+"""Tests that kvclient.testing.checks accepts every correct history and finds planted errors.
 
-The store here is a model of the promise, not of kvnode: replicas hold sets of versions that know
-what they cover; gossip joins them; a session's read waits for what the session has seen. In strict
-form there is one replica. Uncertain writes take effect at once, later or never. A plain write
-replaces what is older, as clocks that agree have it.
+The store here models the guarantees, not kvnode's implementation. Replicas hold sets of versions
+that list the versions they cover, and gossip merges them. A session's read includes everything that
+the session has seen. A strict keyspace has one replica. An uncertain write takes effect
+immediately, later or never. A plain write replaces older writes, as it would with synchronised
+clocks.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ WORKERS = 3
 KEYS = ("a", "b")
 SEEDS = st.integers(0, 2**32)
 LOOSE = (DEFAULT, "timed")
-"""Where a read may miss what others wrote."""
+"""The keyspaces in which a read may miss the writes of other clients."""
 STRICT = ("strict", "strict-kept")
 KEPT = ("kept", "strict-kept")
 
 
 @dataclass(frozen=True)
 class Version:
-    """One write: covers others by their number."""
+    """One write, with the numbers of the writes that it covers."""
 
     number: int
     rank: float
@@ -41,7 +42,7 @@ class Version:
 
 @dataclass
 class Replica:
-    """What one place holds of one key."""
+    """The versions of one key that a replica or session has."""
 
     versions: dict[int, Version] = field(default_factory=dict)
 
@@ -49,18 +50,20 @@ class Replica:
         self.versions |= {version.number: version for version in versions}
 
     def live(self) -> list[Version]:
-        """Return what nothing here covers, the winner last."""
+        """Return the versions that no other covers, with the winner last."""
         covered = {n for version in self.versions.values() for n in version.covers}
         left = [version for n, version in self.versions.items() if n not in covered]
         return sorted(left, key=lambda version: version.rank)
 
     def known(self) -> frozenset[int]:
-        """Return what a context from here covers: these, and what they replaced, seen or not."""
+        """Return the writes that a context from here covers: these versions and all they
+        replaced.
+        """
         return frozenset(self.versions).union(*(v.covers for v in self.versions.values()))
 
 
 class Model:
-    """A sound store and its clients; what it does is up to its chance."""
+    """A correct store and its clients, driven by a seeded random generator."""
 
     def __init__(self, seed: int, keyspace: str, *, steps: int = 40) -> None:
         self.rng = random.Random(seed)
@@ -110,7 +113,7 @@ class Model:
         how = self.rng.choice(["ok"] * 6 + ["uncertain", "uncertain", "refused"])
         takes_effect = how == "ok" or (how == "uncertain" and self.rng.random() < 0.5)
         if version is not None and takes_effect and self.keyspace not in LOOSE:
-            self.apply(key, version, context)  # now, and not at its end: so there is one order
+            self.apply(key, version, context)  # Apply at the start, so that writes have one order.
         self.running[worker] = op, key, version, how
 
     def apply(self, key: str, version: Version, context: int | None) -> Version:
@@ -167,7 +170,7 @@ class Model:
             self.answer(self.final_read(key), self.whole(key))
 
     def whole(self, key: str) -> Replica:
-        """Return what the store holds of a key, everywhere together."""
+        """Return the merge of all replicas of a key."""
         everywhere = Replica()
         for replica in self.replicas[key]:
             everywhere.add(*replica.versions.values())
@@ -183,12 +186,12 @@ class Model:
 @pytest.mark.slow
 @pytest.mark.parametrize("keyspace", [*LOOSE, "strict", "kept", "strict-kept"])
 @given(seed=SEEDS)
-def test_a_sound_history_has_no_findings(keyspace: str, seed: int) -> None:
+def test_correct_history_has_no_findings(keyspace: str, seed: int) -> None:
     assert Model(seed, keyspace).verdict().findings == ()
 
 
 def plant(model: Model, key: str, *values: str) -> list[Kind]:
-    """Return what is found after one more read at the end that returns this."""
+    """Add a final read that returns these values, and return the kinds of the findings."""
     model.recorder.ok(model.final_read(key), values)
     return [finding.kind for finding in model.verdict().findings]
 
@@ -230,7 +233,7 @@ def test_any_write_that_was_not_applied_is_found_when_it_is_read(keyspace: str, 
 
 
 @given(seed=SEEDS)
-def test_in_a_strict_keyspace_any_value_from_before_an_acknowledged_write_is_found(
+def test_overwritten_value_is_found_in_a_strict_keyspace(
     seed: int,
 ) -> None:
     model = Model(seed, "strict")
@@ -245,7 +248,7 @@ def test_in_a_strict_keyspace_any_value_from_before_an_acknowledged_write_is_fou
 
 
 @given(seed=SEEDS)
-def test_in_the_end_any_value_from_before_an_acknowledged_write_is_found(seed: int) -> None:
+def test_overwritten_value_in_a_final_read_is_found_in_a_timed_keyspace(seed: int) -> None:
     model = Model(seed, "timed")
     replaced = [
         old for old in model.recorder.history.ops for new in acknowledged(model)

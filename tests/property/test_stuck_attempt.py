@@ -1,8 +1,8 @@
-"""The stuck first attempt of docs/internals/write-path.md, in every interleaving.
+"""Tests every interleaving of the stuck first attempt in docs/internals/write-path.md.
 
-A put k=1 is held up at a coordinator, retried elsewhere under the same write id and acknowledged;
-then k=2 is put and acknowledged; the first attempt arrives whenever it likes: before, between or
-after. However that falls out, whoever reads r owners after k=2 was acknowledged gets k=2.
+A put k=1 is delayed on a coordinator, retried on another with the same write id, and acknowledged.
+Then k=2 is put and acknowledged. The first attempt arrives before, between or after these. In every
+case, a read of r replicas after k=2 was acknowledged must return k=2.
 """
 
 from __future__ import annotations
@@ -21,11 +21,15 @@ Step = tuple[str, int]
 
 
 def interleavings() -> Iterator[tuple[Step, ...]]:
-    """Yield every order of the two late arrivals of k=1 and its retry among k=2's steps.
+    """Yield every order of the late arrivals of k=1, its retry, and the steps of k=2.
 
-    Owner 0 holds the first attempt up. ("retry", x) applies it at x and has the third owner accept
-    it; ("second", x) is k=2, acknowledged by x and the owner after it; ("late", x) delivers the
-    stuck attempt to x; ("begin", 0) is owner 0 going on; ("repair", x) joins x with its neighbour.
+    Replica 0 delays the first attempt. The steps are:
+
+    - ("retry", x): x applies the retry, and the third replica accepts it.
+    - ("second", x): x and the next replica acknowledge k=2.
+    - ("begin", 0): replica 0 resumes the first attempt.
+    - ("late", x): the first attempt arrives at x.
+    - ("repair", x): x merges its neighbour's record.
     """
     for retry, second, in_time in itertools.product((1, 2), range(N), (True, False)):
         fixed: list[Step] = [("retry", retry), ("second", second)]
@@ -38,7 +42,7 @@ def interleavings() -> Iterator[tuple[Step, ...]]:
 
 
 class Story:
-    """Plays one interleaving and reads whenever k=2 has been acknowledged."""
+    """Plays one interleaving and tracks whether k=2 has been acknowledged."""
 
     def __init__(self, *, is_explicit: bool, in_time: bool) -> None:
         self.owners = Owners(N)
@@ -76,7 +80,7 @@ class Story:
         sent = self._write(name, at)
         self.owners.merge(at, self.owners.deliver(sent, other))
         if name == "first":
-            # What the client may say it has seen: its own write.
+            # The client's context covers only its own write.
             self._first_seen = Context({}, frozenset((sent.version.dot,)))
 
     def _write(self, name: str, at: int) -> Sent:
@@ -93,7 +97,7 @@ class Story:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_explicit", [False, True], ids=["plain", "explicit"])
-def test_the_stuck_attempt_never_buries_what_came_later(is_explicit: bool) -> None:
+def test_stuck_attempt_never_supersedes_a_later_write(is_explicit: bool) -> None:
     count = 0
     for (_, in_time), *steps in interleavings():
         story = Story(is_explicit=is_explicit, in_time=bool(in_time))

@@ -1,9 +1,9 @@
-"""Touches through random histories: they change when a value expires, and nothing else.
+"""Tests over random histories that a touch changes only when a value expires.
 
-Each history is played twice, at three owners each time: with touches, and with nothing in their
-place but the reading that goes with them. Frames come late, again or never; clients put and delete
-with what they saw long ago. At every step both worlds must hold the same writes, and readers be
-given the same one: so no touch loses a value, and none brings one back.
+Each history runs twice on three replicas: once with touches, and once with only the reads that the
+touches would do. Frames are delayed, duplicated or lost, and clients put and delete with old
+contexts. After every step, both runs must store the same writes and return the same one to readers.
+So a touch neither loses a value nor brings one back.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ NONE = version("a1", ms=-9)
 
 @dataclass
 class World:
-    """Three owners, with touches or without."""
+    """Three replicas, with or without touches."""
 
     touches: bool
     owners: dict[int, Replica] = field(default_factory=dict)
     stored: dict[int, bytes | None] = field(default_factory=dict)
     frames: dict[tuple[int, int], ReplicaWrite] = field(default_factory=dict)
-    """By step and receiver."""
+    """The frames sent, by step and receiver."""
     seen: dict[int, Context] = field(default_factory=dict)
-    """What a client was shown, by step."""
+    """The context that a client read at each step."""
     latest: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    """Of each write that was touched the latest touch: its stamp, and the expiry."""
+    """For each touched write, the timestamp and expiry of its latest touch."""
 
     def __post_init__(self) -> None:
         for number in OWNERS:
@@ -100,7 +100,7 @@ class World:
         if self.touches:
             try:
                 self.write(step, owner, request._replace(found=found))
-            except NeedsRemoteState:  # this owner knows better
+            except NeedsRemoteState:  # This replica has a newer state.
                 return
             for each in self.held(owner).versions:
                 if each.expires_ms == request.expires_ms:
@@ -118,7 +118,7 @@ class World:
                 self.deliver(frame, there)
 
     def told(self) -> list[tuple[set[bytes], bytes | None]]:
-        """Return what each owner holds, and what a reader of it alone is given."""
+        """Return each replica's write ids, and the winner of a read of that replica alone."""
         return [self.told_by(owner) for owner in OWNERS]
 
     def told_by(self, owner: int) -> tuple[set[bytes], bytes | None]:
@@ -204,10 +204,10 @@ def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 40))
-def test_where_writes_were_tried_at_several_owners_the_newest_stays_and_all_agree(
+def test_with_retried_writes_replicas_converge_and_keep_the_newest_write(
     first: int,
 ) -> None:
-    """Of older ones attempts may be left that had been superseded, with touches and without."""
+    """Superseded attempts of older writes may remain, with or without touches."""
     for seed in range(first, first + 40):
         newest = []
         for world in play(seed, retries=True):

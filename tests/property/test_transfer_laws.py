@@ -1,14 +1,18 @@
-"""The laws of partitions that move, over random histories of a cluster's topologies.
+"""Properties of rebalancing, over random histories of a cluster's topology.
 
-Members come, go, die, are replaced, weighed and lost; keyspaces are made and dropped; transfers are
-paused, resumed and cancelled, two changes are made at once. Members follow, prove themselves and
-tell of it late, in any order, or not at all while they are down. Every new topology is held against
-what is really so at each member, not against what was told:
-    a row has its width, of distinct members; only lost copies leave a place open
-    a holder's term began when it became one, or when a lost copy had it begin anew: one in its
-        partition, or one whose place it takes
-    a stage ends once its condition holds, and the row that is read changes in no other way
-    once nothing fails any more it ends, with the owners that `assign` gives
+Members join, leave, die, and are replaced, reweighted and lost. Keyspaces are created and dropped.
+Transfers are paused, resumed and cancelled, and two changes may be made together. Members apply
+topologies, become proven and report late, in any order, or not at all while they are down. Every
+new topology is checked against the members' real state, not against their reports.
+
+Invariants:
+- A preference list has its full length and distinct members. Only a lost replica leaves a position
+  empty.
+- A replica's term began when it became a replica, or when a lost replica restarted it. That lost
+  replica was in the same partition, or is the one that it replaces.
+- A stage ends only once its condition holds, and the replicas that serve reads change in no other
+  way.
+- Once failures stop, rebalancing ends with the replicas that `assign` returns.
 """
 
 from __future__ import annotations
@@ -44,13 +48,13 @@ STEPS = 150
 
 @dataclass
 class Node:
-    """What is really so at one member."""
+    """The real state of one member."""
 
     epoch: int = 0
     is_up: bool = True
     terms: dict[int, int] = field(default_factory=dict)
     proven: dict[int, int] = field(default_factory=dict)
-    """Partition -> the term for which it is."""
+    """For each proven partition, the term in which it was proven."""
 
     def follow(self, topology: Topology, number: int) -> None:
         self.epoch = topology.epoch
@@ -92,7 +96,7 @@ class History:
             node.follow(self.topology, number)
             node.proven = dict(node.terms)
 
-    # ---- what happens ------------------------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------------
 
     def play(self) -> None:
         for _ in range(STEPS):
@@ -110,7 +114,7 @@ class History:
                 self.live(self.chance.choice([*self.nodes]))
 
     def live(self, number: int) -> None:
-        """A member follows, is proven in something, and tells of it; or some of that."""
+        """Have a member do any of these: apply the topology, become proven, and report."""
         node = self.nodes[number]
         if not node.is_up:
             return
@@ -163,7 +167,7 @@ class History:
             ]
         )
 
-    # ---- what holds --------------------------------------------------------------------------
+    # ---- invariants ------------------------------------------------------------------------------
 
     def decide(self, following: Topology, lost: tuple[int, ...]) -> None:
         before, self.topology = self.topology, following
@@ -188,7 +192,7 @@ class History:
             del self.begun[partition, owner]
         for owner in holders:
             began = now.term(partition, owner)
-            # A keyspace that is made at the same time may have given the lost one its place.
+            # A keyspace created in the same change may have given the lost node its position.
             comes = {*now.owner_numbers[partition]} - {*before.owner_numbers[partition]}
             takes_over = bool(lost) and (owner in comes or bool({*was} & {*lost}))
             is_anew = began == now.epoch and takes_over
@@ -218,15 +222,15 @@ class History:
         for owner in before.newcomers(partition):
             assert self.nodes[owner].proven[partition] == now.term(partition, owner)
         for owner in {*row} - {*was, 0}:
-            # Or it has been an owner since before the move began, by the row that was read then.
+            # Otherwise the node has been a replica since before the transfer began.
             assert owner in before.newcomers(partition) or now.term(partition, owner) < old.since
 
     def end(self) -> None:
-        """All comes back and works; what was paused or cancelled goes on."""
+        """Bring all nodes back, resume paused or cancelled moves, and check the final state."""
         try:
             resumed = changed(self.topology, [SteerTransfers(TransferAction.RESUME)], b"")
         except InvalidChange:
-            return  # until a node is added: too few are left for some keyspace
+            return  # Too few nodes are left for some keyspace until one is added.
         self.decide(resumed, ())
         for _ in range(200):
             for number, node in self.nodes.items():
@@ -243,13 +247,13 @@ class History:
             rows, owning, partitions=self.topology.partitions, replicas=self.topology.replicas
         )
         assert [{*row} - {0} for row in rows] == [{*row} - {0} for row in again]
-        is_short = len(owning) < self.topology.replicas  # then a lost node's place stays open
+        is_short = len(owning) < self.topology.replicas  # Then a lost node's position stays empty.
         assert is_short or not any(0 in row for row in rows)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
-def test_the_laws_hold_whatever_is_changed_while_it_moves(part: int) -> None:
+def test_invariants_hold_for_any_changes_during_rebalancing(part: int) -> None:
     for at in range(part, HISTORIES, 8):
         seed = derive(run_seed(), f"transfers {at}")
         history = History(seed)

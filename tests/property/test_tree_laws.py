@@ -1,5 +1,7 @@
-"""The laws of kvnode.core.replica.hash_trees and kvnode.core.antientropy.tree_rebuild, against a
-plain walk over all records."""
+"""Properties of hash trees and their rebuild, compared with a full scan of the records.
+
+The code under test is kvnode.core.replica.hash_trees and kvnode.core.antientropy.tree_rebuild.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +26,12 @@ STATES = {
 }
 Records = dict[StorageKey, bytes]
 
-changes = st.tuples(st.sampled_from(KEYS), st.integers(0, 3))  # 0: the record goes
+changes = st.tuples(st.sampled_from(KEYS), st.integers(0, 3))  # 0 removes the record
 turns = st.lists(st.lists(changes, max_size=5), max_size=60)
 
 
 def walked(records: Records, least_n: int) -> list[list[int]]:
-    """What a fresh walk over all records gives."""
+    """Return the leaves that a full scan of the records gives."""
     trees = HashTrees(BITS, N_OF)
     for key, data in sorted(records.items()):
         trees.note(key, None, data)
@@ -69,7 +71,7 @@ def write(disk: dict[bytes, bytes], batch: WriteBatch) -> None:
 
 @pytest.mark.slow
 @given(turns, st.sets(st.integers(0, 60)), st.sampled_from([4, 8, 64]))
-def test_trees_are_what_a_walk_over_the_records_gives_also_after_restarts(
+def test_trees_match_a_full_scan_even_after_restarts(
     history: list[list[tuple[StorageKey, int]]], restarts: set[int], ring: int
 ) -> None:
     with patch("kvnode.core.replica.hash_trees.TREE_RING", ring):
@@ -90,7 +92,7 @@ def test_trees_are_what_a_walk_over_the_records_gives_also_after_restarts(
 
 
 @given(turns, st.integers(1, 5), st.randoms(use_true_random=False))
-def test_what_is_rebuilt_under_writes_is_what_a_walk_gives(
+def test_tree_rebuilt_during_writes_matches_a_full_scan(
     history: list[list[tuple[StorageKey, int]]], limit: int, chance: object
 ) -> None:
     records: Records = {}
@@ -120,6 +122,6 @@ def test_what_is_rebuilt_under_writes_is_what_a_walk_gives(
     assert shown(trees, 1) == walked(records, 1)
 
 
-def test_both_partitions_and_both_kinds_of_keyspace_are_in_play() -> None:
+def test_sample_keys_cover_both_partitions_and_both_keyspaces() -> None:
     places = {(partition_of_key(key, BITS), key[8:9]) for key in KEYS}
     assert len(places) == 4

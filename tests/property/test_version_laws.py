@@ -1,7 +1,7 @@
-"""The laws of kvnode.core.versions.dvvset, on states that owners really reach.
+"""Properties of kvnode.core.versions.dvvset, on states that replicas can reach.
 
-States come from histories, not from thin air: the laws hold for what `put`, `accept` and `sync` can
-make, and a dot names one payload there.
+The states come from histories instead of being generated directly. The properties hold only for
+states that `put`, `accept` and `sync` can produce, in which each dot has one payload.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ moves = st.lists(
 
 
 def play(history: list[Move]) -> Owners:
-    """Return the owners after a history of writes, deliveries, merges and retries."""
+    """Return the replicas after a history of writes, deliveries, merges and retries."""
     owners = Owners(OWNERS)
     sent: list[Sent] = []
     for what, at, pick, stamp, is_explicit in history:
@@ -89,7 +89,7 @@ contexts = st.builds(
 
 
 @given(histories)
-def test_every_state_that_is_reached_is_in_order(owners: Owners) -> None:
+def test_every_reachable_state_satisfies_the_invariants(owners: Owners) -> None:
     for record in (*owners.records, owners.joined(range(OWNERS))):
         check(record)
 
@@ -135,7 +135,7 @@ def test_no_dot_names_two_payloads_in_any_history(owners: Owners) -> None:
 
 
 @given(histories, st.integers(0, OWNERS - 1), st.integers(0, 10), st.booleans())
-def test_a_put_leaves_what_it_neither_saw_nor_postdates(
+def test_put_keeps_versions_that_are_neither_covered_nor_older(
     owners: Owners, at: int, stamp: int, is_explicit: bool
 ) -> None:
     before = owners.records[at]
@@ -154,7 +154,7 @@ def test_a_put_leaves_what_it_neither_saw_nor_postdates(
 
 
 @given(histories, st.data())
-def test_a_put_by_who_was_shown_some_siblings_replaces_these_and_leaves_the_others(
+def test_put_replaces_the_siblings_that_its_writer_read_and_keeps_the_others(
     owners: Owners, data: st.DataObject
 ) -> None:
     state = owners.joined(range(OWNERS))
@@ -168,7 +168,7 @@ def test_a_put_by_who_was_shown_some_siblings_replaces_these_and_leaves_the_othe
         assert not covers(seen, dot)
         older = range(1, min(each.counter for each in hidden if each.actor == dot.actor))
         assert all(covers(seen, Dot(dot.actor, counter)) for counter in older)
-    # A duplicate of what was shown is the same write.
+    # A duplicate of a returned version is the same write.
     names = {v.write_id for v in state.versions if v.dot in shown}
     left = {v.dot for v in state.versions if v.write_id not in names}
     for at in range(OWNERS):
@@ -181,17 +181,17 @@ def test_a_put_by_who_was_shown_some_siblings_replaces_these_and_leaves_the_othe
 
 
 @given(histories, st.sampled_from([Resolve.MAJORITY, Resolve.NEWEST]), st.permutations(range(3)))
-def test_who_changes_what_it_was_shown_reads_the_change_next(
+def test_read_modify_write_wins_the_next_read_over_hidden_siblings(
     owners: Owners, resolve: Resolve, order: list[int]
 ) -> None:
-    """However many had voted for what was hidden: its stamp is above all, and w owners have it."""
+    """The write has the highest timestamp and is on w replicas, whatever the siblings' votes."""
     state = owners.joined(range(OWNERS))
     winner = owners.answer(tuple(range(OWNERS)), resolve).winner
     hidden = losers_to(winner, state, 0)
     shown = [version.dot for version in state.versions if version.dot not in hidden]
     seen = leave_out(state.context, hidden, shown=shown)
     first, second, third = order
-    owners.merge(first, state)  # a read mends those that it asked
+    owners.merge(first, state)  # read repair
     sent = owners.write(
         first, value=b"new", stamp=10, write_id=b"a" * 16, seen=seen, is_explicit=True
     )
@@ -205,7 +205,7 @@ def test_who_changes_what_it_was_shown_reads_the_change_next(
 
 
 @given(histories, st.integers(0, OWNERS - 1), st.integers(0, 10), st.booleans())
-def test_an_owner_that_accepts_keeps_no_older_version_beside_a_plain_put(
+def test_accepting_a_plain_put_leaves_no_older_sibling(
     owners: Owners, at: int, stamp: int, is_explicit: bool
 ) -> None:
     sent = owners.write(at, value=b"new", stamp=stamp, write_id=b"a" * 16, is_explicit=is_explicit)
@@ -221,7 +221,7 @@ def test_an_owner_that_accepts_keeps_no_older_version_beside_a_plain_put(
 
 
 @given(histories, st.integers(0, OWNERS - 1))
-def test_accepting_twice_is_accepting_once(owners: Owners, to: int) -> None:
+def test_accepting_a_write_is_idempotent(owners: Owners, to: int) -> None:
     sent = owners.write(0, value=b"new", stamp=5, write_id=b"a" * 16)
     once = owners.deliver(sent, to)
     assert owners.deliver(sent, to) == once
@@ -276,7 +276,7 @@ def test_covers_all_means_that_every_dot_is_covered(a: Context, b: Context) -> N
 
 
 @given(histories)
-def test_a_hint_removes_only_what_is_older_than_a_plain_put_of_its_own(owners: Owners) -> None:
+def test_hint_removes_only_versions_older_than_its_plain_puts(owners: Owners) -> None:
     mine, hint, _ = owners.records
     merged, taken = sync(mine, hint), take_over(mine, hint)
     check(taken)
@@ -288,7 +288,7 @@ def test_a_hint_removes_only_what_is_older_than_a_plain_put_of_its_own(owners: O
 
 
 @given(histories)
-def test_votes_go_through_a_hint_with_their_versions_and_none_is_made(owners: Owners) -> None:
+def test_merging_a_hint_keeps_the_votes_of_survivors_and_adds_none(owners: Owners) -> None:
     mine, hint, _ = owners.records
     merged, taken = sync(mine, hint), take_over(mine, hint)
     assert taken.votes == tuple(v for v in merged.votes if find(taken, v.dot))
@@ -299,7 +299,7 @@ def test_votes_go_through_a_hint_with_their_versions_and_none_is_made(owners: Ow
 
 
 @given(histories)
-def test_a_hint_that_comes_twice_is_one_hint(owners: Owners) -> None:
+def test_merging_a_hint_is_idempotent(owners: Owners) -> None:
     mine, hint, _ = owners.records
     once = take_over(mine, hint)
     assert take_over(once, hint) == once
@@ -322,7 +322,7 @@ def test_whatever_the_order_of_hints_the_newest_plain_put_survives_and_all_are_c
         held = take_over(held, hint)
     assert max(v.timestamp for v in held.versions) == max(offsets)
     assert held.context == Context(dict.fromkeys(range(1, len(offsets) + 1), 1))
-    # Beside it stand only those that came after everything newer than they are.
+    # A put survives only if no newer put arrived after it.
     order = [hint.versions[0] for hint in (first, *others)]
     left = {
         v.dot for i, v in enumerate(order) if all(o.timestamp < v.timestamp for o in order[i + 1 :])
@@ -331,7 +331,7 @@ def test_whatever_the_order_of_hints_the_newest_plain_put_survives_and_all_are_c
 
 
 def named(actor: int, stamp: int) -> Version:
-    """Return a plain put; what it says does not matter."""
+    """Return a plain put with an arbitrary value."""
     return Version(
         Dot(actor, 1), Timestamp(stamp), b"%016d" % actor, 0, False, False, 0, 0, b"", actor, b"v"
     )

@@ -1,16 +1,18 @@
-"""Which rule for conflicts keeps its answer: the comparison of
-docs/decisions/0006-votes-are-kept-where-cast.md.
+"""Compares how stable three conflict rules are.
 
-Random histories of one key at three owners: three clients, lost and late frames, partitions, hints
-on stand-ins, and then repair in a random order. A *change* is a full read (all owners) that differs
-from the one before it although no write took place between: only repair, handoff, late frames.
-Three rules look at the same histories:
-    copies      the value that most owners hold as their newest
-    newest      each owner votes for the newest that it was ever sent as a write, hints and late
-                frames included
-    facts       this store's: each owner counts for the newest survivor that it voted for
-Nothing settles here (test_settling_laws.py does). Where stand-ins coordinate, a handoff may be the
-first that any owner hears of a write: then the answer may change under every rule, and rightly so.
+The comparison is described in docs/decisions/0006-votes-are-kept-where-cast.md. The histories are
+random writes of one key on three replicas by three clients, with lost and late frames, network
+partitions and hints, followed by repair in a random order. A *change* is a read of all replicas
+that differs from the previous one although only repair, handoff or late frames came between. The
+rules are:
+
+- copies: the value that most replicas have as their newest wins.
+- newest: each replica votes for the newest write that it was ever sent, including hints and late
+  frames.
+- facts: kvnode's rule. Each replica counts for the newest surviving version that it voted for.
+
+Conflicts are not settled here (see test_settling_laws.py). If a fallback coordinates a write, the
+replicas may first learn of it by handoff. The result may then legitimately change under every rule.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ CLIENTS = 3
 STAND_IN = OWNERS
 UNHEARD = 9
 Rule = Callable[[Owners, Record], bytes | None]
-"""Given the owners, and what they hold together."""
+"""Chooses the winning value, given the replicas and their merged record."""
 
 
 def by_copies(owners: Owners, merged: Record) -> bytes | None:
@@ -68,7 +70,7 @@ RULES: dict[str, Rule] = {"copies": by_copies, "newest": by_newest, "facts": by_
 
 
 class History:
-    """One random history, and how often each rule changed its mind with no new write."""
+    """One random history, which tracks the rules whose result changes without a new write."""
 
     def __init__(self, seed: int, *, stand_in_share: float) -> None:
         self._chance = random.Random(seed)
@@ -79,7 +81,7 @@ class History:
         self._writes = 0
 
     def play(self) -> set[str]:
-        """Return the rules that changed their mind."""
+        """Run the history, and return the rules whose result changed."""
         for _ in range(self._chance.randint(3, 6)):
             self._write(self._chance.randrange(CLIENTS))
             if self._chance.random() < 0.3:
@@ -92,7 +94,7 @@ class History:
         return {rule for rule in RULES if len({answers[rule] for answers in told}) > 1}
 
     def _write(self, client: int) -> None:
-        """Read at one owner, or not; write at an owner, or at a stand-in for one."""
+        """Optionally read one replica, then write through a replica or a fallback."""
         chance, owners = self._chance, self._owners
         if chance.random() < 0.3:
             read = owners.records[chance.randrange(OWNERS)].context
@@ -113,7 +115,7 @@ class History:
                 self._send(sent, owner)
 
     def _send(self, sent: Sent, owner: int) -> None:
-        """In time; or as a hint or late, which casts no vote; or never."""
+        """Deliver a write in time, or late or as a hint (which casts no vote), or never."""
         fate = self._chance.random()
         if fate < 0.5:
             self._owners.deliver(sent, owner)
@@ -135,7 +137,7 @@ class History:
         return all(record == first for record in others)
 
     def _known(self) -> tuple[list[Record], dict[int, Version]]:
-        """Return all that answers depend on."""
+        """Return all the state that the results depend on."""
         return self._owners.records[:], self._owners.newest_accepted.copy()
 
     def _answers(self) -> dict[str, bytes | None]:
@@ -144,7 +146,7 @@ class History:
 
 
 def shares(rng: random.Random, *, stand_in_share: float) -> dict[str, float]:
-    """Return in which share of histories each rule changed its mind, and print it."""
+    """Print and return the fraction of histories in which each rule's result changed."""
     changed = Counter(
         rule
         for _ in range(HISTORIES)
@@ -156,7 +158,7 @@ def shares(rng: random.Random, *, stand_in_share: float) -> dict[str, float]:
 
 
 @pytest.mark.slow
-def test_without_a_new_write_no_full_read_changes_its_answer_under_this_rule_alone(
+def test_only_kvnodes_rule_never_changes_a_full_read_without_a_new_write(
     rng: random.Random,
 ) -> None:
     share = shares(rng, stand_in_share=0)
@@ -166,7 +168,7 @@ def test_without_a_new_write_no_full_read_changes_its_answer_under_this_rule_alo
 
 
 @pytest.mark.slow
-def test_writes_through_stand_ins_alone_change_it_least_under_this_rule(
+def test_with_fallback_coordinators_kvnodes_rule_changes_results_least_often(
     rng: random.Random,
 ) -> None:
     share = shares(rng, stand_in_share=0.1)
@@ -187,7 +189,7 @@ def test_no_order_of_repair_changes_survivors_votes_or_the_decision(
 
 
 @given(histories)
-def test_every_owner_decides_alike_once_all_are_mended(owners: Owners) -> None:
+def test_every_replica_picks_the_same_winner_after_repair(owners: Owners) -> None:
     merged = owners.joined(owners.numbers)
     for owner in owners.numbers:
         owners.merge(owner, merged)
@@ -196,7 +198,7 @@ def test_every_owner_decides_alike_once_all_are_mended(owners: Owners) -> None:
 
 
 @given(histories)
-def test_the_winner_is_a_survivor_and_no_owner_counts_twice(owners: Owners) -> None:
+def test_winner_is_a_surviving_version_and_no_replica_counts_twice(owners: Owners) -> None:
     merged = owners.joined(owners.numbers)
     winner = _decided(merged).winner
     assert (winner is None) == (not merged.versions)
@@ -206,7 +208,7 @@ def test_the_winner_is_a_survivor_and_no_owner_counts_twice(owners: Owners) -> N
 
 
 @given(histories)
-def test_no_unheard_owner_could_overturn_what_is_not_provisional(owners: Owners) -> None:
+def test_missing_replica_cannot_overturn_a_result_that_is_not_provisional(owners: Owners) -> None:
     merged = owners.joined(owners.numbers)
     decision = _decided(merged, unheard=1)
     if decision.confidence is not Confidence.PROVISIONAL:
