@@ -248,7 +248,7 @@ class Gate:
         yield (
             "counter",
             "connections_refused",
-            ("Connections rejected before their first call, for example by TLS.failed."),
+            "Connections rejected before their first call, for example by TLS.",
             float(self.refused),
         )
         yield (

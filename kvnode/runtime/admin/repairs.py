@@ -241,10 +241,7 @@ class RepairCalls:
         yield (
             "gauge",
             "partitions_unproven",
-            (
-                "Partitions that may lack writes here, so that reads do not count towards quorums."
-                "towards quorums."
-            ),
+            "Partitions that may lack writes here, so that reads do not count towards quorums.",
             unproven,
         )
         tombstones = float(background.reaping.tombstones)

@@ -19,7 +19,7 @@ from tests.soak.fuzz.inputs import MemoryTransport, pieces, run_in_loop
 async def _handler(request):
     if request.method not in http._METHODS:
         return Response(HTTPStatus.METHOD_NOT_ALLOWED, [], b"no")
-    http._is_lured(request)
+    http._is_dns_rebinding(request)
     return Response(HTTPStatus.OK, [], b"epoch %d" % http._known_epoch(request))
 
 

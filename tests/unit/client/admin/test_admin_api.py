@@ -207,7 +207,7 @@ def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails
         asker=SimpleNamespace(ask=ask),
         cluster_id=b"",
         seeds=("first", "second"),
-        engine=SimpleNamespace(lanes=[]),
+        engine=SimpleNamespace(connections=[]),
         topology=SimpleNamespace(members=[]),
     )
     with pytest.raises(kvclient.Uncertain):
