@@ -47,7 +47,7 @@ def test_random_bytes_are_refused(noise: bytes) -> None:
     _assert_refused(noise)
 
 
-def test_no_bytes_are_an_empty_context() -> None:
+def test_empty_bytes_open_as_an_empty_context() -> None:
     assert open_context(CLUSTER_KEY, KEY, b"") == NOTHING_SEEN
 
 

@@ -105,7 +105,7 @@ def test_sync_is_commutative_associative_and_idempotent(owners: Owners) -> None:
 
 
 @given(histories)
-def test_sync_never_shrinks_what_is_covered_and_invents_nothing(owners: Owners) -> None:
+def test_merge_keeps_both_contexts_and_invents_no_versions_or_votes(owners: Owners) -> None:
     a, b, _ = owners.records
     merged = sync(a, b)
     assert covers_all(merged.context, a.context)
@@ -228,7 +228,7 @@ def test_accepting_a_write_is_idempotent(owners: Owners, to: int) -> None:
 
 
 @given(histories)
-def test_superseding_one_attempt_supersedes_all_that_are_held(owners: Owners) -> None:
+def test_superseding_one_attempt_of_a_write_supersedes_all_stored_attempts(owners: Owners) -> None:
     for record in owners.records:
         for version in record.versions:
             new = version._replace(
@@ -240,7 +240,7 @@ def test_superseding_one_attempt_supersedes_all_that_are_held(owners: Owners) ->
 
 
 @given(histories, st.integers(0, OWNERS - 1))
-def test_a_vote_is_for_a_survivor_and_counts_once(owners: Owners, owner: int) -> None:
+def test_vote_is_recorded_once_and_only_for_a_surviving_version(owners: Owners, owner: int) -> None:
     record: Record = owners.records[owner]
     for version in record.versions:
         voted = with_vote(record, Vote(9, version.dot))
@@ -267,7 +267,7 @@ def test_join_is_the_least_context_that_covers_both(a: Context, b: Context, c: C
 def test_covers_all_means_that_every_dot_is_covered(a: Context, b: Context) -> None:
     dots = [Dot(actor, counter) for actor in range(1, 5) for counter in range(1, 8)]
     is_covered = all(covers(a, dot) for dot in dots if covers(b, dot))
-    # Single dots that add up to an entry do not stand for it: they are the weaker form.
+    # Single dots that add up to a vector entry do not cover it: they are the weaker form.
     is_filled = any(covers(a, dot) and not covers(Context(a.vector), dot) for dot in dots)
     assert covers_all(a, b) == is_covered or (is_covered and is_filled)
 

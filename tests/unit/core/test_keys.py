@@ -29,7 +29,7 @@ def test_a_storage_key_is_token_keyspace_partition_part_and_sort_part() -> None:
 
 @pytest.mark.parametrize("sort_part", AWKWARD, ids=repr)
 @pytest.mark.parametrize("partition_part", AWKWARD, ids=repr)
-def test_decode_gives_back_the_name(partition_part: bytes, sort_part: bytes) -> None:
+def test_storage_key_round_trips(partition_part: bytes, sort_part: bytes) -> None:
     key = encode_key("logs", partition_part, sort_part)
     assert decode_key(key) == KeyName("logs", partition_part, sort_part)
 
@@ -55,7 +55,7 @@ def test_a_keyspace_is_read_without_decoding() -> None:
     assert keyspace_of(encode_key("überall", b"\x00x")) == "überall"
 
 
-def test_a_path_is_a_key_like_any_other() -> None:
+def test_key_that_looks_like_a_file_path_round_trips() -> None:
     assert decode_key(encode_key("d", b"../../etc/passwd\n")).partition_part == (
         b"../../etc/passwd\n"
     )

@@ -172,7 +172,7 @@ def test_records_node_clock_and_conflicts_of_a_turn_are_written_in_one_batch() -
     assert families.count(Family.FLOORS) == 2
 
 
-def test_an_unreadable_record_is_an_abstention_to_readers_and_writers() -> None:
+def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
     life = Life()
     life.unreadable.add(KEY)
     ask = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])

@@ -50,7 +50,7 @@ def test_take_due_removes_only_the_due_timers() -> None:
     assert wheel.next_due(ALL) is None
 
 
-def test_an_earlier_instant_added_later_moves_the_next_one_forward() -> None:
+def test_adding_an_earlier_timer_moves_the_next_wakeup_earlier() -> None:
     wheel = TimerWheel()
     wheel.add(Instant(9 * NOTCH), 1)
     wheel.add(Instant(3 * NOTCH), 2)

@@ -75,7 +75,7 @@ def test_only_the_first_replica_settles() -> None:
     assert {source for source, _, _ in asked(settlers, StateRequest)} == {FIRST}
 
 
-def test_a_conflict_must_last_before_it_is_settled() -> None:
+def test_conflict_is_not_settled_before_the_settle_delay() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(SECOND_US * 9 // 10)
@@ -338,7 +338,7 @@ def test_retried_settlement_logs_nothing_twice() -> None:
     assert [o.replica.conflicts.entries for o in settlers.owners.values()] == [1, 1, 1]
 
 
-def test_a_full_log_leaves_the_conflict_open() -> None:
+def test_full_conflict_log_leaves_the_conflict_open() -> None:
     settlers = Settlers(Limits(settle_after_ms=1_000, conflict_log_bytes=10))
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)

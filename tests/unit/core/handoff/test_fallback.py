@@ -210,7 +210,7 @@ def refused(fallback: FallbackRig, reply: ReplicaWriteReply) -> Status:
     return reply.status
 
 
-def test_a_late_write_is_refused() -> None:
+def test_write_past_its_deadline_is_refused() -> None:
     fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", now=at(SECOND_US + 1))
     assert refused(fallback, reply) is Status.REFUSED_LATE
@@ -275,7 +275,7 @@ def test_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     assert fallback.kept() == record(a("b1"))
 
 
-def test_one_sibling_too_many_is_refused() -> None:
+def test_write_beyond_the_sibling_limit_is_refused() -> None:
     fallback = FallbackRig()
     fallback.write(record(*(a(f"b{n}", ms=9) for n in range(1, SIBLINGS_MAX + 1))))
     before = dict(fallback.store)
@@ -317,7 +317,7 @@ def test_read_without_hints_returns_an_empty_response() -> None:
     assert FallbackRig().read() == ReplicaReadReply(5, Status.DONE, Encoded(b""), False)
 
 
-def test_a_late_read_is_refused() -> None:
+def test_read_past_its_deadline_is_refused() -> None:
     assert FallbackRig().read(at(SECOND_US + 1)).status is Status.REFUSED_LATE
 
 

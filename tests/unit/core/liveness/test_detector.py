@@ -96,7 +96,7 @@ def test_peer_is_down_until_connected_and_then_immediately_up() -> None:
     assert bench.told == ["PeerUp"]
 
 
-def test_a_lost_connection_takes_a_peer_down_at_once(bench: Bench) -> None:
+def test_lost_connection_marks_the_peer_down_immediately(bench: Bench) -> None:
     bench.lose()
     assert bench.changes == [(2 * MINUTE_US, "PeerDown")]
     bench.lose()

@@ -160,7 +160,7 @@ def test_waited_us_is_the_queue_time_of_the_next_operation() -> None:
     assert gate.waited_us(at(9)) == 4
 
 
-def test_a_burst_that_drains_within_the_target_is_no_overload() -> None:
+def test_burst_that_drains_within_the_target_is_not_overload() -> None:
     gate = admission(running=10, waiting=1_000)
     assert refused(gate.arrive("a", frame(1, range(300)), NOW)) == []
     for tick in range(1, 31):

@@ -69,7 +69,7 @@ def heard(op: ReadOp, node: int, answer: ReplicaReadReply, after_us: int = 250) 
     return op
 
 
-def test_dots_are_named_in_hex_and_decimal() -> None:
+def test_dot_is_formatted_as_hex_actor_and_decimal_counter() -> None:
     assert name_dot(Dot(0xAB, 12)) == "00000000000000ab:12"
 
 

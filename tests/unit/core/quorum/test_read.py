@@ -525,7 +525,7 @@ def test_conflict_result_is_provisional_if_a_replica_does_not_reply_in_time() ->
     assert read.fx.decision.rule.endswith("1 of 3 owners unheard")
 
 
-def test_a_conflict_waits_no_longer_than_the_deadline() -> None:
+def test_conflict_read_waits_for_votes_no_longer_than_its_deadline() -> None:
     read = Reading(deadline_us=at(1_000))
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -603,7 +603,7 @@ def test_another_replica_is_queried_if_one_abstains() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_abstention_is_not_absence() -> None:
+def test_read_with_abstaining_replicas_fails_instead_of_returning_absent() -> None:
     read = Reading()
     read.refuse(1)
     read.refuse(2)
@@ -674,7 +674,7 @@ def test_damage_on_all_replicas_is_reported_as_corrupt_data() -> None:
     assert read.fx.failure.code is ErrorCode.CORRUPT_DATA
 
 
-def test_a_reply_found_damaged_at_the_end_of_a_vote_does_not_leave_it_waiting() -> None:
+def test_damaged_reply_at_the_end_of_a_vote_does_not_stall_the_read() -> None:
     read = Reading(owners=(1, 2, 3, 4))
     read.hear(1, OLD)
     read.hear(2, RIVAL)

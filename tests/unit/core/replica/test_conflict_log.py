@@ -150,7 +150,7 @@ def test_unexpired_entries_are_purged_oldest_first_only_while_space_is_short() -
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_an_entry_of_no_version_or_of_several_is_refused(count: int) -> None:
+def test_entry_without_exactly_one_version_is_refused(count: int) -> None:
     name, value = encode_entry(entry())
     head = value.removesuffix(encode(KEY, entry().loser))
     assert decode_entry(name, value) == entry()

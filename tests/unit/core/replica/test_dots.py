@@ -10,7 +10,7 @@ from tests.unit.core.builders import WALL_MS, put
 HERE, THERE = Partition(3), Partition(4)
 
 
-def test_a_write_that_is_not_stored_leaves_no_gap() -> None:
+def test_write_that_is_not_stored_leaves_no_gap_in_the_dots() -> None:
     issuer = DotIssuer(7)
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)

@@ -118,7 +118,7 @@ def test_different_records_have_different_fingerprints(left: Record, right: Reco
     assert fingerprint(key, encode(key, left)) != fingerprint(key, encode(key, right))
 
 
-def test_votes_are_not_compared() -> None:
+def test_votes_do_not_affect_the_fingerprint() -> None:
     key = key_of("k")
     with_votes = encode(key, record(version("a1"), votes=((1, "a1"), (2, "a1"))))
     assert fingerprint(key, with_votes) == fingerprint(key, encode(key, record(version("a1"))))
@@ -313,7 +313,7 @@ def test_rebuilt_tree_stays_known_after_a_restart() -> None:
     assert again.root(place, 1) == trees.root(place, 1) == 5
 
 
-def test_a_broken_invariant_is_noticed() -> None:
+def test_check_detects_an_inconsistent_root() -> None:
     trees = holding("x")
     trees._roots[next(iter(trees._roots))] ^= 1
     with pytest.raises(AssertionError):

@@ -45,7 +45,7 @@ def test_new_node_clock_is_empty() -> None:
     assert not floors.has_seen(P, dot("a1"))
 
 
-def test_a_floor_rises_by_the_next_dot() -> None:
+def test_consecutive_dots_raise_the_floor() -> None:
     assert having_seen("a1", "a2", "a3").floor(P, 1) == 3
 
 
@@ -146,7 +146,7 @@ def test_dropped_partition_is_removed_from_memory_and_disk() -> None:
     assert not floors.has_seen(P, dot("b3"))
 
 
-def test_a_broken_invariant_is_noticed() -> None:
+def test_check_detects_an_interval_adjacent_to_the_floor() -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = [(2, 3)]
     with pytest.raises(AssertionError):

@@ -54,7 +54,7 @@ def loaded(entries: dict[bytes, bytes], count: bytes | None, *, estimate: int) -
     return trees
 
 
-def test_the_count_outlives_a_restart() -> None:
+def test_record_count_survives_a_restart() -> None:
     trees = HashTrees(1, {"default": 3})
     for key in KEYS:
         trees.note(key, None, state(1, key))

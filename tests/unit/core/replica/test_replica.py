@@ -166,7 +166,7 @@ def test_local_write_returns_the_index_of_its_version() -> None:
     assert decode(KEY, local.encoded) == local.record
 
 
-def test_counters_are_per_partition() -> None:
+def test_dot_counters_are_per_partition() -> None:
     owner = Owner()
     owner.coordinate("one")
     other = owner.coordinate("two", key=LAZY_KEY)
@@ -212,7 +212,7 @@ def crowd(count: int = SIBLINGS_MAX) -> Record:
     return record(*(version(f"b{n}", ms=100, is_explicit=True) for n in range(1, count + 1)))
 
 
-def test_one_sibling_too_many_is_refused_and_its_dot_is_not_spent() -> None:
+def test_write_beyond_the_sibling_limit_is_refused_without_using_a_dot() -> None:
     owner = Owner().holding(crowd())
     owner.begin()
     with pytest.raises(RecordLimitExceeded, match="129 siblings, 2 context entries"):
@@ -278,7 +278,7 @@ def test_the_same_write_again_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("written", ["b1", None], ids=["write", "repair"])
-def test_a_late_frame_is_refused_unread(written: str | None) -> None:
+def test_write_or_repair_past_its_deadline_is_refused(written: str | None) -> None:
     owner = Owner()
     reply = owner.write(record(version("b1")), written, now=at(SECOND_US + 1))
     assert reply == ReplicaWriteReply(3, Status.REFUSED_LATE, Encoded(b""))
@@ -316,13 +316,13 @@ def test_a_record_of_another_key_is_refused() -> None:
     assert Owner().write(record(version("b1")), record=foreign).status is Status.REFUSED_INVALID
 
 
-def test_a_write_that_names_no_version_is_refused() -> None:
+def test_write_with_an_invalid_version_index_is_refused() -> None:
     owner = Owner()
     assert owner.write(record(version("b1")), "b1", version=1).status is Status.REFUSED_INVALID
     assert not owner.batch
 
 
-def test_a_write_among_siblings_that_names_none_of_them_is_refused() -> None:
+def test_write_with_siblings_and_an_invalid_version_index_is_refused() -> None:
     owner = Owner()
     siblings = record(version("b1"), version("c1"))
     assert owner.write(siblings, "c1", version=2).status is Status.REFUSED_INVALID
@@ -552,7 +552,7 @@ def test_read_of_an_unreadable_record_abstains_instead_of_returning_absent(damag
     assert len(owner.replica.alarms) == (damage != "unreadable")
 
 
-def test_a_late_read_is_refused() -> None:
+def test_read_past_its_deadline_is_refused() -> None:
     assert Owner().read(now=at(SECOND_US + 1)).status is Status.REFUSED_LATE
 
 

@@ -23,7 +23,7 @@ def test_key_is_unsynced_until_its_turn_is_durable() -> None:
     assert [key in unsynced for key in (A, B)] == [False, True]
 
 
-def test_a_later_write_keeps_a_key_past_the_sync_of_an_earlier_one() -> None:
+def test_later_write_keeps_a_key_unsynced_after_an_earlier_one_is_synced() -> None:
     unsynced = having((A, 1), (A, 2))
     unsynced.on_synced(1)
     assert A in unsynced

@@ -120,7 +120,7 @@ def test_setting_the_same_weight_moves_nothing_in_a_balanced_cluster() -> None:
     assert not same.transfers
 
 
-def test_an_address_changes_and_nothing_moves() -> None:
+def test_changing_an_address_moves_no_partitions() -> None:
     moved = after(born(5), SetNode("n2", address="b:2"))
     member = moved.member("n2")
     assert member is not None

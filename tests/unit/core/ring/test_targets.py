@@ -64,7 +64,7 @@ def test_change_that_affects_no_share_keeps_the_targets() -> None:
     assert aimed(before, membership, 3).goals == before.goals
 
 
-def test_a_drained_member_owns_nothing_and_stays() -> None:
+def test_drained_member_has_no_partitions_but_stays_a_member() -> None:
     assert copies(settled(born(), SetNode("n3", weight=0))) == [192, 192, 0, 192, 192]
 
 

@@ -190,7 +190,7 @@ def test_a_new_address_moves_nothing() -> None:
     assert moved.owners(0, 3) != born.owners(0, 3) or 1 not in born.owner_numbers[0]
 
 
-def test_fewer_members_than_replicas_own_everything() -> None:
+def test_every_member_replicates_everything_if_there_are_fewer_than_n() -> None:
     shrunk = topology(4).with_members(members(2))
     assert all(sorted(row) == [1, 2] for row in shrunk.owner_numbers)
     assert len(shrunk.owners(0, 3)) == 2
@@ -220,7 +220,7 @@ def test_fewer_members_than_replicas_own_everything() -> None:
         pytest.param({"owner_numbers": ((1, 2),) * 64}, id="too few owners"),
     ],
 )
-def test_a_broken_invariant_is_noticed_when_the_value_is_made(broken: dict[str, object]) -> None:
+def test_invalid_topology_is_rejected_on_construction(broken: dict[str, object]) -> None:
     with pytest.raises((AssertionError, ValueError)):
         replace(topology(), **broken)  # type: ignore[arg-type]
 

@@ -46,7 +46,7 @@ def test_keyspace_admin_may_read_and_write_that_keyspace():
     assert not ada.may(ADMIN)
 
 
-def test_a_prefix_right_does_not_cover_parts_by_their_own_keys():
+def test_prefix_permission_does_not_cover_the_part_keys_of_large_values():
     reader = user(Right(READ, "carts", b"cart:"))
     assert not reader.may(READ, "carts", b"\0kvnode.part\0" + bytes(36))
     assert reader.may_somewhere(READ, "carts")

@@ -17,7 +17,7 @@ from tests.unit.core.builders import NOW, SECOND_US, WALL_MS, at
 
 
 class Part:
-    """A job, or the agreement, that counts how often it is polled and has work at `wakes_at`."""
+    """A fake job or proposer that counts its polls and has work at `wakes_at`."""
 
     scan_prefixes = request_prefixes = ()
 

@@ -40,6 +40,6 @@ def test_client_requests_for_keys_of_other_nodes_fetch_no_record() -> None:
     assert life.node.plan([event]).records == [owned]
 
 
-def test_replies_need_no_record() -> None:
+def test_replies_and_peer_events_prefetch_nothing() -> None:
     events: list[Event] = [PeerReplies(2), PeerUp(2), PeerDown(2), clock(2, 1)]
     assert Life().node.plan(events) == PrefetchKeys([], [], [])

@@ -28,7 +28,7 @@ def test_signed_context_round_trips(seen: Context) -> None:
     assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, seen)) == seen
 
 
-def test_no_bytes_are_an_empty_context() -> None:
+def test_empty_bytes_open_as_an_empty_context() -> None:
     assert open_context(CLUSTER_KEY, KEY, b"") == NOTHING_SEEN
 
 

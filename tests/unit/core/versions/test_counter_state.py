@@ -1,4 +1,4 @@
-"""The state of a counter and its bytes: kvnode.core.versions.counter_state."""
+"""Tests for kvnode.core.versions.counter_state: a counter's state and its encoding."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def increment(number: int, total: int, writer: int = WRITER, **changes: object) 
     return put(value=b"%d" % total, write_id=name, is_increment=True, **changes)
 
 
-def test_increments_add_up_and_an_attempt_that_comes_again_changes_nothing() -> None:
+def test_increments_add_up_and_a_repeated_attempt_changes_nothing() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
     once = owner.take(increment(2, 7))
@@ -59,7 +59,7 @@ def test_increments_add_up_and_an_attempt_that_comes_again_changes_nothing() -> 
     assert owner.shows() == b"7"
 
 
-def test_an_increment_goes_on_from_a_number_that_was_put_before() -> None:
+def test_increment_continues_from_a_number_stored_by_a_put() -> None:
     owner = Owner()
     owner.take(put(value=b"100"))
     owner.take(increment(1, 5))
@@ -122,7 +122,7 @@ def test_increments_of_a_window_that_expired_on_another_replica_are_not_counted(
     assert owner.shows() == b"1"
 
 
-def test_a_window_begins_over_a_counter_that_was_deleted() -> None:
+def test_increment_with_a_ttl_restarts_a_deleted_counter() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
     owner.take(put(is_delete=True, value=b"", ms=1, beside=ALONE))
@@ -165,7 +165,7 @@ NOTHING_ELSEWHERE = RemoteCounterState(CounterState(), True)
     [
         [increment(1, 5, WRITER + 1)],
         [put(value=b"5", expires_ms=2**64 - 1)],
-        [put(value=b"5", ms=50)],  # by a clock that is ahead of the increment's
+        [put(value=b"5", ms=50)],  # from a clock that is ahead of the increment's
         [
             increment(1, 9, WRITER + 1, expires_ms=WALL_MS - 1, beside=NOTHING_ELSEWHERE),
             increment(2, 14, WRITER + 1, beside=NOTHING_ELSEWHERE),

@@ -46,7 +46,7 @@ def heir(*replaced: WriteIdentity) -> bytes:
 OLD = WriteIdentity(write_id("b1"), is_explicit=False)
 
 
-def test_a_version_remembers_what_it_replaced_and_what_that_replaced() -> None:
+def test_version_remembers_replaced_writes_transitively() -> None:
     older = remember(plain("b", 1), [plain("a", 1)], ())
     memory = remember(plain("c", 1), [plain("b", 1)], [older])
     assert read_memory(memory) == ReplacedWrites((put_of("b", 1), put_of("a", 1)))
@@ -71,7 +71,7 @@ def test_explicit_puts_are_remembered_one_by_one() -> None:
     )
 
 
-def test_only_the_newest_few_are_remembered() -> None:
+def test_only_the_newest_replaced_writes_are_remembered() -> None:
     memory = b""
     for number in range(1, 10):
         replaced = [plain(f"p{number}", 1), explicit(f"e{number}", 1)]
@@ -183,7 +183,7 @@ def test_write_of_another_client_is_not_dropped_as_a_duplicate() -> None:
     assert drop_duplicates(merged, new, other) == merged
 
 
-def test_a_duplicate_is_kept_where_nothing_else_would_be_left() -> None:
+def test_duplicate_is_kept_if_it_would_be_the_last_version() -> None:
     first, second = record(version("b1")), record(*LATE.versions, seen=context("b1", "c1"))
     merged = sync(first, second)
     assert drop_duplicates(merged, first, second) == merged

@@ -144,13 +144,13 @@ def test_concurrent_versions_survive_as_siblings_in_dot_order() -> None:
     assert names(sync(record(version("b1")), record(version("a1")))) == ["a1", "b1"]
 
 
-def test_a_dot_that_the_other_covers_but_no_longer_holds_is_gone() -> None:
+def test_merge_drops_a_version_that_the_other_record_covers_but_does_not_store() -> None:
     stale = record(version("a1"))
     newer = record(version("b1"), seen=context("a1", "b1"))
     assert names(sync(stale, newer)) == names(sync(newer, stale)) == ["b1"]
 
 
-def test_a_late_copy_of_what_was_superseded_does_not_bring_it_back() -> None:
+def test_late_copy_of_a_superseded_version_does_not_bring_it_back() -> None:
     newer = record(version("b1"), seen=context("a4", "b1"))
     assert sync(newer, record(version("a2"))) == newer
 
@@ -293,7 +293,7 @@ def test_versions_are_found_by_dot_and_by_write() -> None:
     assert find_write(state, write_id("x")) is None
 
 
-def test_the_newest_rival_is_another_write_that_is_no_older() -> None:
+def test_newest_rival_ignores_duplicates_and_older_writes() -> None:
     mine = version("a1", ms=5)
     duplicate = version("b1", ms=9, write_id=write_id("a1"))
     assert newest_rival(record(mine, duplicate, version("c1", ms=4)), mine) == 0
@@ -312,7 +312,7 @@ def test_the_newest_rival_is_another_write_that_is_no_older() -> None:
     ],
     ids=["a value", "an empty value is a value", "deleted", "not yet expired", "expired"],
 )
-def test_a_reader_sees_nothing_of_what_is_deleted_or_expired(
+def test_deleted_or_expired_version_reads_as_absent(
     written: object, now_offset: int, is_absence: bool
 ) -> None:
     assert written.is_absence(100 + now_offset) is is_absence  # type: ignore[attr-defined]
@@ -397,7 +397,7 @@ A1, B1 = version("a1"), version("b1")
         pytest.param(Record(context("b1"), (), (Vote(1, dot("b1")),)), id="a vote for the dead"),
     ],
 )
-def test_a_broken_record_is_noticed(broken: Record) -> None:
+def test_check_detects_an_invalid_record(broken: Record) -> None:
     with pytest.raises(AssertionError):
         check(broken)
 
@@ -417,7 +417,7 @@ def test_pruned_version_stays_covered_and_loses_its_votes() -> None:
     assert left == Record(state.context, (B1,), (Vote(2, dot("b1")),))
 
 
-def test_nothing_brings_back_what_was_pruned() -> None:
+def test_pruned_version_does_not_return_by_merge_write_or_hint() -> None:
     state = record(A1, B1, votes=((1, "a1"), (2, "b1")))
     left = prune(state, (dot("a1"),))
     assert sync(left, state) == sync(state, left) == left
@@ -425,6 +425,6 @@ def test_nothing_brings_back_what_was_pruned() -> None:
     assert take_over(left, record(A1)) == left
 
 
-def test_not_everything_can_be_pruned() -> None:
+def test_pruning_all_versions_fails_an_assertion() -> None:
     with pytest.raises(AssertionError):
         prune(record(A1, B1), dots("a1", "b1"))

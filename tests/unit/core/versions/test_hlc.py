@@ -14,13 +14,13 @@ def clock() -> HybridClock:
     return HybridClock(max_skew_ms=SKEW_MS)
 
 
-def test_a_timestamp_is_its_milliseconds_and_then_its_count() -> None:
+def test_timestamp_is_milliseconds_followed_by_a_logical_counter() -> None:
     assert timestamp(5, 3) == 5 * 65_536 + 3
     assert wall_ms(timestamp(5, 3)) == 5
     assert timestamp(5, 65_535) < timestamp(6)
 
 
-def test_ticks_within_one_millisecond_rise_by_the_count(clock: HybridClock) -> None:
+def test_ticks_within_one_millisecond_increment_the_logical_counter(clock: HybridClock) -> None:
     assert [clock.tick(1_000), clock.tick(1_000)] == [timestamp(1_000), timestamp(1_000, 1)]
 
 
@@ -29,7 +29,7 @@ def test_ticks_rise_when_physical_time_runs_backwards(clock: HybridClock) -> Non
     assert clock.tick(500) == first + 1
 
 
-def test_more_ticks_than_a_millisecond_counts_carry_into_the_next(clock: HybridClock) -> None:
+def test_logical_counter_overflow_carries_into_the_next_millisecond(clock: HybridClock) -> None:
     clock.observe(timestamp(1_000, 65_535), 1_000)
     assert clock.tick(1_000) == timestamp(1_001)
 

@@ -61,13 +61,13 @@ def test_equal_values_are_not_a_conflict_and_the_newest_version_wins() -> None:
     assert winner(state) == "a1"
 
 
-def test_tombstones_and_expired_versions_together_are_absence() -> None:
+def test_tombstones_and_expired_versions_do_not_conflict() -> None:
     state = record(tombstone("a1"), version("b1", expires_ms=WALL_MS), tombstone("c1"))
     assert not is_conflict(state, WALL_MS)
     assert judge(state).confidence is Confidence.AGREED
 
 
-def test_an_empty_value_is_not_absence() -> None:
+def test_empty_value_conflicts_with_a_tombstone() -> None:
     assert is_conflict(record(tombstone("a1"), version("b1", b"")), WALL_MS)
 
 
@@ -159,7 +159,7 @@ def test_newest_version_of_the_winning_value_wins_even_without_a_vote() -> None:
     assert winner(state) == "c1"
 
 
-def test_a_tie_goes_to_the_newest_that_got_a_vote() -> None:
+def test_tie_goes_to_the_newest_version_with_a_vote() -> None:
     state = record(
         version("a1", ms=1), version("b1", ms=2), version("c1", ms=3), votes=((1, "a1"), (2, "b1"))
     )

@@ -50,6 +50,6 @@ def test_touch_older_than_the_stored_version_changes_nothing() -> None:
     assert told == newer.versions[0]
 
 
-def test_what_has_expired_cannot_be_touched() -> None:
+def test_expired_or_deleted_value_cannot_be_touched() -> None:
     gone = record(tombstone("a1"), version("c1", expires_ms=WALL_MS))
     assert renew(gone, TOUCH, dot("b4"), WALL_MS) == (gone, None)

@@ -56,7 +56,7 @@ def test_a_longer_chain_of_exchanges_is_found() -> None:
     assert {row: list(held) for row, held in table.rows.items()} == {0: [1], 1: [2], 2: [3]}
 
 
-def test_a_demand_that_cannot_be_met_stays_open_and_breaks_no_sum() -> None:
+def test_unsatisfiable_demand_stays_open_without_exceeding_a_quota() -> None:
     table = AllocationTable({0: 1, 1: 1}, {1: 1}, options={0: [1], 1: [1]})
     table.fill({0: [], 1: []})
     assert sorted(len(held) for held in table.rows.values()) == [0, 1]

@@ -88,7 +88,7 @@ def test_growing_from_4_to_6_moves_keys_only_to_the_new_nodes() -> None:
     assert all(set(new) - set(old) <= {5, 6} for old, new in zip(before, after, strict=True))
 
 
-def test_the_same_members_change_nothing_not_even_the_order() -> None:
+def test_reassigning_the_same_members_changes_neither_replicas_nor_order() -> None:
     before = born(nodes(7, racks=3))
     assert assign(before, nodes(7, racks=3), partitions=256, replicas=3) == before
 
@@ -117,7 +117,7 @@ def test_with_two_racks_the_first_two_replicas_are_in_different_racks() -> None:
         assert row[0] % 2 != row[1] % 2
 
 
-def test_a_lone_node_in_its_rack_holds_everything_when_racks_demand_it() -> None:
+def test_node_alone_in_one_of_two_racks_replicates_every_partition() -> None:
     members = [Node(1, "a"), *[Node(number, "b") for number in (2, 3, 4)]]
     owned = counts(born(members, replicas=2))
     assert owned[1] == 256
