@@ -151,7 +151,9 @@ class ReadOp:
         if len(self._reachable) < self.request.r:
             self._think_of_stand_ins(fx)
         if len(self._reachable) < self.request.r:
-            self._fail(fx, ErrorCode.UNAVAILABLE, "too few replicas are reachable", self.started_us)
+            count = f"{len(self._reachable)} of {self.request.r}"
+            text = f"read quorum not met: {count} required replicas are reachable"
+            self._fail_with(fx, ErrorCode.UNAVAILABLE, text, self.started_us)
             return
         self._ask(fx, len(self._reachable) if self._waits_for_all else self.request.r)
         widen_us = 1_000 * self._patience.widen_after_ms
@@ -387,13 +389,13 @@ class ReadOp:
         fx.wake(self, self._phase_ends_us)
 
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
-        self.phase = Phase.DONE
         believed, r = self.replies.believed, self.request.r
-        text = (
-            why
-            if believed >= r
-            else (f"read quorum not met: {believed} of {r} required replicas responded; {why}")
-        )
+        if believed < r:
+            why = f"read quorum not met: {believed} of {r} required replicas responded; {why}"
+        self._fail_with(fx, code, why, now)
+
+    def _fail_with(self, fx: Effects, code: ErrorCode, text: str, now: Instant) -> None:
+        self.phase = Phase.DONE
         replies = self.replies.reports((*self.owners, *self.asked), now - self.started_us)
         fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))
 

@@ -7,16 +7,21 @@ from dataclasses import replace
 from kvnode.core.handoff.delivery import is_handoff
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
+    ErrorCode,
+    Failure,
     NodeNumber,
     Outbox,
+    Outcome,
     PutResult,
     ReplicaRead,
     ReplicaWrite,
+    ReplyReport,
     SessionId,
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
@@ -74,6 +79,19 @@ def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:
     ops.answer(4, RESULT)
     ops.answer(-3, RESULT)
     assert (out.clients, out.peers) == ({SessionId(4): [RESULT]}, {3: [RESULT]})
+
+
+def test_failure_names_the_unreachable_replicas_once() -> None:
+    ops, out = operations(), Outbox()
+    ops.begin(out, NOW, WALL_MS)
+    replies = tuple(
+        ReplyReport(node, answer, 0)
+        for node, answer in ((5, UNREACHED), (1, "record"), (3, UNREACHED))
+    )
+    ops.answer(-2, Failure(8, ErrorCode.UNAVAILABLE, Outcome.NONE, "no quorum", 0, replies))
+    (forwarded,) = out.peers[2]
+    ops.answer(4, forwarded)
+    assert out.clients[SessionId(4)][0].message == "no quorum; n3 and n5 are down"
 
 
 def test_begin_sets_the_outbox_and_times_of_the_turn() -> None:

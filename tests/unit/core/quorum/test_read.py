@@ -693,10 +693,7 @@ def test_read_fails_immediately_if_too_few_replicas_are_reachable() -> None:
     read = Reading(reachable=(3,))
     assert read.fx.asked == []
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert (
-        read.fx.failure.message
-        == "read quorum not met: 0 of 2 required replicas responded; too few replicas are reachable"
-    )
+    assert read.fx.failure.message == "read quorum not met: 1 of 2 required replicas are reachable"
     answers = {reply.node: reply.answer for reply in read.fx.failure.replies}
     assert answers == {1: "unreached", 2: "unreached", 3: "pending"}
 
@@ -937,10 +934,7 @@ def test_fallbacks_are_queried_immediately_if_too_few_replicas_are_reachable() -
 def test_read_fails_immediately_with_too_few_replicas_and_fallbacks() -> None:
     read = Reading(r=3, reachable=(3,), stand_ins=(4,))
     assert read.fx.asked == []
-    assert (
-        read.fx.failure.message
-        == "read quorum not met: 0 of 3 required replicas responded; too few replicas are reachable"
-    )
+    assert read.fx.failure.message == "read quorum not met: 2 of 3 required replicas are reachable"
 
 
 def test_fallback_without_a_hint_does_not_count_and_another_is_queried() -> None:

@@ -18,11 +18,13 @@ from tests.unit.core.builders import context, dot, names, record, stamp, version
 OLD = version("a1", ms=1)
 
 
-def touched(name: str, ms: int, old: Version = OLD) -> Version:
+def touched(name: str, ms: int, old: Version = OLD, *, expires_ms: int = 0) -> Version:
     """Return the version that results from touching `old` at time `ms`."""
     note = TouchNote(*old.dot, stamp(ms))
     more = {"write_id": old.write_id, "extension": with_note(old.extension, note)}
-    return version(name, old.value, ms=1, expires_ms=ms, is_explicit=old.is_explicit, **more)
+    return version(
+        name, old.value, ms=1, expires_ms=expires_ms or ms, is_explicit=old.is_explicit, **more
+    )
 
 
 def after(*versions: Version) -> Record:
@@ -55,6 +57,12 @@ def test_later_of_two_touches_wins() -> None:
     long, short = after(touched("b1", 9)), after(touched("c1", 5))
     assert names(sync(long, short)) == names(sync(short, long)) == ["b1"]
     assert touched_at(long.versions[0]) > touched_at(short.versions[0]) > touched_at(OLD)
+
+
+def test_later_touch_wins_even_if_its_expiry_is_earlier() -> None:
+    long, short = after(touched("c1", 5, expires_ms=900)), after(touched("b1", 9, expires_ms=20))
+    for merged in (sync(long, short), sync(short, long)):
+        assert [one.expires_ms for one in merged.versions] == [20]
 
 
 def test_touched_after_reports_a_later_touch() -> None:
