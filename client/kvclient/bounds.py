@@ -11,15 +11,15 @@ from dataclasses import InitVar, dataclass
 MIB = 1 << 20
 
 KEY_BYTES = 4096
-"""The maximum length of a key, which is fixed by the protocol."""
+"""The maximum length of a key in bytes, which is fixed by the protocol."""
 KEYSPACE_BYTES = 255
 """The maximum length of a keyspace name in a request. The nodes have a lower limit."""
 VALUE_BYTES = 40 * MIB
 """The largest value that fits in a message. The nodes' limit is lower (1 MiB by default)."""
 TIMEOUT_S = 3600.0
-"""The maximum timeout. Longer timeouts are reduced to it."""
+"""The maximum timeout of a call, in seconds. Longer timeouts are reduced to it."""
 TTL_S = 3.2e9
-"""The maximum TTL, about a century."""
+"""The maximum TTL in seconds, about a century."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -148,15 +148,17 @@ class Unauthenticated(KVError):
 class PermissionDenied(KVError):
     """The user is authenticated, but lacks the permission for this request.
 
-    The outcome is `uncertain` if an earlier attempt is unresolved. That attempt can have taken
-    effect only if the user's permissions changed during the call.
+    `outcome` is `uncertain` if an earlier attempt of the same write may have been applied. That can
+    have happened only if the user's permissions changed during the call.
     """
 
     default_outcome = "not applied"
 
 
 def denied_in_doubt(message: str, replies: tuple[Reply, ...]) -> PermissionDenied:
-    """Return the denial of a write for which another attempt is unresolved."""
+    """Return the PermissionDenied error for a write that another attempt may already have
+    applied.
+    """
     text = f"{message} (if this right was changed just now, another attempt may have taken effect)"
     return PermissionDenied(text, outcome="uncertain", replies=replies)
 

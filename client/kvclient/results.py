@@ -15,9 +15,11 @@ class Confidence(StrEnum):
     AGREED = "agreed"
     """r replicas agreed, or one version supersedes all the others."""
     VOTED = "voted"
-    """There were concurrent versions, and the votes of the replicas decided between them."""
+    """There were concurrent versions, and the one that most replicas accepted (voted for) won."""
     PROVISIONAL = "provisional"
-    """There were concurrent versions, and too few replicas responded for the vote to be final."""
+    """There were concurrent versions, and too few replicas responded to be sure which one most
+    replicas accepted.
+    """
     NEWEST = "newest"
     """There were concurrent versions, and the keyspace picks the newest timestamp."""
     SIBLINGS = "siblings"
@@ -198,14 +200,14 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A key that has siblings (open), or whose losing siblings were moved to the log (settled).
+    """A write conflict on one key: either unresolved (open), or resolved and logged (settled).
 
     Attributes:
         keyspace: The key's keyspace.
         key: The key.
         siblings: All versions of an open conflict, or the losing versions of a settled one.
-        votes: For each replica, the dot of the newest version that it voted for.
-        settled_ms: When it was settled, in milliseconds since 1970, or 0 if it is open.
+        votes: For each replica, the id (dot) of the newest version that it accepted.
+        settled_ms: When it was resolved, in milliseconds since 1970, or 0 if it is open.
         rule: The rule that decided a settled conflict.
         winner: The winning version of a settled conflict. Its value is empty unless `has_value`.
         has_value: Whether the winner is still stored, so that its value could be returned.
@@ -224,7 +226,9 @@ class Conflict:
 
     @property
     def is_open(self) -> bool:
-        """Whether the conflict is unsettled, so that the key still has all these versions."""
+        """Whether the conflict is still unresolved, so that the key still has all these
+        versions.
+        """
         return not self.settled_ms
 
 

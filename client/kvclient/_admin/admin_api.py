@@ -14,7 +14,7 @@ from kvclient._transport.topology_change import make
 from kvproto import kv_pb2 as pb
 
 ANSWER_S = 2.0
-"""The default timeout of `transfers`."""
+"""The default timeout of `transfers`, in seconds."""
 
 
 class AdminApi:

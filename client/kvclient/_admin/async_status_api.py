@@ -18,7 +18,7 @@ class AsyncStatusApi:
 
     @property
     def metrics(self) -> Metrics:
-        """The client's counters since it connected."""
+        """The client's own metrics (requests, retries and so on), counted since it connected."""
         return self._connection.metrics
 
     @property
@@ -58,10 +58,11 @@ class AsyncStatusApi:
             keyspace: List only this keyspace's conflicts. Defaults to all keyspaces.
             state: "open" for keys that still have siblings, or "settled" for resolved conflicts
                 that are still in the conflict log. Defaults to both.
-            timeout: Seconds for each page of a node's list. Defaults to the client's timeout.
+            timeout: Seconds to wait for each page of a node's list. Defaults to the client's
+                timeout.
 
         Returns:
-            The conflicts known to the nodes that responded: first the open, then the settled.
+            The conflicts known to the nodes that responded, with unresolved conflicts first.
 
         Raises:
             Unavailable: No node responded.

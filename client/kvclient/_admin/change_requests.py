@@ -49,7 +49,8 @@ def creation(settings: pb.KeyspaceSettings) -> pb.Change:
     """Return the change that creates a keyspace."""
     name = settings.name
     if name != name.strip():
-        # A user who later typed the name without the whitespace would not find the keyspace.
+        # Reject surrounding whitespace: a user who later typed the name without it would not find
+        # the keyspace.
         raise InvalidRequest(
             f"keyspace name {name!r} begins or ends with whitespace; did you mean {name.strip()!r}?"
         )

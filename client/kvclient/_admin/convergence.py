@@ -114,7 +114,7 @@ class Convergence:
 
 
 def ledger_of(message: pb.HintLedger) -> HintLedger:
-    """Convert a protobuf hint ledger to a `HintLedger`."""
+    """Convert a node's hint statistics from protobuf to a `HintLedger`."""
     return HintLedger(
         message.owner,
         message.pending,
@@ -155,7 +155,8 @@ def _differences(
             parties: dict[int | None, list[str]] = {}
             for node in (names[number] for number in walk[:n] if number in names):
                 if node in responses and partition not in unknown[node]:
-                    # A replica that reports no root for the partition has a different topology.
+                    # A replica that reports no Merkle root for the partition is using a different
+                    # topology.
                     parties.setdefault(roots[node].get((partition, n)), []).append(node)
             if len(parties) > 1 or None in parties:
                 yield Difference(partition, n, tuple(map(tuple, parties.values())))

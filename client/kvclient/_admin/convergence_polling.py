@@ -18,12 +18,16 @@ from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
 
 ANSWER_S = 2.0
-"""How long one poll waits for a node. A node that misses it is queried again in the next poll."""
+"""Seconds that one convergence poll waits for a node's response. A node that does not respond in
+time is queried again in the next poll.
+"""
 LAST_S = 0.1
-"""No poll starts with less time left than this, because healthy nodes would seem unresponsive."""
+"""The minimum time, in seconds, that must remain before the deadline to start another poll. With
+less, healthy nodes could not answer in time and would seem unresponsive.
+"""
 
 Ledgers = dict[str, tuple[HintLedger, ...] | None]
-"""Each node's hint ledgers, or None for a node that did not respond."""
+"""The statistics of the hints that each node stores, or None for a node that did not respond."""
 Watch = Callable[[Convergence], object]
 
 

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 LEAST_S = 0.25
-"""The minimum timeout for asking why transfers are waiting, even if the deadline has passed."""
+"""The minimum timeout, in seconds, of the request that asks a node why rebalancing is blocked. It
+applies even if the call's deadline has passed.
+"""
 _REFUSALS = {Code.INVALID_ARGUMENT, Code.NOT_FOUND}
 
 
@@ -82,7 +84,9 @@ def changes_of(wanted: tuple[str, ...]) -> list[pb.Change]:
 
 
 def wanted_by(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
-    """Return the changes to apply, and the epoch that they require (0 for any epoch)."""
+    """Return the changes to apply, and the topology version (epoch) that they were planned for, or
+    0 if any version will do.
+    """
     return (given.changes, given.epoch) if isinstance(given, Plan) else (changes_of((given,)), 0)
 
 

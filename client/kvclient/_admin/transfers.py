@@ -111,7 +111,9 @@ class Transfers:
 
 
 def transfers_of(known: pb.Topology, *, n: int | None = None) -> Transfers:
-    """Return a topology's transfers, considering only the first `n` replicas if `n` is given."""
+    """Return the rebalancing progress that a topology shows. If `n` is given, only the first `n`
+    replicas of each partition are considered.
+    """
     states = [(member.id, member.state) for member in known.members]
     return Transfers(
         is_paused=known.paused,
@@ -130,7 +132,7 @@ def _alteration(keyspace: pb.Keyspace) -> Alteration:
 
 def _moving(known: pb.Topology, n: int | None) -> Iterator[Transfer]:
     if not known.transfers and not known.goals:
-        return  # The usual case.
+        return  # The usual case: nothing is rebalancing.
     names = {member.number: member.id for member in known.members}
     width, walk = known.walk_length, list(known.walk)
     transfers = {each.partition: each for each in known.transfers}
@@ -146,8 +148,8 @@ def _moving(known: pb.Topology, n: int | None) -> Iterator[Transfer]:
         held, following = set(owners), owners
         if moving is not None and moving.stage == FILLING:
             following = list(moving.owner[:n])
-            # A node that replaces a lost replica is in the preference list from the start of the
-            # stage, but does not have the data yet.
+            # A node that replaces a lost replica is listed as a replica as soon as copying starts,
+            # but it does not have the data yet.
             begun = {one for one in owners if terms.get((partition, one)) == moving.since}
             held -= begun
         goal = list(goals.get(partition, following)[:n])

@@ -84,7 +84,8 @@ class AsyncClient(
         try:
             await self._connection.connected(self._connection.timeout_s)
         except asyncio.CancelledError:
-            # The connection may have just succeeded, and `__aexit__` will not run.
+            # Close explicitly: the connection may have been opened just before the cancellation,
+            # and `__aexit__` will not run.
             await self.close()
             raise
         return self

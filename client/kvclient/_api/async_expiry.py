@@ -1,6 +1,6 @@
 """Reads and renews the TTL of a key in a keyspace or a collection.
 
-A touch changes only the expiry time. It never undoes a concurrent put or delete.
+`touch` (a TTL update) changes only the expiry time. It never undoes a concurrent put or delete.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design

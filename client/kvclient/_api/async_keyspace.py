@@ -316,8 +316,8 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T]):
 class AsyncSessionClient(AsyncKeyspace):
     """A session with read-your-writes and monotonic reads, on a connection that may be shared.
 
-    An AsyncClient is itself a session, and `start_session` creates further ones. These do not need
-    to be closed.
+    Every AsyncClient is itself a session, and `start_session` creates additional sessions. Those do
+    not need to be closed.
     """
 
     def keyspace(self, name: str) -> AsyncKeyspace:

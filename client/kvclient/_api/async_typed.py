@@ -21,10 +21,10 @@ from kvclient.results import WriteResult
 
 
 class AsyncTypedKeys(AsyncTypedItemAccess[T]):
-    """The calls that the views of keyspaces and of collections have in common.
+    """Base class of the text and JSON views of keyspaces and collections.
 
-    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` involve no encoded
-    value, and are the methods of the wrapped object.
+    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` need no encoding or
+    decoding, so they are taken directly from the wrapped keyspace or collection.
     """
 
     _raw: AsyncKeys

@@ -94,7 +94,8 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
         self.close()
 
     def close(self) -> None:
-        """Disconnect. Other threads' calls fail as if they had timed out. Closing twice is
-        harmless.
+        """Close the connection. Calls in flight in other threads fail as if they had timed out.
+
+        Closing twice is harmless.
         """
         self._connection.close()

@@ -2,7 +2,7 @@
 # Edit that file instead, and run: python3 dev.py generate
 """Reads and renews the TTL of a key in a keyspace or a collection.
 
-A touch changes only the expiry time. It never undoes a concurrent put or delete.
+`touch` (a TTL update) changes only the expiry time. It never undoes a concurrent put or delete.
 """
 
 from __future__ import annotations

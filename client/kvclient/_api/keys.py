@@ -98,7 +98,8 @@ class Keys(Counters, Expiry, ItemAccess):
             steps = large_values.pieces_of(operation, self._connection.topology)
         except MultipleValues:
             self._connection.fill([operation], timeout)
-            # Raises MultipleValues again, now with the assembled values.
+            # This raises MultipleValues again, now that the chunked sibling values have been
+            # assembled.
             responses.value_of(operation)
             raise
         return None if steps is None else self._stream_pieces(steps, timeout)

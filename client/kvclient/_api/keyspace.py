@@ -317,8 +317,8 @@ class TypedKeyspace(TypedKeys[T]):
 class SessionClient(Keyspace):
     """A session with read-your-writes and monotonic reads, on a connection that may be shared.
 
-    An Client is itself a session, and `start_session` creates further ones. These do not need
-    to be closed.
+    Every Client is itself a session, and `start_session` creates additional sessions. Those do
+    not need to be closed.
     """
 
     def keyspace(self, name: str) -> Keyspace:

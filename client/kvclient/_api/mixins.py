@@ -35,7 +35,8 @@ class ItemAccess(KeyspaceView[Connection]):
         self.put(key, value)
 
     def __delitem__(self, key: Key) -> None:
-        # No KeyError for an absent key: checking would cost a read, whose result could be stale.
+        # Unlike a dict, raise no KeyError for an absent key: checking would cost a read, whose
+        # result could be stale.
         self.delete(key)
 
     def __contains__(self, key: object) -> bool:
@@ -47,11 +48,13 @@ class ItemAccess(KeyspaceView[Connection]):
 
 
 class AsyncItemAccess:
-    """Adds nothing, because assignment, `del` and `in` cannot be awaited."""
+    """Empty async counterpart of `ItemAccess`: `db[key] = value`, `del` and `in` cannot be
+    awaited.
+    """
 
 
 class TypedItemAccess(Generic[T]):
-    """Adds item access to a text or JSON view."""
+    """Adds dict-style access (`view[key]`, `del`, `in`) to a text or JSON view."""
 
     _raw: ItemAccess
     _format: Format[T]
@@ -73,15 +76,21 @@ class TypedItemAccess(Generic[T]):
 
 
 class AsyncTypedItemAccess(Generic[T]):
-    """Adds nothing, because assignment, `del` and `in` cannot be awaited."""
+    """Empty async counterpart of `TypedItemAccess`: `view[key] = value`, `del` and `in` cannot be
+    awaited.
+    """
 
 
 class RawAccess:
-    """Adds nothing: only the CLI needs raw access, and it uses the async client for that."""
+    """Empty sync counterpart of `AsyncRawAccess`. Only the CLI needs raw access, and it uses the
+    async client.
+    """
 
 
 class AsyncRawAccess(KeyspaceView[AsyncConnection]):
-    """Adds access to a keyspace in its stored form."""
+    """Adds `stored()`, which reads and writes a keyspace's bytes exactly as the nodes store
+    them.
+    """
 
     def stored(self) -> RawKeyspace:
         """Return raw access to the keyspace, which the CLI uses for backups and large files.

@@ -27,40 +27,47 @@ _A_SECOND = 1000 << LOGICAL_BITS
 
 
 _AWAKE_OR_NOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""A clock that keeps running during suspension: BOOTTIME on Linux, MONOTONIC on macOS."""
+"""The id of a system clock that keeps running while the machine is suspended: BOOTTIME on Linux,
+MONOTONIC on macOS.
+"""
 
 
 def slept_s() -> float:
-    """Return the total time for which the event loop's clock has been suspended."""
+    """Return the total seconds for which the machine was suspended, which the event loop's clock
+    does not count.
+    """
     return time.clock_gettime(_AWAKE_OR_NOT) - time.monotonic()
 
 
 def hlc_of_ms(ms: int) -> int:
-    """Return the lowest HLC value of a time in milliseconds since 1970."""
+    """Convert a Unix time in milliseconds to the lowest hybrid logical clock (HLC) value in that
+    millisecond.
+    """
     return ms << LOGICAL_BITS
 
 
 def ms_of_hlc(hlc: int) -> int:
-    """Return the milliseconds since 1970 of an HLC."""
+    """Convert a hybrid logical clock (HLC) value to a Unix time in milliseconds."""
     return hlc >> LOGICAL_BITS
 
 
 def middle_of(times: Iterable[int]) -> int:
-    """Return the median, or the later of two middle values.
+    """Return the median of the nodes' times. With an even count, return the later of the two middle
+    values.
 
-    A timestamp too far ahead is merely refused, but one too far behind may lose to the write that
-    it should replace.
+    Erring late is safer: a write whose timestamp is too far ahead is only rejected, but one whose
+    timestamp is too far behind may lose to the write that it should replace.
     """
     ordered = sorted(times, reverse=True)
     return ordered[(len(ordered) - 1) // 2]
 
 
 class HybridClock:
-    """Follows the median physical time of the nodes, or the highest timestamp seen if that is
-    later.
+    """A hybrid logical clock that generates the timestamps of the client's writes.
 
-    Callers pass `now` in seconds of a monotonic clock. A timestamp has 64 bits: milliseconds since
-    1970, followed by 16 bits that order events within a millisecond.
+    It follows the median wall-clock time of the nodes, or the highest timestamp seen if that is
+    later. Callers pass `now` in seconds of a monotonic clock. A timestamp has 64 bits: milliseconds
+    since 1970, followed by 16 bits that order events within a millisecond.
     """
 
     __slots__ = (
@@ -84,11 +91,14 @@ class HybridClock:
         self._ahead_ms = 0
         """The offset of the nodes' physical time from the local monotonic clock."""
         self._offsets: dict[int, int] = {}
-        """The largest offset observed for each node in this period. Smaller ones were delayed in
-        transit.
+        """By node, the largest offset (ms) of its wall clock from the local clock seen in the
+        current sampling period. The largest is the most accurate, since network delay lowers a
+        sample.
         """
         self._until = 0
-        """When the current period ends, and its offsets move to `_before`."""
+        """The local time (ms) at which the current sampling period ends and `_offsets` moves to
+        `_before`.
+        """
         self._before: dict[int, int] = {}
 
     @property
@@ -97,7 +107,7 @@ class HybridClock:
         return bool(self._offsets)
 
     def set_max_skew(self, skew_ms: float) -> None:
-        """Adopt the cluster's limit on how far a stamp may be ahead of the physical time."""
+        """Set how far, in ms, a timestamp may be ahead of the nodes' wall-clock time."""
         self._far = hlc_of_ms(int(skew_ms))
 
     def observe(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
@@ -115,19 +125,19 @@ class HybridClock:
             self._offsets, self._until = {}, at_ms + self._fresh_ms
         ahead_ms = wall_ms - at_ms
         known_ms = self._offsets.get(node, ahead_ms - 1)
-        # Accept a much smaller offset too: network delay cannot explain it, so the clock was set
-        # back.
+        # Also accept an offset that is much smaller than the known one: network delay cannot
+        # explain it, so the node's clock was set back.
         if ahead_ms > known_ms or hlc_of_ms(known_ms - ahead_ms) > self._far:
             self._offsets[node] = ahead_ms
             self._ahead_ms = middle_of({**self._before, **self._offsets}.values())
         latest = hlc_of_ms(at_ms + self._ahead_ms) + self._far
         if self._last > latest:
-            self._last = 0  # that timestamp came from a wrong clock
+            self._last = 0  # The last timestamp is too far ahead, so it came from a wrong clock.
         if self._last < hlc <= latest:
             self._last = hlc
 
     def wall_ms(self, now: float) -> int:
-        """Return the nodes' physical time, which they use to decide expiry."""
+        """Return the nodes' estimated wall-clock time in Unix ms, by which they expire values."""
         return int((now + self._slept_s()) * 1000) + self._ahead_ms
 
     def tick(self, now: float, *, above: int = 0, count: int = 1) -> int:

@@ -21,8 +21,8 @@ class ForkAware:
     """Base class for objects that stay usable in both processes after a fork."""
 
     def pause(self) -> None:
-        """Called before a fork. Must return quickly, and freeze the state until `resume` or
-        `renew`.
+        """Called just before a fork. Must return quickly, and must keep the object's state
+        unchanged until `resume` or `renew` is called.
         """
 
     def resume(self) -> None:
@@ -50,7 +50,7 @@ def leave(*things: object) -> None:
 
 
 def _living() -> list[ForkAware]:
-    # copy first: other threads add to the set
+    # Iterate over a copy, because other threads may add to the set.
     found = [reference() for reference in list(_survivors)]
     return [each for each in found if each is not None]
 
@@ -69,7 +69,7 @@ def _in_parent() -> None:
 
 
 def _in_child() -> None:
-    # The old lock may have waiters that exist only in the parent.
+    # Replace the lock: threads that exist only in the parent may be waiting on the old one.
     global _forking  # noqa: PLW0603
     _forking = threading.RLock()
     _paused.clear()

@@ -1,8 +1,7 @@
 """Passes the caller's OpenTelemetry trace context on to the nodes.
 
 This module never imports OpenTelemetry. A program that has not imported it traces nothing, and pays
-one dictionary look-up per call. A trace that is not sampled is not sent.
-Tests: tests/unit/client/base/test_tracing.py. Source: docs/monitoring.md.
+one dictionary look-up per call. A trace that is not sampled is not sent. See docs/monitoring.md.
 """
 
 from __future__ import annotations
@@ -43,7 +42,9 @@ def trace_request(request: Carrier) -> None:
 
 
 def trace_frame(frame: Carrier, operations: Iterable[Traced]) -> None:
-    """Add trace context to a frame. Of a call for many keys, only the first operation is traced."""
+    """Add trace contexts to a request frame. For a multi-key call, only the first operation is
+    traced.
+    """
     if _API not in sys.modules:
         return
     first: dict[Trace, int] = {}

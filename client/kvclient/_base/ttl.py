@@ -50,11 +50,13 @@ TTL: TypeAlias = float | timedelta | ExpiresAt | None
 """The `ttl` argument of a write."""
 
 Lifetime: TypeAlias = int | ExpiresAt
-"""A checked `ttl`: milliseconds (0 for the keyspace's default), or an absolute expiry time."""
+"""A validated `ttl` argument: a duration in milliseconds (0 for the keyspace's default), or an
+absolute expiry time.
+"""
 
 
 def ttl_seconds(ttl: float | timedelta) -> float:
-    """Return a duration that was given as a TTL in seconds. The caller checks its range.
+    """Convert a TTL given as a number or a timedelta to seconds. The caller checks the range.
 
     Raises:
         TypeError: `ttl` is neither a number nor a timedelta.

@@ -10,7 +10,7 @@ class Waiter(Protocol):
     """Receives the result of an operation. An asyncio.Future satisfies this protocol."""
 
     def done(self) -> bool:
-        """Return whether the result is no longer awaited."""
+        """Return True if the caller has stopped waiting for the result."""
         ...
 
     def set_result(self, result: Any, /) -> None:

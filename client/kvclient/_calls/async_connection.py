@@ -67,8 +67,8 @@ class AsyncConnection(AsyncConnectionBase):
         self._finalizer.atexit = False
 
     def renew(self) -> None:
-        """In a forked child, drop the parent's connection. The next call connects in its own
-        loop.
+        """In a forked child, drop the parent's connection. The next call reconnects in the child's
+        event loop.
         """
         was_closed = self._connecting.is_closed
         leave(self._connecting)
@@ -90,11 +90,13 @@ class AsyncConnection(AsyncConnectionBase):
 
     @property
     def metrics(self) -> Metrics:
-        """The client's counters, which are all zero until it has connected."""
+        """The client's metrics, which are all zero until it has connected."""
         return self.cluster.engine.metrics if self.cluster else Metrics()
 
     def new_session(self, token: str | None) -> Session:
-        """Return a new or resumed session. Its first call binds it to the cluster."""
+        """Return a new session, or resume one from `token`. The session is tied to this cluster on
+        its first request.
+        """
         return Session(token, bounds=self.bounds)
 
     async def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
@@ -117,7 +119,7 @@ class AsyncConnection(AsyncConnectionBase):
 
     @property
     def names(self) -> responses.AckNames:
-        """Maps acknowledgements to node ids, for the current topology."""
+        """The cache that decodes which nodes acknowledged a write, for the current topology."""
         names = self._names
         if names is None or names.topology is not self.topology:
             names = self._names = responses.AckNames(self.topology, self.bounds)
@@ -133,7 +135,8 @@ class AsyncConnection(AsyncConnectionBase):
     ) -> None:
         """Submit one operation in a session, and wait until it has finished.
 
-        With `as_stored`, values are neither escaped nor assembled from their parts.
+        With `as_stored`, the value is written or returned exactly as the nodes store it, so a
+        chunked large value is not reassembled and nothing is escaped.
         """
         if not as_stored:
             large_values.prepare(operation)
@@ -194,7 +197,7 @@ class AsyncConnection(AsyncConnectionBase):
             raise
 
     async def connected(self, timeout_s: float) -> tuple[ClusterConnection, float]:
-        """Connect if necessary, and return the cluster connection and the remaining seconds.
+        """Connect if necessary. Return the cluster connection and the seconds left of `timeout_s`.
 
         Raises:
             Unavailable: No seed responded in time.

@@ -1,4 +1,4 @@
-"""The steps of a call that are the same for both kinds of connection."""
+"""Request logic that the blocking and the asyncio connection share: timeouts, batches and scans."""
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
@@ -21,14 +21,18 @@ from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 
 LEAST_S = 0.001
-"""The minimum timeout of a request, used when the call's deadline has nearly passed."""
+"""The minimum timeout of a request in seconds, used when the call's deadline has nearly passed."""
 
 Work: TypeAlias = Callable[[ClusterConnection, float], Coroutine[Any, Any, ResultT]]
-"""A coroutine function that takes the cluster connection and the remaining seconds."""
+"""A coroutine function that takes the cluster connection and the seconds left until the
+deadline.
+"""
 
 
 class AsyncConnectionBase(ForkAware, ABC):
-    """The parts of AsyncConnection that do not depend on how it waits."""
+    """Base class of AsyncConnection, with the logic that is the same for blocking and asyncio
+    calls.
+    """
 
     timeout_s: float
     bounds: Bounds
@@ -53,7 +57,9 @@ class AsyncConnectionBase(ForkAware, ABC):
     def _finish_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
     ) -> AsyncIterator[BatchPart]:
-        """Run the parts of a batch, and yield each in order when it has finished."""
+        """Run a batch that is split into groups of operations (parts). Yield each finished part, in
+        order.
+        """
 
     @abstractmethod
     async def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
@@ -117,7 +123,11 @@ class AsyncConnectionBase(ForkAware, ABC):
             yield part
 
     async def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
-        """Replace the manifests that these gets returned with the assembled large values."""
+        """Fetch and assemble the chunks of any large values that these gets found.
+
+        Such a get first returns only a manifest, which describes the chunks. The assembled value
+        replaces it.
+        """
         for gets in large_values.fill(operations, self.topology, self.bounds):
             left_s = None
             if timeout is not None:
@@ -128,6 +138,6 @@ class AsyncConnectionBase(ForkAware, ABC):
     async def finish_all_stored(
         self, operations: Sequence[Operation], timeout: float | None, session: Session | None
     ) -> None:
-        """Run a few operations as one batch, leaving their values in stored form."""
+        """Run a few operations as one batch, without escaping values or assembling chunked ones."""
         async for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
             pass

@@ -1,9 +1,9 @@
-"""The iterator that scans return. After an error about one row, it continues with the next row.
+"""The iterator (a "listing") that scans return. After an error for one row, iteration can continue.
 
-A listing is a one-pass iterator. A new loop over one that has reached its end finds nothing, and
-issues a RuntimeWarning. It can neither raise nor start again, because a correct program that takes
-chunks with `while chunk := list(islice(listing, n))` makes exactly the same calls: that program
-would fail at its end, or never end. The iterator that `aiter(listing)` returns does not warn.
+A listing can be read only once. A new loop over an exhausted listing yields nothing and issues a
+RuntimeWarning. Raising an error or restarting the scan is not an option, because the valid idiom
+`while chunk := list(islice(listing, n))` makes exactly the same calls, and would then fail at the
+end or loop forever. The iterator that `aiter(listing)` returns does not warn.
 """
 
 from __future__ import annotations
@@ -22,18 +22,20 @@ RowT = TypeVar("RowT")
 DecodedT = TypeVar("DecodedT")
 
 DecodeSiblings = Callable[[MultipleValues], None]
-"""Decodes the values of the error in place."""
+"""A function that decodes, in place, the sibling values in a MultipleValues error."""
 
 
 class _Pass:
-    """The progress of the one pass over a listing, shared by the listing and its iterators."""
+    """How far a scan has been consumed. The listing and all its iterators share this state."""
 
     def __init__(self) -> None:
         self.has_rows = False
         self.has_ended = False
 
     def warn_if_repeated(self) -> None:
-        """Warn the code that starts a loop, if the rows have all been consumed already."""
+        """Issue a RuntimeWarning if the caller iterates again over a scan that is already
+        exhausted.
+        """
         if self.has_rows and self.has_ended:
             warnings.warn(
                 "this listing was already read to its end, so iterating it again yields nothing; "
@@ -114,5 +116,7 @@ class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
 
 
 def is_whole(entry: pb.ListEntry) -> bool:
-    """Return whether an entry's value is final: it has no siblings and is not stored in parts."""
+    """Return whether a scanned value can be returned without a further get, because it has no
+    siblings and is not a chunked large value.
+    """
     return entry.confidence != pb.SIBLINGS and not entry.value.startswith(MARK)

@@ -43,16 +43,18 @@ T = TypeVar("T")
 RANGE_DELETE_KEYS = 1_000
 """The number of keys that `delete_range` deletes in one batch."""
 _AVERAGE_WINDOW = 8
-"""The window of the moving average of response sizes, in responses."""
+"""The number of responses over which the moving average of response sizes is taken."""
 _MIN_IN_FLIGHT = 32
-"""The number of operations that a batch may have in flight, however busy other batches are."""
+"""The number of operations that each batch may always have in flight, even when concurrent batches
+have used up the shared limit.
+"""
 _POLL_S = 0.01
-"""The polling interval while the client has no capacity for the next operation."""
+"""Seconds between checks for free capacity while the client is at its in-flight limit."""
 STUCK = "not sent, because no operation of its batch succeeded within the timeout"
 
 
 class BatchPart:
-    """A run of consecutive operations of a batch, with their keys."""
+    """A group of consecutive operations of a batch, with their keys."""
 
     __slots__ = ("_on_finished", "keys", "left", "operations")
 
@@ -78,7 +80,7 @@ class BatchPart:
         return self.left <= 0
 
     def done(self) -> bool:
-        """Implement Waiter. Always False, so that every operation reports its result."""
+        """Return False, so that the engine reports every operation's result (see `Waiter`)."""
         return False
 
     def set_result(self, operation: Any, /) -> None:
@@ -128,8 +130,8 @@ class SharedBatchState:
         """The number of operations in flight in all batches."""
 
     def note(self, size: float, count: int = 1) -> None:
-        """Add `count` values of average size `size` to the moving average. Absent values count as
-        0.
+        """Update the moving average with `count` values whose mean size is `size` bytes. A missing
+        key counts as size 0.
         """
         average_size = size if self.average_size is None else self.average_size
         self.average_size = average_size + (size - average_size) * min(1.0, count / _AVERAGE_WINDOW)
@@ -167,18 +169,20 @@ class Batch:
         self._timeout_s = timeout_s
         self._ends_at = ends_at
         self._succeeded_at = 0.0
-        """When an operation last succeeded."""
+        """The event loop time at which an operation of this batch last succeeded."""
         self._is_stuck = False
-        """Whether an operation that started after the last success has timed out."""
+        """Whether the batch has stalled: an operation timed out, and none has succeeded since that
+        operation started.
+        """
         self._queue: deque[Operation] = deque()
         self._in_flight: dict[Operation, None] = {}
         self._bytes = 0
         self._is_feeding = self._is_polling = False
-        self._is_over = True  # Until the first part is added.
+        self._is_over = True  # The batch counts as running only once a part is added.
         self._waiter: Waiter | None = None
         self._awaited: Callable[[], bool] = lambda: True
 
-    # ---- Called on behalf of the caller ----
+    # ---- Methods that the calling code uses to feed, await and cancel the batch ----
 
     def add(self, part: BatchPart) -> None:
         """Queue the operations of a part, and start as many as the limits allow."""
@@ -190,7 +194,7 @@ class Batch:
         self._feed()
 
     def has_room(self) -> bool:
-        """Return whether the queue is short enough for another part."""
+        """Return whether the queue is short enough to accept another group of operations."""
         return len(self._queue) <= self._bounds.batch_in_flight
 
     def wake_when(self, awaited: Callable[[], bool], waiter: Waiter) -> None:
@@ -266,7 +270,9 @@ class Batch:
                 waiter.set_result(self)
 
     def _end(self) -> None:
-        """Release this batch's share of the limits until another part is added."""
+        """Mark the batch as idle, which frees its share of the client's in-flight limits until more
+        operations are added.
+        """
         if not self._is_over:
             self._is_over = True
             self._shared.running -= 1
@@ -314,7 +320,8 @@ class Batch:
         for operation in operations:
             count = len(self._in_flight) + len(chunk)
             total_bytes = self._bytes + size + operation.size + (count + 1) * answer_bytes
-            # Other batches may hold the shared capacity for long, so each keeps a small minimum.
+            # Other batches may occupy the shared in-flight limit for a long time, so each batch is
+            # always allowed a few operations.
             is_crowded = shared.in_flight + len(chunk) >= most and count >= _MIN_IN_FLIGHT
             is_too_much = count and (total_bytes > most_bytes or is_crowded)
             if is_too_much or not has_room(len(chunk) + 1, size + operation.size):
@@ -345,7 +352,9 @@ class Batch:
 
 
 Step = BatchPart | Callable[[], bool]
-"""A finished part, or a condition to wait for with `Batch.wake_when`."""
+"""An item that `steps` yields: a finished group of operations, or a condition to wait for with
+`Batch.wake_when`.
+"""
 
 
 def steps(
@@ -397,7 +406,7 @@ class BatchResults(Generic[T]):
         try:
             self._answers.append(self._answer(operation))
         except KVError as error:
-            # A traceback would keep all the operations alive.
+            # Drop the traceback, whose frames would keep all the batch's operations in memory.
             self._errors[len(self._answers)] = error.with_traceback(None)
             self._answers.append(None)  # type: ignore[arg-type]  # Never returned.
 

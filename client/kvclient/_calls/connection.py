@@ -62,7 +62,7 @@ class Connection(ConnectionBase):
         self._names: responses.AckNames | None = None
         self._shared = SharedBatchState()
         self._is_inherited = False
-        """Whether the connection belongs to the parent process and must not be used."""
+        """Whether this process inherited the connection through a fork, and so must reconnect."""
         self._connecting = threading.Lock()
         self._connect(timeout_s)
         survive(self)
@@ -87,7 +87,7 @@ class Connection(ConnectionBase):
             raise RuntimeError(CLOSED)
 
     def opened(self, timeout_s: float) -> float:
-        """Reconnect if this is a forked child, and return the remaining seconds.
+        """Reconnect if this process is a forked child, and return the seconds left of `timeout_s`.
 
         Raises:
             Unavailable: No seed responded in time.
@@ -103,7 +103,7 @@ class Connection(ConnectionBase):
         if not self._connecting.acquire(timeout=timeout_s):
             raise too_late(self._seeds, timeout_s)
         try:
-            if self._is_inherited:  # Otherwise another thread has already connected.
+            if self._is_inherited:  # Check again: another thread may have just connected.
                 self._connect(max(LEAST_S, deadline - time.monotonic()))
         finally:
             self._connecting.release()
@@ -137,7 +137,7 @@ class Connection(ConnectionBase):
 
     @property
     def metrics(self) -> Metrics:
-        """The client's counters."""
+        """The client's metrics, such as its numbers of operations and retries."""
         return self.cluster.engine.metrics
 
     def new_session(self, token: str | None) -> Session:
@@ -163,7 +163,7 @@ class Connection(ConnectionBase):
 
     @property
     def names(self) -> responses.AckNames:
-        """Maps acknowledgements to node ids, for the current topology."""
+        """The cache that decodes which nodes acknowledged a write, for the current topology."""
         names = self._names
         if names is None or names.topology is not self.cluster.topology:
             names = self._names = responses.AckNames(self.cluster.topology, self.bounds)
@@ -179,7 +179,8 @@ class Connection(ConnectionBase):
     ) -> None:
         """Submit one operation in a session, and wait until it has finished.
 
-        With `as_stored`, values are neither escaped nor assembled from their parts.
+        With `as_stored`, the value is written or returned exactly as the nodes store it, so a
+        chunked large value is not reassembled and nothing is escaped.
         """
         if not as_stored:
             large_values.prepare(operation)
@@ -238,10 +239,12 @@ class Connection(ConnectionBase):
                     try:
                         thread.carry_out(waiter, None, begin=begin, abandon=batch.cancel)
                     except RuntimeError:
-                        if not step():  # A loop that stops finishes all its operations first.
+                        # The event loop has stopped. It finishes all operations before it does, so
+                        # raise only if the awaited condition is still false.
+                        if not step():
                             raise
         except BaseException:
-            # If the loop has stopped, there is nothing left to abandon.
+            # Cancel the batch. If the event loop has already stopped, there is nothing to cancel.
             with suppress(RuntimeError):
                 thread.post(batch.cancel)
             raise

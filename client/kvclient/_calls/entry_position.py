@@ -1,9 +1,10 @@
-"""The position of a listing of the entries of many collections.
+"""Tracks the position of a scan over the entries of many collections.
 
-The listing requests `LIST_COLLECTIONS` with `with_entries`, so that one page holds the entries of
-many collections. A node of 0.2.0 ignores that field and returns the names of the collections, which
-are then listed one by one. Each page may come from either kind of node, and the names can include a
-collection that an earlier page began, so entries up to the last one returned are always dropped.
+The scan requests `LIST_COLLECTIONS` with `with_entries`, so that one page holds the entries of many
+collections. A node running 0.2.0 ignores that field and returns only the collections' names, and
+the client then scans those collections one by one. Each page may come from an old or a new node, so
+a returned name can be that of a collection that an earlier page has partly returned. To avoid
+duplicates, entries up to the last one returned are always skipped.
 """
 
 from __future__ import annotations
@@ -29,11 +30,13 @@ class EntryPosition(ScanPosition):
         request.with_entries = True
         super().__init__(request, limit=None, cursor=cursor)
         self._unlisted: deque[pb.ListRequest] = deque()
-        """The next request for each collection of which an older node returned only the name."""
+        """Pending scan requests, one for each collection for which a 0.2.0 node returned only the
+        name and no entries.
+        """
 
     @property
     def cursor(self) -> str:
-        """Where to continue; empty if the listing is complete."""
+        """The cursor from which the scan can be resumed; empty if the scan is complete."""
         return write_cursor(self._page, self._last) if self._unlisted else super().cursor
 
     def next_request(self) -> pb.ListRequest | None:
@@ -41,7 +44,7 @@ class EntryPosition(ScanPosition):
         return self._unlisted[0] if self._unlisted else super().next_request()
 
     def accept_page(self, page: pb.ListResponse) -> int:
-        """Accept the page that was requested, and return its count."""
+        """Buffer the entries of a received page, and return the page's `count` field."""
         if self._unlisted:
             request = self._unlisted[0]
             request.cursor = page.next
@@ -54,7 +57,8 @@ class EntryPosition(ScanPosition):
         for entry in page.entries:
             if not entry.collection:
                 self._unlisted.append(self._request_for(entry.key))
-            elif self._rows or self._is_new(entry):  # A page is in order.
+            # Pages are sorted, so all entries after the first new one are new too.
+            elif self._rows or self._is_new(entry):
                 self._rows.append(entry)
         return page.count
 

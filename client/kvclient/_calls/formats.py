@@ -51,14 +51,16 @@ class Format(Generic[T]):
             raise InvalidRequest(f"value cannot be stored as {self.name}: {error}") from error
 
     def encode_items(self, items: TypedItems[T]) -> Items:
-        """Encode the values of a batch: all at once, unless they can be read only once."""
+        """Encode the values for `put_many`: lazily for an iterator, and otherwise all at once."""
         require_several(items, "items must be a mapping or pairs")
         given: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
         encoded: Iterator[Any] = ((key, self.encode(value), *ttl) for key, value, *ttl in given)
         return encoded if isinstance(given, Iterator) else list(encoded)
 
     def encode_change(self, key: Key, change: Callable[[T | None], T | None]) -> Change:
-        """Return a `change` function for bytes. None stays None in both directions."""
+        """Wrap an `update` callback so that it takes and returns bytes. None (absent key) passes
+        through unchanged.
+        """
 
         def change_bytes(stored: bytes | None) -> bytes | None:
             changed = change(self.decode_found(key, stored, None))
@@ -67,7 +69,7 @@ class Format(Generic[T]):
         return change_bytes
 
     def encode_merge(self, key: Key, merge: Callable[[Sequence[T]], T]) -> Merge:
-        """Return a `merge` function for bytes."""
+        """Wrap a `merge` callback so that it takes and returns encoded bytes."""
         return lambda siblings: self.encode(merge([self.decode(key, each) for each in siblings]))
 
     def decode(self, key: Key, stored: bytes) -> T:
@@ -82,19 +84,23 @@ class Format(Generic[T]):
         return default if stored is None else self.decode(key, stored)
 
     def decode_updated(self, key: Key, stored: bytes | None) -> T | None:
-        """Return the result of an update, which another client may have overwritten by now."""
+        """Decode the final value of an `update`. Raise Uncertain if another client has overwritten
+        it with a value in another format.
+        """
         try:
             return self.decode_found(key, stored, None)
         except DecodeError as error:
             raise Uncertain(f"the key was changed and then overwritten: {error}") from error
 
     def decode_item(self, item: tuple[bytes, bytes]) -> tuple[str, T]:
-        """Return a row of a listing, or raise DecodeError."""
+        """Decode a scanned (key, value) pair, or raise DecodeError."""
         key = decode_key(item[0])
         return key, self.decode(key, item[1])
 
     def decode_siblings(self, multiple: MultipleValues, key: Key | None = None) -> None:
-        """Decode the values of the error in place. An error from a listing names its own key."""
+        """Decode the sibling values of a MultipleValues error in place. Without `key`, use the key
+        that a scan recorded in the error.
+        """
         key = key or multiple.key
         assert key is not None
         multiple.values = tuple(self.decode(key, each) for each in multiple.values)
@@ -119,7 +125,9 @@ class Format(Generic[T]):
             raise self.decode_failure(dict(results), default) from None
 
     def decode_failure(self, results: Mapping[Key, object], default: T | None) -> PartialFailure:
-        """Return the error of a `get_many`, with the values that were read decoded."""
+        """Build the PartialFailure of a `get_many`, decoding the values that were read
+        successfully.
+        """
         decoded = dict(results)
         for key, result in results.items():
             try:
@@ -166,7 +174,7 @@ _ENCODER = json.JSONEncoder(
 def _dump_json(value: Any) -> bytes:
     try:
         return _ENCODER.encode(value).encode()
-    except TypeError:  # Keys of different types can be sorted only once they are strings.
+    except TypeError:  # Dict keys of mixed types cannot be sorted, so first turn them into strings.
         return _ENCODER.encode(json.loads(json.dumps(value))).encode()
 
 

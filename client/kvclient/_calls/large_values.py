@@ -1,4 +1,5 @@
-"""Reads large values, which are stored as a manifest and a number of parts.
+"""Reads large values. A large value is stored as chunks ("parts") under separate keys, and its own
+key holds a manifest that describes them.
 
 The functions here do no I/O. They are generators that yield either gets for the caller to run, or
 the next bytes of the value. `kvproto.parts` defines the format, and `kvnode load` writes it.
@@ -6,10 +7,10 @@ the next bytes of the value. `kvproto.parts` defines the format, and `kvnode loa
 Invariants:
 
 - The caller receives the complete stored value or an error, never the manifest.
-- A value that only resembles a manifest (it has no parts, no card record, and not the shape that
-  kvnode writes) is returned unchanged.
+- An ordinary value that only looks like a manifest is returned unchanged. It is recognized by
+  having no chunks, no ownership record ("card"), and sizes that kvnode would not write.
 - A value that is replaced during the read is read again, unless some of it was already returned.
-- Only one window of parts is requested at a time.
+- At most `_WINDOW` chunks are requested at a time.
 """
 
 from __future__ import annotations
@@ -28,16 +29,18 @@ from kvclient.errors import CorruptData, InvalidRequest, KVError, Unavailable
 from kvproto.parts import MARK, BadManifest, Manifest, digest, is_plain, split, whole
 
 _WINDOW = 8
-"""The number of parts that are requested at a time (4 MiB)."""
+"""The number of chunks of a large value that are requested at a time (4 MiB in total)."""
 _TRIES = 3
 
 Gets = list[Operation]
 Step = Gets | bytes
-"""Gets for the caller to run, or the next bytes of the value."""
+"""One step of reading a large value: gets for the caller to run, or the next bytes of the value."""
 
 
 class ReadParameters(NamedTuple):
-    """The parameters of the get that returned a manifest, which the gets of its parts reuse."""
+    """The keyspace, key and quorum of a read that found a large value. The reads of its chunks
+    reuse them.
+    """
 
     keyspace: str
     key: Name
@@ -48,7 +51,7 @@ class ReadParameters(NamedTuple):
     @classmethod
     def by(cls, get: Operation, topology: Topology) -> ReadParameters:
         """Return the parameters of a finished get."""
-        # If the keyspace was dropped, the next get fails.
+        # The keyspace may have been dropped meanwhile. The next get then reports that error.
         settings = topology.keyspaces.get(get.keyspace)
         return cls(get.keyspace, get.key, get.quorum, settings.n if settings else 0)
 
@@ -67,9 +70,10 @@ class _Replaced(Unavailable):
 
 
 def prepare(*operations: Operation) -> None:
-    """Escape the values of puts that begin with the marker of large values.
+    """Escape put values that begin with the byte prefix reserved for large values.
 
-    A manifest is left unchanged, so that putting one from `conflicts()` restores its value.
+    A valid manifest (the record that describes a large value's chunks) is not escaped, so that
+    putting one from `conflicts()` restores that large value.
     """
     for operation in operations:
         value = operation.value
@@ -85,7 +89,9 @@ def prepared(parts: Iterable[BatchPart]) -> Iterator[BatchPart]:
 
 
 def is_marked(operation: Operation) -> bool:
-    """Return whether a finished get returned a value that may be a manifest or escaped."""
+    """Return whether a get returned a value with the reserved prefix, which marks a chunked large
+    value or an escaped one.
+    """
     value = operation.value
     if value is None or operation.is_put:
         return False
@@ -133,7 +139,9 @@ def _fill(operation: Operation, read: ReadParameters, most: int) -> Generator[Ge
 def _assemble(
     read: ReadParameters, stored: bytes, most: int
 ) -> Generator[Gets, None, bytes | None]:
-    """Assemble the value for a stored form. Return None if the key was deleted meanwhile."""
+    """Return the full value for the stored bytes, fetching its chunks if it has any. Return None if
+    the key was deleted meanwhile.
+    """
     for _ in range(_TRIES):
         taken: list[bytes] = []
         try:
@@ -209,7 +217,9 @@ def pieces(read: ReadParameters, stored: bytes, *, most: int | None = None) -> I
 
 
 def _had_parts(read: ReadParameters, manifest: Manifest) -> Generator[Step, None, bool]:
-    """Return whether a manifest whose first parts are missing belongs to a real large value."""
+    """Return whether stored bytes that look like a manifest, but whose first chunks are missing,
+    really describe a large value.
+    """
     if manifest.is_standard:
         return True
     assert isinstance(read.key, bytes)

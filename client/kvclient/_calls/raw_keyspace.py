@@ -22,7 +22,7 @@ from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
 
 _REFRESH_S = 2.0
-"""How long a node that does not respond can delay `RawKeyspace.settings`."""
+"""The longest time, in seconds, that `RawKeyspace.settings` waits for an unresponsive node."""
 
 
 class SavedRecord(NamedTuple):
@@ -47,7 +47,9 @@ class RawKeyspace:
         self._pinned = 0
 
     async def _generation(self) -> int:
-        """Return the generation that the keyspace had at the first write; 0 while it is unknown."""
+        """Return the keyspace's generation, which changes if it is dropped and recreated. The value
+        is fixed at the first write, and is 0 while unknown.
+        """
         if not self._pinned:
             cluster, _ = await self._connection.connected(self._connection.timeout_s)
             self._pinned = cluster.topology.generations.get(self._name, 0)
@@ -66,7 +68,7 @@ class RawKeyspace:
         return answers.value_of(operation)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
-        """Store bytes without escaping them."""
+        """Store bytes as given, even if they begin with the prefix reserved for large values."""
         operation = validation.put(self._name, key, value, None, ttl=ttl)
         operation.generation = await self._generation()
         await self._connection.finish(operation, None, None, as_stored=True)
@@ -97,10 +99,11 @@ class RawKeyspace:
             await asyncio.gather(next_page, return_exceptions=True)
 
     def first_owner(self, key: SavedRecord) -> int:
-        """Return the number of a key's first replica. The client must be connected.
+        """Return the numeric id of the node that is a key's first replica. The client must be
+        connected.
 
-        `restore` sends a batch to the first replica of its first key, and that node has to forward
-        the keys that it does not replicate. Batches of keys with the same number avoid that.
+        `restore` sends a batch to the first replica of the batch's first key, and that node has to
+        forward the keys that it does not replicate. Grouping keys by this id avoids the forwarding.
         """
         assert self._connection.cluster is not None
         router = self._connection.cluster.engine.router
@@ -124,7 +127,8 @@ class RawKeyspace:
         return await restore_page(cluster, request, left_s)
 
     async def restore_conflicts(self, settled: Iterable[Conflict]) -> None:
-        """Add settled conflicts to the conflict logs of their keys' replicas, in this keyspace.
+        """Restore resolved conflicts from a backup into the conflict logs of this keyspace's
+        replicas.
 
         Raises:
             Unavailable: So many nodes failed that a key may have reached fewer than w replicas.

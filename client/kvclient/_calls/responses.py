@@ -43,7 +43,9 @@ def is_found(operation: Operation) -> bool:
 
 
 class AckNames(dict[bytes, tuple[str, ...]]):
-    """A bounded cache that maps encoded acknowledgements to node ids, for one topology."""
+    """A bounded cache that decodes a write response's list of acknowledging nodes into node ids. It
+    is valid for one topology.
+    """
 
     def __init__(self, topology: Topology, bounds: Bounds) -> None:
         super().__init__()

@@ -28,9 +28,13 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 _SLOW_S = 1.0
-"""After this time without a response, another node is tried too. Nodes answer within half of it."""
+"""Seconds without a response after which a scan page is also requested from another node. Nodes
+normally answer within half of this time.
+"""
 _PAUSES_S = 0.05, 0.5
-"""The first and the longest pause before retrying nodes that are temporarily unable to answer."""
+"""The initial and the maximum backoff, in seconds, before retrying nodes that are temporarily
+unable to answer.
+"""
 _FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
     pb.INVALID_REQUEST: InvalidRequest,
     pb.UNKNOWN_KEYSPACE: UnknownKeyspace,
@@ -46,7 +50,7 @@ _REFUSED: dict[Code, type[KVError]] = {
     Code.PERMISSION_DENIED: PermissionDenied,
 }
 _WRITES_S = 5.0
-"""The equivalent of `_SLOW_S` for restores."""
+"""Seconds without a response after which a restore request is also sent to another node."""
 
 
 def _addresses(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:

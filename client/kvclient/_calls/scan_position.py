@@ -42,19 +42,22 @@ class ScanPosition:
         self._left = limit
         self._rows: deque[pb.ListEntry] = deque()
         self._page, self._last = _read_cursor(cursor) if cursor else (b"", b"")
-        """The start of the current (or next) page, and the last key of it that was returned."""
+        """The node's cursor for the start of the current (or next) page, and the last key returned
+        from that page.
+        """
         self._skipped = self._last
-        """The last row of the scan that this one continues, until a later row has arrived. Pages
-        can be shorter this time, so the rows up to it may span several pages.
+        """When resuming a scan, the last key that the earlier scan returned; rows up to it are
+        skipped. It is kept until a later row arrives, because the skipped rows may span several
+        pages.
         """
         self._next: bytes | None = b"" if cursor == "" else None
-        """The start of the following page. Empty if there is none, and None if the current page has
-        not been fetched yet.
+        """The node's cursor for the next page. Empty if there is no next page, and None if the
+        current page has not been fetched yet.
         """
 
     @property
     def cursor(self) -> str:
-        """Where to continue; empty if the scan is complete."""
+        """The cursor from which the scan can be resumed; empty if the scan is complete."""
         if self._rows or self._next is None:
             return write_cursor(self._page, self._last)
         return write_cursor(self._next, self._skipped) if self._next else ""
@@ -73,7 +76,7 @@ class ScanPosition:
         return self._request
 
     def accept_page(self, page: pb.ListResponse) -> int:
-        """Accept the page that was requested, and return its count."""
+        """Buffer the rows of a received page, and return the page's `count` field."""
         last = self._last
         self._rows.extend(row for row in page.entries if not last or self._is_after(row.key, last))
         if self._rows:
@@ -92,8 +95,8 @@ class ScanPosition:
         return row
 
     def _is_after(self, key: bytes, last: bytes) -> bool:
-        """Return whether `key` comes after `last` in the scan. A keyspace is scanned in token
-        order.
+        """Return whether `key` comes after `last` in scan order, which is token order for a
+        keyspace.
         """
         if self._request.collection:
             return key < last if self._request.reverse else key > last
@@ -102,7 +105,7 @@ class ScanPosition:
 
 
 def write_cursor(page: bytes, last: bytes) -> str:
-    """Return the cursor for the start of a page and the last row that was returned."""
+    """Encode a page's start position and the last key returned from it as a cursor string."""
     data = len(page).to_bytes(_LENGTH_BYTES, "big") + page + last
     return base64.urlsafe_b64encode(data).decode()
 

@@ -63,7 +63,8 @@ def updated(
     """Yield the reads and writes of an update, and return the key's final value."""
     is_changed = False
     while True:
-        # Only an explained read reports the expiry of a value that has no siblings.
+        # Use `explain`, because a normal read does not report the expiry of a value without
+        # siblings.
         explain = keep_ttl and not is_changed
         read = validation.get(keyspace, key, None, explain=explain, collection=collection)
         yield read
@@ -103,7 +104,9 @@ def _unmerged(cause: KVError) -> Uncertain:
 
 
 def _latest_expiry(read: Operation) -> ExpiresAt:
-    """Return the latest expiry of the values that a read found, so that merging shortens none."""
+    """Return the latest expiry time among the siblings that a read found, so that the merged value
+    expires no earlier than any of them.
+    """
     times = [one.expires_ms for one in read.detail.siblings if not one.tombstone]
     return ExpiresAt(stored_expiry(max(map(requested_expiry, times))))
 

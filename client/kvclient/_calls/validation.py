@@ -32,7 +32,9 @@ Items: TypeAlias = (
     | Mapping[Key, Value]
     | Iterable[tuple[Key, Value] | tuple[Key, Value, TTL]]
 )
-"""The argument of `put_many`. Each mapping type is listed, because key types are invariant."""
+"""The argument of `put_many`. The mapping types are listed separately because type checkers treat a
+Mapping's key type as invariant.
+"""
 
 _LEAST_KEY = b"\0"
 """No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
@@ -52,7 +54,9 @@ def gets(
 
 
 def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
-    """Return the keys of a batch. All are checked now, unless they can be read only once."""
+    """Validate and return the keys of a batch. An iterator is returned unchecked, because it can be
+    read only once.
+    """
     require_several(keys, "keys must be an iterable of keys")
     if not isinstance(keys, Iterator):
         keys = list(keys)
@@ -255,10 +259,11 @@ def keyspace_name(name: str) -> str:
 
 
 def explicit_context(context: bytes | None) -> tuple[bytes, int]:
-    """Return a caller's context, and the flag that marks a write as having an explicit context.
+    """Validate the causal context that a caller passed to a write. Return it with the request flag
+    that marks it as caller-supplied.
 
-    An empty context comes from a key that never existed, and replaces nothing. None means that the
-    caller gave no context.
+    An empty context comes from reading a key that never existed, and the write then replaces
+    nothing. None means that the caller gave no context.
     """
     if context is None:
         return b"", 0
@@ -326,7 +331,7 @@ def _put(
 def touch(
     keyspace: str, key: Key, w: int | None, *, ttl: TTL = None, collection: bytes = b""
 ) -> Operation:
-    """Build a touch. The connection sets its deadline."""
+    """Build a touch (TTL update) operation. The connection sets its deadline."""
     return Operation(
         keyspace,
         _name_of(collection, key),

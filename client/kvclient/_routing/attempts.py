@@ -1,14 +1,14 @@
 """Decides where each attempt of an operation is sent, and what happens when an attempt is refused,
 lost or slow.
 
-This module performs no I/O: it only fills the outboxes of the node connections.
+This module performs no I/O: it only fills the send queues (outboxes) of the node connections.
 
 Invariants:
-- An operation waits for a response on its `connection` and on its `others`, and uses the first that
-  arrives.
-- An attempt that was lost, or that is outstanding on a suspected node, is sent to another node at
-  once, regardless of the budgets.
-- All other retries and hedged requests are limited by their budgets.
+- An operation can have attempts in flight on several nodes (`connection` and `others`), and uses
+  the first response that arrives.
+- An attempt that was lost, or that is waiting on a node suspected to be down, is sent to another
+  node at once, regardless of the retry budget.
+- All other retries and hedged (speculative) requests are limited by their budgets.
 
 See Brooker, "Exponential Backoff And Jitter" (2015).
 """
@@ -41,9 +41,9 @@ from kvclient.errors import KVError
 from kvclient.results import Metrics
 
 TOGETHER = 128
-"""Maximum number of gets whose digests are compared as one group. A group that spans two frames, or
-in which one get needs special handling, is split into single gets, so larger groups would make
-splits cost more.
+"""The maximum number of batched gets whose replica digests are compared as one group. A group must
+be split into single gets if it spans two messages or if one get needs special handling, and larger
+groups would make such splits more expensive.
 """
 
 
@@ -84,7 +84,7 @@ class Attempts:
         self.hedging.budget.earn(count)
 
     def begin_all(self, operations: Sequence[Operation], now: float) -> None:
-        """Send the operations of a batch. Operations with the same owners go to the same nodes."""
+        """Send the operations of a batch. Those with the same replicas go to the same nodes."""
         rows: dict[tuple[NodeConnection, ...], list[Operation]] = {}
         owners, apart = self._router.owners_of, self._router.avoided | self.direct.suspended(now)
         for operation in operations:
@@ -97,7 +97,7 @@ class Attempts:
                 self._begin_alike(row[at : at + TOGETHER], now)
 
     def _begin_alike(self, operations: list[Operation], now: float) -> None:
-        """Send operations that have the same owners to the nodes chosen for the first of them."""
+        """Send operations that have the same replicas to the nodes chosen for the first of them."""
         first, *others = operations
         self.begin(first, now)
         connection = first.connection
@@ -146,8 +146,8 @@ class Attempts:
         """Send the operations whose backoff has elapsed."""
         while self._waiting and self._waiting[0][0] <= now:
             _, number, operation = heappop(self._waiting)
-            # An operation that was restarted in the meantime has a new id and has already been
-            # sent.
+            # Skip an operation that was restarted during the backoff: it has a new id and has
+            # already been sent.
             if not operation.is_done and operation.id == number:
                 self.begin(operation, now)
 
@@ -211,8 +211,8 @@ class Attempts:
         return None
 
     def _postpone(self, operation: Operation, refusal: Refusal, now: float) -> None:
-        """Extend the deadline of an operation that has a timeout of its own (`patience_s`), because
-        an overloaded node has not started it yet.
+        """Extend an operation's deadline because an overloaded node did not start it. This applies
+        only to batch operations with a per-operation timeout (`patience_s`).
         """
         if operation.patience_s and not is_in_doubt(operation):
             at = now + refusal.retry_after_ms / 1000 + operation.patience_s
@@ -227,7 +227,8 @@ class Attempts:
         """
         asked_s = refusal.retry_after_ms / 1000
         if refusal.is_quorum_unreachable:
-            # During a network partition only another node can succeed, so that retry is free.
+            # The coordinator could not reach a quorum, as in a network partition. Only another
+            # coordinator can succeed, so a retry on one does not use the retry budget.
             is_free, rounds = self._router.has_another(operation), 1
         else:
             is_free, rounds = False, min(operation.attempts, 5)
@@ -242,7 +243,9 @@ class Attempts:
     def on_broken(
         self, connection: NodeConnection, reason: str, now: float, *, is_unread: bool
     ) -> None:
-        """Handle the end of a stream: send its unanswered operations to other nodes at once."""
+        """Handle a broken stream to a node: send its unanswered operations to other nodes at
+        once.
+        """
         connection.state, connection.supports_digests = ConnectionState.DOWN, False
         connection.why_down = reason
         left, queued = connection.empty()
@@ -298,7 +301,9 @@ class Attempts:
         self.begin(operation, now)
 
     def hedge(self, connections: Sequence[NodeConnection], now: float) -> None:
-        """Send hedged requests for operations that are slower than usual, within the budget."""
+        """Send slow operations to a second node as well (speculative retry), within the hedging
+        budget.
+        """
         after_s = self.hedging.after_s(now)
         for connection in connections:
             for operation in connection.take_overdue(after_s, now):
@@ -338,7 +343,7 @@ def _alive(connections: tuple[NodeConnection, ...]) -> NodeConnection | None:
 
 
 def _note_owner(operation: Operation, connection: NodeConnection, now: float) -> None:
-    """Record why the first owner is down, for the error message when no node is available."""
+    """Record why the first replica is down, for the error message when no node is available."""
     last = operation.replies[-1] if operation.replies else None
     if connection.state is ConnectionState.DOWN and (
         last is None or last.answer != connection.why_down

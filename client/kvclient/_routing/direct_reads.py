@@ -1,21 +1,21 @@
-"""Direct reads: the client reads from r owners itself, which saves the hop through a coordinator.
+"""Direct reads: the client reads from r replicas itself, which saves the hop through a coordinator.
 
-The first owner returns the value, and the others return a digest of their record. Each owner
+The first replica returns the value, and the others return a digest of their record. Each replica
 answers only for its own record, and only if a coordinator would count that answer towards r
 (kvnode.core.quorum.direct).
 
-    sent --the first owner chose to coordinate the read itself--> finished
-      |---r digests are equal-----------------------------------> finished
+    sent --the first replica chose to coordinate the read itself--> finished
+      |---r digests are equal-------------------------------------> finished
       '---they differ, or one is missing--> sent again as a coordinated read
 
-In a batch, keys with the same owners are requested and compared as one group. As soon as one read
+In a batch, keys with the same replicas are requested and compared as one group. As soon as one read
 needs special handling, the group is split into single reads.
 
 Invariants:
 - This module performs no I/O.
-- A value is returned only if r distinct owners reported the same digest under the same topology.
+- A value is returned only if r distinct replicas reported the same digest under the same topology.
 - In every other case the read behaves like an ordinary coordinated read.
-- An owner that gives no authoritative digest, or responds much later than the first owner, is
+- A replica that gives no authoritative digest, or responds much later than the first replica, is
   skipped for a while.
 
 See DeCandia et al., "Dynamo" (2007), section 6.4 (client-driven coordination).
@@ -33,28 +33,32 @@ from kvclient._routing.router import Router
 from kvclient.results import Metrics
 
 BACKOFF_S = 1.0
-"""How long an owner is not asked for digests after it gave no authoritative one."""
+"""Seconds for which a replica is not asked for digests after it could not give an authoritative
+one.
+"""
 BACKOFF_LATE_S = 0.1
-"""How long an owner is not asked for digests after it responded late."""
+"""Seconds for which a replica is not asked for digests after it responded late."""
 BACKOFF_LEAST_S = 0.01
-"""How long direct reads of a partition are suspended after a digest mismatch. Repeated mismatches
-double this, up to `BACKOFF_S`.
+"""Seconds for which a partition is read through a coordinator, instead of directly from its
+replicas, after a digest mismatch. Repeated mismatches double this, up to `BACKOFF_S`.
 """
 TIMES_WORTH = 8
-"""The number of successful direct reads that make up for one that had to be repeated. A repeated
-read costs as much as three direct reads save, and a direct read of a key that is being written also
-waits for the owners' logs.
+"""The number of successful direct (client-coordinated) reads that clear a partition's backoff after
+a digest mismatch. A read that must be repeated costs as much as three direct reads save, and a
+direct read of a key that is being written also waits for the replicas' write-ahead logs.
 """
 LATE_S = 0.005
 TIMES_LATE = 3.0
-"""An owner is late once it lags the first owner by both `LATE_S` and this multiple of the first
-owner's latency.
+"""A replica's digest counts as late once it lags the data response by both `LATE_S` seconds and
+this multiple of the data replica's latency.
 """
 _match_of = attrgetter("direct")
 
 
 class DigestMatch:
-    """The digests received so far for one direct read, or for a group with the same owners."""
+    """The digests received so far for one client-coordinated read, or for a group of reads with the
+    same replicas.
+    """
 
     __slots__ = (
         "asked", "digest", "digests", "epoch", "ids", "is_over", "lead", "missing", "together",
@@ -62,27 +66,29 @@ class DigestMatch:
 
     def __init__(self, asked: tuple[NodeConnection, ...], epoch: int) -> None:
         self.asked = asked
-        """Every owner that was asked, so that no owner is counted twice."""
+        """Every replica that was asked, so that no replica is counted twice."""
         self.lead: NodeConnection | None = asked[0]
-        """The owner that is asked for the value; None once the value has arrived."""
+        """The replica that is asked for the value; None once the value has arrived."""
         self.missing = asked[1:]
-        """The owners whose digests have not arrived yet."""
+        """The replicas whose digests have not arrived yet."""
         self.epoch = epoch
-        """The epoch of the topology under which the owners were asked."""
+        """The epoch of the topology under which the replicas were asked."""
         self.digest = 0
-        """The digest that all owners have reported so far; 0 before the first one."""
+        """The digest that all replicas have reported so far; 0 before the first one."""
         self.is_over = False
         """Whether the comparison has ended, so that further digests change nothing."""
         self.together: Sequence[Operation] = ()
-        """The reads that share this object, in request order; empty for a single read."""
+        """The batched reads whose digests are compared as a group, in request order; empty for a
+        single read.
+        """
         self.ids: list[int] = []
         """The ids of the reads in `together`."""
         self.digests: list[int] = []
-        """For a group, the digest of each read. Used instead of `digest`."""
+        """For a group of reads, the digest of each read. A single read uses `digest` instead."""
 
     def take(self, digest: int) -> None:
-        """Compare an owner's digest with the earlier ones. 0 means that the owner is not
-        authoritative.
+        """Compare a replica's digest with the earlier ones. A digest of 0 means that the replica
+        cannot answer authoritatively.
         """
         self.is_over |= not digest or self.digest not in (0, digest)
         self.digest = digest
@@ -92,14 +98,16 @@ class DigestMatch:
         return connection is self.lead and not self.is_over
 
     def may_take(self, digests: list[int], epoch: int) -> bool:
-        """Return whether an owner's digests for the group match the earlier ones, in the same
+        """Return whether a replica's digests for the group match the earlier ones, in the same
         epoch.
         """
         is_alike = self.digests in ([], digests) and 0 not in digests
         return is_alike and self.epoch == epoch and not self.is_over
 
     def split(self) -> None:
-        """Split the group: give each read its own copy of the state."""
+        """Split a group of reads into single reads, each with its own copy of this comparison
+        state.
+        """
         together, self.together = self.together, ()
         digests = self.digests or [0] * len(together)
         for operation, digest in zip(together, digests, strict=True):
@@ -109,7 +117,7 @@ class DigestMatch:
 
 
 class _Backoff:
-    """Suspends direct reads of a partition after its owners' digests differed.
+    """Suspends direct reads of a partition after its replicas' digests differed.
 
     The digests of a key that is written constantly differ again and again, and each mismatch
     repeats a read. The suspension therefore doubles with each mismatch, unless enough direct reads
@@ -125,7 +133,9 @@ class _Backoff:
 
     def on_failure(self, now: float) -> None:
         """Record another digest mismatch."""
-        if now >= self.until:  # otherwise the read was sent before the suspension began
+        # Reads that fail during the current backoff were sent before it began, so they do not
+        # extend it.
+        if now >= self.until:
             self._length_s = min(2 * self._length_s, BACKOFF_S)
             self._settled, self.until = 0, now + self._length_s
 
@@ -141,7 +151,7 @@ class DirectReads:
     """Tracks the direct reads of one client.
 
     Args:
-        router: Provides the owners of a key.
+        router: Provides the replicas of a key.
         metrics: The client's counters.
         begin: Sends an operation to a coordinator.
     """
@@ -153,15 +163,17 @@ class DirectReads:
         self._metrics = metrics
         self._begin = begin
         self._waiting: deque[tuple[float, Sequence[Operation]]] = deque()
-        """Reads whose value has arrived, each listed once with the deadline for its remaining
-        digests.
+        """Reads that have their value and still wait for digests. Each is listed once, with the
+        deadline for those digests.
         """
         self._patience_s = LATE_S
         self._backoffs: dict[int, _Backoff] = {}
-        """The backoff state by partition, so its size is bounded by the number of partitions."""
+        """The backoff after digest mismatches, by partition. The number of partitions bounds its
+        size.
+        """
 
     def begin(self, operation: Operation, lead: NodeConnection, now: float) -> None:
-        """Turn a get that is about to be sent to `lead` into a direct read, if r owners are
+        """Turn a get that is about to be sent to `lead` into a direct read, if r replicas are
         ready.
         """
         more = (operation.quorum or self._router.r_of(operation.keyspace)) - 1
@@ -178,7 +190,8 @@ class DirectReads:
         ]
         if len(ready) < more or lead not in owners:
             return
-        # prefer nodes with a frame already waiting: a new frame costs more than its contents
+        # Prefer replicas that already have a message queued: adding to a message is cheaper than
+        # sending a new one.
         if len(ready) > more:
             ready.sort(key=_has_empty_outbox)
         operation.direct = DigestMatch((lead, *ready[:more]), self._router.epoch)
@@ -192,8 +205,8 @@ class DirectReads:
         )
 
     def join(self, operations: Sequence[Operation], now: float) -> None:
-        """Group the reads with the first of them, and request their digests from the same
-        owners.
+        """Combine batched reads into one group, and request all their digests from the replicas
+        chosen for the first read.
         """
         match: DigestMatch | None = operations[0].direct
         if match is not None:
@@ -216,7 +229,9 @@ class DirectReads:
         return settled
 
     def _take_values(self, match: DigestMatch, operations: Sequence[Operation], now: float) -> bool:
-        """Accept the values of a whole group. Return False if the group has to be split."""
+        """Accept the values for a group of batched reads. Return False if the reads must be handled
+        one by one.
+        """
         lead, digests = match.lead, [each.digest for each in operations]
         is_whole = [each.id for each in operations] == match.ids
         is_first = {each.connection for each in operations} == {lead}
@@ -235,8 +250,8 @@ class DirectReads:
     def _take_digests(
         self, match: DigestMatch, connection: NodeConnection, digests: list[int]
     ) -> bool:
-        """Accept one owner's digests for a whole group. Return False if the group has to be
-        split.
+        """Accept one replica's digests for a group of batched reads. Return False if the reads must
+        be handled one by one.
         """
         if not match.may_take(digests, self._router.epoch):
             return False
@@ -259,15 +274,17 @@ class DirectReads:
     def is_settled(self, operation: Operation, now: float) -> bool:
         """Handle the value for a single direct read, and return whether the read is complete."""
         match: DigestMatch = operation.direct
-        if not operation.digest:  # the node coordinated the read
-            if not match.is_over:  # although it was asked only for its own record
+        if not operation.digest:  # No digest means that the node ran a full quorum read itself.
+            # The node was asked only for its own record, so the direct read failed.
+            if not match.is_over:
                 self._note_unsettled(operation, now)
             return True
         lead, match.lead = match.lead, None
         assert lead is not None
         self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         match.take(operation.digest)
-        if operation.connection is not lead:  # it was late, and the read was sent to another node
+        # The value came late, and the read has already been sent to another node.
+        if operation.connection is not lead:
             operation.others = tuple(
                 connection for connection in operation.others if connection is not lead
             )
@@ -280,7 +297,7 @@ class DirectReads:
     def on_digests(
         self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float
     ) -> list[Operation]:
-        """Handle an owner's (operation id, digest) pairs, and return the reads that are now
+        """Handle a replica's (operation id, digest) pairs, and return the reads that are now
         complete.
         """
         settled: list[Operation] = []
@@ -306,10 +323,11 @@ class DirectReads:
     def _on_digest(
         self, operation: Operation, connection: NodeConnection, digest: int, now: float
     ) -> bool:
-        """Handle an owner's digest for a single read, and return whether the read is complete."""
+        """Handle a replica's digest for a single read, and return whether the read is complete."""
         match: DigestMatch | None = operation.direct
         if match is None or connection not in match.missing:
-            # the digest is no longer needed, and the node may now be coordinating the read
+            # Ignore a digest that is no longer needed. The same node may now be coordinating the
+            # read.
             return False
         del connection.unanswered[operation.id]
         match.missing = tuple(each for each in match.missing if each is not connection)
@@ -331,7 +349,7 @@ class DirectReads:
                 self._give_up(operation, now)
 
     def _give_up(self, operation: Operation, now: float) -> None:
-        """Stop waiting for a read's late digests: try a spare owner, or else a coordinated read."""
+        """Give up on a read's late digests: try a spare replica, or else a coordinated read."""
         operation.direct.split()
         match: DigestMatch = operation.direct
         for connection in match.missing:
@@ -352,7 +370,7 @@ class DirectReads:
         """
         match: DigestMatch | None = operation.direct
         if match is None or (match.is_over and not match.missing):
-            return  # the common case
+            return  # The common case: no digest is outstanding.
         match = _own(operation)
         assert match is not None
         match.is_over = True
@@ -362,8 +380,8 @@ class DirectReads:
         match.missing = ()
 
     def _evaluate(self, operation: Operation, match: DigestMatch, now: float) -> bool:
-        """Return whether the value that has arrived is the result. After a mismatch, restart the
-        read.
+        """Return whether all digests have arrived and match the value. After a mismatch, restart
+        the read through a coordinator.
         """
         if match.is_over or match.epoch != self._router.epoch:
             self._note_unsettled(operation, now)
@@ -390,7 +408,7 @@ class DirectReads:
             del self._backoffs[operation.partition]
 
     def _ask_another(self, operation: Operation, match: DigestMatch, now: float) -> bool:
-        """Request the digest from a spare owner instead of a late one. Return whether that was
+        """Request the digest from a spare replica instead of a late one. Return whether that was
         possible.
         """
         asked, owners = match.asked, self._router.first_owners(operation)
@@ -411,7 +429,7 @@ class DirectReads:
 
 
 def _own(operation: Operation) -> DigestMatch | None:
-    """Split the read's group, if it has one, and return the read's own `DigestMatch`."""
+    """Return a `DigestMatch` for this read alone, splitting the read's group if it is in one."""
     if operation.direct is not None:
         operation.direct.split()
     match: DigestMatch | None = operation.direct

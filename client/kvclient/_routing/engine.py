@@ -95,7 +95,7 @@ class Engine:
         self._sweep_at = math.inf
         self._poll_at = math.inf
         self._is_stuck = False
-        """Whether any connection's outbox was stuck at the last poll."""
+        """Whether, at the last poll, any node's send queue had been waiting for too long."""
         self._is_closed = False
 
     # ---- calls from the application ----
@@ -104,7 +104,7 @@ class Engine:
         """Start an operation. Its waiter is notified when it finishes, which may be at once.
 
         `is_of_many` marks an operation of a batch. A batch limits its own concurrency, so its
-        operations are not rejected when an outbox is stuck.
+        operations are not rejected when a node's send queue is backed up.
         """
         if self._is_closed:
             self._end(operation, Unavailable(WAS_CLOSED))
@@ -162,7 +162,8 @@ class Engine:
         limits.
         """
         if count == 1 and not self.pending:
-            return True  # otherwise an oversized operation would wait forever
+            # Always admit one operation, or one above the byte limit would wait forever.
+            return True
         bounds = self._bounds
         has_place = len(self.pending) + count <= bounds.operations_in_flight
         return has_place and self.bytes_in_flight + size <= bounds.bytes_in_flight
@@ -176,7 +177,7 @@ class Engine:
 
     def close(self) -> None:
         """Fail all pending operations with the outcome known so far, and reject all later ones."""
-        # set first, because batches react by submitting their next operations
+        # Set the flag first: when its operations fail, a batch immediately submits its next ones.
         self._is_closed = True
         for operation in reversed(list(self.pending.values())):
             operation.failure = Refusal(Code.UNAVAILABLE, WAS_CLOSED)
@@ -188,8 +189,8 @@ class Engine:
     def on_frame(
         self, connection: NodeConnection, now: float, *, hlc: int = 0, wall_ms: int = 0
     ) -> None:
-        """Record that a node sent a frame, and observe its hybrid and physical time if it has
-        them.
+        """Record that a node sent a message, and update the client's clock from the node's times,
+        if the message has them.
         """
         self._detector.on_frame(connection, now)
         if connection.state is ConnectionState.SUSPECTED:
@@ -207,7 +208,7 @@ class Engine:
     def on_digests(
         self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float
     ) -> None:
-        """Handle an owner's digests, given as (operation id, digest) pairs."""
+        """Handle a replica's digests, given as (operation id, digest) pairs."""
         self._end_all(self._attempts.direct.on_digests(connection, pairs, now))
 
     def on_puts(self, answered: Sequence[Operation], now: float) -> None:
@@ -225,10 +226,10 @@ class Engine:
 
     def _must_restamp(self, operation: Operation) -> bool:
         """Return whether an acknowledged put has to be redone with a new timestamp."""
-        # Redo a put only once. Its timestamp is then above every write acknowledged before the put
-        # began, and a contended key always has a newer version. After a retry or a hedged request,
-        # the newer version may descend from the first attempt, or even delete it, so the put keeps
-        # its timestamp.
+        # A put is repeated with a higher timestamp at most once. That timestamp is above every
+        # write acknowledged before the put began, and on a contended key there would always be a
+        # still newer version. A put that was retried or hedged is never repeated, because the newer
+        # version may be an overwrite or a delete of the put's own first attempt.
         is_first = operation.tries == 1 and not operation.may_have_applied
         if operation.newer and is_first and not operation.is_explicit:
             return True
@@ -238,12 +239,15 @@ class Engine:
         if isinstance(operation.ttl_ms, ExpiresAt):
             # the caller chose the expiry time, and another attempt would not change it
             return False
-        # The value had expired before the put began: this machine was paused without noticing.
+        # Repeat the put if its value had already expired when the put began. That means that this
+        # machine was paused and the client's clock fell behind.
         return is_first and 0 < operation.expires_ms <= self.clock.wall_ms(operation.began)
 
     def _is_disowned(self, operation: Operation) -> bool:
-        """Return whether nodes discarded a put as a late duplicate because this client's state was
-        rolled back, for example to a snapshot, and gave the put an outdated write id.
+        """Return whether the nodes mistook a new put for a late retry and discarded it.
+
+        This happens if the client's state was rolled back, for example to a snapshot, so that it
+        gave the put an outdated write id.
         """
         ids = self._preparer.ids_of(operation.session)
         return not operation.is_explicit and ids.disown(operation.write_id, operation.latest)
@@ -263,8 +267,8 @@ class Engine:
         self._increments.send_waiting(now)
 
     def on_hints(self, now: float, *, are_kept: bool) -> None:
-        """Handle the result of `ask_for_hints`. A member that did not respond counts as holding
-        hints.
+        """Handle the result of asking all nodes whether they hold hints (`ask_for_hints`). A node
+        that did not respond counts as holding hints.
         """
         for read in self._losses.on_hints(are_kept=are_kept):
             self.submit(read, now)
@@ -272,7 +276,7 @@ class Engine:
     def on_broken(
         self, connection: NodeConnection, reason: str, now: float, *, is_unread: bool = False
     ) -> None:
-        """Handle the end of a stream: send its unanswered operations to other nodes at once.
+        """Handle a broken stream to a node: send its unanswered operations to other nodes at once.
 
         `is_unread` means that the node read nothing from the stream, so no write can have been
         applied.
@@ -316,7 +320,8 @@ class Engine:
     def _sweep(self, now: float) -> None:
         """Fail all operations whose deadline has passed. Runs at the earliest known deadline."""
         late = [operation for operation in self.pending.values() if operation.deadline <= now]
-        # carriers first: they have better errors than their increments
+        # Go newest first, so that a combined counter write fails before the increments that it
+        # carries, and passes its more specific error on to them.
         for operation in reversed(late):
             self.finish(operation, error_at_deadline(operation))
         earliest = min((o.deadline for o in self.pending.values()), default=math.inf)
@@ -334,14 +339,15 @@ class Engine:
             connection.is_stuck(now) for connection in self.connections
         )
         self._attempts.direct.poll(now)
-        # With nothing pending, every sent frame has been answered and can be forgotten.
+        # If nothing is pending, pass an infinite time so that the records of all sent messages are
+        # discarded.
         self._attempts.hedge(self.connections, now if self.pending else math.inf)
 
     # ---- starting operations ----
 
     def _is_full(self, operation: Operation, *, is_of_many: bool) -> bool:
-        """Return whether an in-flight limit is reached, or an outbox is not draining fast
-        enough.
+        """Return whether a new operation must be rejected, because an in-flight limit is reached or
+        a send queue is backed up.
         """
         bounds, count = self._bounds, len(self.pending)
         if count >= bounds.operations_in_flight:
@@ -351,7 +357,7 @@ class Engine:
         return self.bytes_in_flight + operation.size > bounds.bytes_in_flight
 
     def _restart_read(self, operation: Operation, now: float) -> None:
-        """Restart a read with the current context of its session."""
+        """Restart a read, requiring the versions that its session has seen as of now."""
         self._assign_new_id(operation)
         self._preparer.prepare(operation, self.session, now)
         operation.refused = operation.same_side = ()
@@ -370,8 +376,8 @@ class Engine:
         self.pending[operation.id] = operation
 
     def _restamp(self, operation: Operation, now: float) -> None:
-        """Redo a put with a timestamp above an owner's newest version, so that it cannot lose to an
-        earlier write.
+        """Redo a put with a timestamp above a replica's newest version, so that it cannot lose to
+        an earlier write.
         """
         self.metrics.restamps += 1
         self._assign_new_id(operation)
@@ -383,8 +389,8 @@ class Engine:
     # ---- finishing operations ----
 
     def finish(self, operation: Operation, error: KVError | None = None) -> None:
-        """Finish an operation unless it is already done. Increments are finished this way by their
-        carrier.
+        """Finish an operation unless it is already done. The increment queue calls this for each
+        increment when their combined write completes.
         """
         if not operation.is_done:
             self._release(operation)
@@ -409,7 +415,8 @@ class Engine:
         del self.pending[operation.id]
         self.bytes_in_flight -= operation.size
         self._withdraw(operation)
-        operation.direct = None  # it references the other reads of its group, and their values
+        # Free the digest state, which references the other reads of the batch and their values.
+        operation.direct = None
 
     def _withdraw(self, operation: Operation) -> None:
         """Stop waiting for responses. An attempt that is still in an outbox will not be sent."""

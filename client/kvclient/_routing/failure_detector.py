@@ -29,12 +29,16 @@ from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient.bounds import Bounds
 
 GAP_FACTOR = 2.0
-"""A node is suspected after this multiple of the longest recent gap between frames."""
+"""A node is suspected once it has been silent for this multiple of the longest recent gap between
+messages.
+"""
 GAP_HALF_LIFE_S = 2.0
-"""The half-life of an observed gap, so that a node's brief pause is soon forgotten."""
+"""The half-life, in seconds, with which an observed gap between a node's messages decays, so that a
+brief pause is soon forgotten.
+"""
 MAX_TIMEOUT_FACTOR = 5.0
-"""The maximum multiple of the configured timeout. It also applies when all nodes are quiet, so that
-there is no better node to use.
+"""The largest factor by which the configured failure timeout is stretched. This factor is also used
+when all nodes are silent, because there is then no better node to switch to.
 """
 
 
@@ -47,8 +51,8 @@ class FailureDetector:
         self._gap_s = 0.0
         self._gap_at = 0.0
         self._spared: set[NodeConnection] = set()
-        """Nodes whose timeout was restarted after a local stall, since they were last heard
-        from.
+        """The nodes whose failure timeout was restarted because this process stalled. A node is
+        removed from the set when it next sends something.
         """
 
     def on_frame(self, connection: NodeConnection, now: float) -> None:
@@ -66,12 +70,12 @@ class FailureDetector:
         connection.heard_at = at
 
     def _listen(self, connection: NodeConnection, now: float) -> None:
-        """Check for signs of life other than complete frames."""
+        """Count partial transfers to or from a node as a sign that the node is alive."""
         own_at, bulk_at = connection.listen(now)
         connection.main_stream_at = max(connection.main_stream_at, own_at)
         if connection.has_outstanding_small:
-            # Progress on the bulk stream does not help small operations that wait for a stopped
-            # node.
+            # Progress on the stream for large values counts only for a limited time: a stopped
+            # node's kernel can keep that stream moving while small operations go unanswered.
             bulk_at = min(bulk_at, connection.main_stream_at + self._silence_s * MAX_TIMEOUT_FACTOR)
         if (at := max(own_at, bulk_at)) > connection.heard_at:
             self._on_activity(connection, at)
@@ -79,8 +83,8 @@ class FailureDetector:
     def timed_out(
         self, connections: Sequence[NodeConnection], now: float, late_s: float
     ) -> list[NodeConnection]:
-        """Return the nodes that have timed out since the last poll. `late_s` is this poll's
-        delay.
+        """Return the nodes that have timed out since the last poll. `late_s` is how many seconds
+        late this poll is running.
         """
         for connection in connections:
             if connection.has_outstanding and connection.state < ConnectionState.SUSPECTED:

@@ -19,8 +19,9 @@ SAMPLES = 128
 SAMPLES_LEAST = 32
 TAIL = 0.95
 TIMES_TAIL = 2.0
-"""Hedge at this multiple of the 95th percentile. One request in twenty exceeds the percentile
-itself even in a healthy cluster.
+"""A speculative (hedged) request is sent after this multiple of the 95th percentile latency. The
+percentile itself would be too low, since one request in twenty exceeds it even in a healthy
+cluster.
 """
 
 

@@ -30,8 +30,8 @@ from kvclient.errors import KVError, UnknownKeyspace
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 TALLIES = 16_384
-"""The number of counters whose totals a client remembers. For any other counter it starts as a new
-writer.
+"""The maximum number of counters for which a client remembers the running total of its own
+increments. To increment any other counter, it starts a new total under a new writer id.
 """
 
 
@@ -61,7 +61,9 @@ class IncrementQueue:
         self._random_bytes = random_bytes
         self._writers: CounterWriters[Operation] = CounterWriters(most=TALLIES)
         self._finished: list[CounterWriter[Operation]] = []
-        """The writers whose carrier has finished."""
+        """The per-counter writers whose combined write has finished, and which may send their next
+        one.
+        """
         self._refused: deque[Operation] = deque()
         """Increments to send again, because their keyspace was dropped and created again."""
 
@@ -71,22 +73,27 @@ class IncrementQueue:
         """
         assert increment.by is not None
         increment.generation = self._router.generation_of(increment.keyspace)
-        # A keyspace that is not known yet has no generation to check. Its total is used only until
-        # the next topology arrives, which is with the first answer.
+        # If the client does not know the keyspace yet, its generation is unknown too, so key the
+        # running total by the topology epoch instead. That total is used only until the next
+        # topology arrives with the first response.
         scope = increment.generation or -self._router.epoch
         writer = self._writers.of((increment.keyspace, scope, increment.key))
         writer.waiting.append((increment.by, increment))
         self._send_next(writer, now)
 
     def send_waiting(self, now: float) -> None:
-        """Send the increments that were waiting for a carrier that has now finished."""
+        """Send the increments that were queued behind a write of the same counter that has now
+        finished.
+        """
         while self._refused:
             self.join(self._refused.popleft(), now)
         while self._finished:
             writer = self._finished.pop()
             if writer.under_way is None:
                 self._send_next(writer, now)
-            else:  # nodes know a later write under this writer id, which this client never made
+            # The nodes have a later write under this writer id, which this client never made. Send
+            # the increments again under a new writer id.
+            else:
                 wall_ms = self._clock.wall_ms(now)
                 self._carry(writer, writer.leave_anew(wall_ms, self._random_bytes), now)
 
@@ -134,7 +141,9 @@ class IncrementQueue:
                 self._engine.finish(increment, error)
 
     def _is_for_dropped_keyspace(self, carrier: Operation) -> bool:
-        """Return whether a newer keyspace has the name of the one that a write was meant for."""
+        """Return whether the write's keyspace has since been dropped and recreated under the same
+        name.
+        """
         return 0 < carrier.generation < self._router.generation_of(carrier.keyspace)
 
 
@@ -153,7 +162,7 @@ def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
 
 
 class _Arrival:
-    """The waiter of a carrier, which passes the result to a callback."""
+    """Waits for a combined increment write, and passes the finished operation to a callback."""
 
     __slots__ = ("_on_over",)
 
@@ -161,9 +170,9 @@ class _Arrival:
         self._on_over = on_over
 
     def done(self) -> bool:
-        """Return False: this waiter never gives up."""
+        """Return False, because the result is always needed."""
         return False
 
     def set_result(self, result: Any, /) -> None:
-        """Report that the carrier has finished."""
+        """Report that the combined increment write has finished."""
         self._on_over(result)

@@ -1,18 +1,18 @@
 """Detects that the cluster has lost writes that a session has seen, so that its reads can continue.
 
 Nodes refuse to return a state older than the one a session has seen, because the missing write may
-be on a node that is down. But after all nodes were restored from a backup, or all owners of a key
+be on a node that is down. But after all nodes were restored from a backup, or all replicas of a key
 lost their disks, the write no longer exists, and the session would be refused forever. So when
-every owner of a key has responded and none has the write:
+every replica of a key has responded and none has the write:
 
-    refused --> any hints? --no, and all members are up--> read all owners without a session
+    refused --> any hints? --no, and all members are up--> read all replicas without a session
       ^            |                                          |                     |
       '---retry----'--yes, or a member is down                '--one is unproven    '--> found
 
-An acknowledged write is either on an owner or in a hint for one. A read that all owners answered,
-and that began after no node had hints left, has therefore found everything that exists. The session
+An acknowledged write is either on a replica or in a hint for one. So if a read began after no node
+had hints left, and all replicas answered it, it has found everything that exists. The session
 replaces what it has seen of the key with that result. Data that is being rebalanced, or is still on
-a former owner, is treated like hints, because reads do not consult it.
+a former replica, is treated like hints, because reads do not consult it.
 
 Invariants:
 - A session gives up nothing while any node is down, holds a hint or is unproven, or if the topology
@@ -34,11 +34,12 @@ from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 
 ANSWERED = frozenset({"record", "absent"})
-"""The per-replica answers of owners that were able to read their record."""
+"""The per-replica response codes which mean that the replica read its data successfully."""
 
 
 class LostWrites:
-    """Handles reads that are refused because no owner has what their session has seen.
+    """Handles reads that fail because no replica has the versions that the session has already
+    seen.
 
     Args:
         router: Provides the topology.
@@ -59,15 +60,17 @@ class LostWrites:
         self._router = router
         self._bounds = bounds
         self._refused: dict[int, Operation] = {}
-        """The refused reads that wait for the next poll. Some may have finished since."""
+        """The refused reads that wait for the next check for pending hints. Some may have finished
+        since.
+        """
         self._asked: dict[int, Operation] = {}
-        """The refused reads that the current poll is for."""
+        """The refused reads that wait for the result of the hint check that is in flight."""
         self._asked_in = 0
-        """The epoch in which the current poll began."""
+        """The topology epoch in which the current check for pending hints began."""
         self._found: list[Operation] = []
 
     def on_refusal(self, operation: Operation, refusal: Refusal, owners: Iterable[str]) -> None:
-        """Handle a refused read: poll for hints if all owners responded and it still failed."""
+        """Handle a refused read: poll for hints if all replicas responded and it still failed."""
         answered = {reply.node for reply in refusal.replies if reply.answer in ANSWERED}
         if refusal.is_quorum_unreachable and answered.issuperset(owners):
             self._refused[operation.id] = operation
@@ -82,12 +85,15 @@ class LostWrites:
         self._ask()
         if are_kept:
             return []
-        # A read that was restarted in the meantime has a new id and requires less.
+        # Skip reads that were restarted meanwhile. They have a new id, and no longer require the
+        # missing write.
         left = (op for number, op in asked.items() if not op.is_done and op.id == number)
         return [self._witness(op, epoch) for op in left]
 
     def take_found(self) -> list[Operation]:
-        """Return the reads to restart, because their session now requires only what exists."""
+        """Return the reads to restart, now that their session no longer requires the lost
+        writes.
+        """
         found, self._found = self._found, []
         return [operation for operation in found if not operation.is_done]
 
@@ -98,7 +104,9 @@ class LostWrites:
             self._ask_for_hints()
 
     def _witness(self, operation: Operation, epoch: int) -> Operation:
-        """Return a verification read of the same key, in an empty session."""
+        """Return a read of the same key in an empty session, to find out which versions still
+        exist.
+        """
         witness = Operation(operation.keyspace, operation.key, is_put=False, flags=GET_EXPLAIN)
         witness.session = Session(bounds=self._bounds)
         witness.deadline = operation.deadline
@@ -112,11 +120,14 @@ class LostWrites:
             unmet = operation.context, operation.watermark
             if session.renounce(*place, unmet=unmet, found=witness.seen):
                 self._on_loss(operation)
-            self._found.append(operation)  # also if another response has changed the session
+            # Restart the read even if another response had already updated the session.
+            self._found.append(operation)
 
 
 class _Witnessed:
-    """The waiter of a verification read, which runs on behalf of a refused read."""
+    """Waits for the read that checks which versions of a key still exist, on behalf of a refused
+    session read.
+    """
 
     def __init__(self, operation: Operation, then: Callable[[Operation, Operation], None]) -> None:
         self._operation = operation
@@ -136,7 +147,9 @@ class _Witnessed:
 
 
 def _all_owners_answered(witness: Operation) -> bool:
-    """Return whether all owners reported their record and all of them are proven."""
+    """Return whether all replicas reported their record, and none of them may be missing
+    acknowledged writes.
+    """
     detail: pb.Detail | None = witness.detail
     if witness.error is not None or detail is None:
         return False

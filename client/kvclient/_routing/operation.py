@@ -121,17 +121,20 @@ class Operation:
         self.flags = flags
         self.context = context
         self.ttl_ms = ttl_ms
-        self.by: int | None = None  # the amount of a caller's increment, which is sent in a carrier
+        # For an increment, the amount to add. Increments are combined into a separate put.
+        self.by: int | None = None
         key_bytes = len(key) if isinstance(key, bytes) else len(key.collection) + len(key.key)
         self.size = OVERHEAD_BYTES + key_bytes + (len(value) if value else 0)
         self.generation = 0
-        """The keyspace generation in which this write is valid; 0 for any."""
+        """The generation of the keyspace that this write is meant for, so that it is rejected if
+        the keyspace was dropped and recreated; 0 for any.
+        """
         self.id = 0
         self.partition = 0
         self.began = self.deadline = self.sent_at = 0.0
         self.patience_s = 0.0
-        """A timeout that restarts when an overloaded node postpones the operation; 0 if the
-        deadline is fixed.
+        """The operation's own timeout in seconds, which restarts when an overloaded node asks for a
+        later retry; 0 if the deadline is fixed.
         """
         self.watermark = self.write_id = b""
         self.timestamp = self.expires_ms = self.newer = self.latest = 0
@@ -144,7 +147,9 @@ class Operation:
         """The connections other than `connection` on which an attempt is unanswered."""
         self.refused: tuple[NodeConnection, ...] = ()
         self.same_side: tuple[NodeConnection, ...] = ()
-        """The nodes that were reachable from the last coordinator that could not reach a quorum."""
+        """The nodes on the same side of a network partition as the last coordinator that failed to
+        reach a quorum. A retry prefers other nodes.
+        """
         self.replies: tuple[Reply, ...] = ()
         self.failure: Any = None
         self.error: KVError | None = None
@@ -153,10 +158,10 @@ class Operation:
         self.trace = current()
         self.waiter: Waiter | None = None
         self.seen = b""
-        """The context that covers the whole response. The session records it."""
+        """The causal context that covers all versions in the response. The session records it."""
         self.shown = b""
-        """For a get, the context of the value without losing siblings. For an increment, the
-        counter's value.
+        """For a get, the causal context that covers the returned value but not the siblings that
+        lost to it. For an increment, the counter's new value.
         """
         self.detail: Any = None
 
@@ -167,7 +172,9 @@ class Operation:
 
     @property
     def is_increment(self) -> bool:
-        """Whether this is a counter increment, which keeps the write id that its writer gave it."""
+        """Whether this is a counter increment, whose write id is assigned by the increment queue
+        and never changed.
+        """
         return bool(self.flags & PUT_INCREMENT)
 
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
@@ -184,15 +191,15 @@ class Operation:
 
 
 _FRESH = 8
-"""The window of a connection's moving average of latency, in responses."""
+"""The number of responses over which a connection's moving average of latency is taken."""
 
 
 class NodeConnection:
     """The client's state for one node: its queued and its unanswered operations.
 
-    `wake` is called when an operation is queued. The stream's writer then calls `wait_s` and
-    `take`. `listen` returns the times of the node's last activity on the main stream and on the
-    bulk stream.
+    `wake` is called when an operation is queued, and the task that writes to the stream then calls
+    `wait_s` and `take`. `listen` returns the times of the node's last activity on the main stream
+    and on the separate stream for large values (the bulk stream).
     """
 
     __slots__ = (
@@ -246,38 +253,42 @@ class NodeConnection:
         """Why the last stream to the node ended."""
         self.outbox: list[Operation] = []
         self.bulk: deque[Operation] = deque()
-        """Queued operations that are large enough to delay small ones. They go on the bulk
-        stream.
+        """Queued operations that are large enough to delay small ones. They are sent on a separate
+        (bulk) stream.
         """
         self.has_bulk_stream = True
-        """Whether a bulk stream is open or can be opened."""
+        """Whether the separate stream for large operations is open or can be opened."""
         self._sent: deque[list[Operation]] = deque()
-        """Frames sent on the main stream that have not yet been checked for hedging."""
+        """Batches of operations sent on the main stream that have not yet been checked for
+        speculative retry (hedging).
+        """
         self.unanswered: dict[int, Operation] = {}
         self._bulk_ids: set[int] = set()
-        """The ids of the unanswered operations on the bulk stream. They are slow, so they are
-        ignored when deciding how long a frame waits.
+        """The ids of the unanswered large operations. They are slow, so they are ignored when
+        deciding how long to delay a message in order to batch more small operations.
         """
         self.queued_at = 0.0
         self.answer_ms = 0.0
-        """The moving average of the node's latency."""
+        """The moving average of the node's response latency, in milliseconds."""
         self.heard_at = 0.0
         self.main_stream_at = 0.0
-        """When the node was last active on the main stream, or last had no small operations
-        outstanding.
+        """The time since which small operations have waited without any sign of life on the main
+        stream: the node's last activity there, or the last moment at which none was outstanding.
         """
         self.suspected_at = 0.0
         self.waiting = 0
         """The number of operations that the node last reported as queued and not started."""
         self.supports_digests = False
-        """Whether the node can be asked for digests, from the time `digests_from` on."""
+        """Whether the node supports digest reads. It is not asked for digests before the time
+        `digests_from`.
+        """
         self.digests_from = 0.0
         self._bounds = bounds
 
     def queue(self, operation: Operation, now: float) -> None:
         """Queue an operation for sending."""
         if not self.has_outstanding:
-            self.heard_at = now  # the timeout starts with the first outstanding request
+            self.heard_at = now  # The failure timeout starts with the first outstanding request.
         if operation.size > self._bounds.bulk_bytes and self.has_bulk_stream:
             self.bulk.append(operation)
             self.wake_bulk()

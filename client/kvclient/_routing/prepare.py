@@ -1,7 +1,7 @@
-"""Sets the fields that all attempts of an operation share.
+"""Sets the fields of an operation that stay the same across all its retries.
 
-These are the partition, the session's context for the key and, for a write, the write id and the
-timestamp.
+These fields are the partition, the session's causal context for the key and, for a write, the write
+id and the timestamp.
 
 Invariants:
 - No two writes have the same timestamp.
@@ -97,9 +97,10 @@ class OperationPreparer:
         return session.write_ids
 
     def stamp_expiry(self, operation: Operation, now: float) -> None:
-        """Set a write's expiry time from its own TTL or from the keyspace's.
+        """Set a write's expiry time from its own TTL or from the keyspace's default TTL.
 
-        An expiry by the keyspace's TTL is an estimate and is not sent: the node sets it.
+        With the default TTL, the time is only a local estimate and is not sent, because the node
+        sets the real expiry.
         """
         if operation.flags & PUT_DELETE:
             return

@@ -48,14 +48,14 @@ FINAL: dict[Code, type[KVError]] = {
     Code.UNAUTHENTICATED: errors.Unauthenticated,
     Code.PERMISSION_DENIED: errors.PermissionDenied,
 }
-"""Refusals that every other node would repeat, so they are not retried."""
+"""Error codes that every other node would return too, so the operation is not retried."""
 
 ELSEWHERE: dict[Code, type[KVError]] = {
     Code.STORAGE_FULL: errors.StorageFull,
     Code.CORRUPT_DATA: errors.CorruptData,
 }
-"""Refusals that another node, even one that is down now, may not repeat. They are final once every
-node has refused.
+"""Error codes that another node, even one that is down now, might not return. The operation is
+retried elsewhere, and fails only when every node has refused it.
 """
 
 EFFECT_POSSIBLE = frozenset({Code.UNCERTAIN, Code.TIMEOUT, Code.INTERNAL, Code.UNSPECIFIED})
@@ -67,7 +67,7 @@ WAS_CLOSED = "the client was closed"
 OLDER = "the node's version of kvnode does not support collections, counters or touch: upgrade it"
 
 REACHED = frozenset({"record", "absent", "keeps nothing", "acknowledged"})
-"""The per-replica answers which show that the coordinator could reach that replica."""
+"""The per-replica response codes which show that the coordinator could reach that replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,10 +99,10 @@ class Refusal:
 
 
 def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
-    """Turn an old node's rejection of an unknown flag into a retryable refusal.
+    """Make the error from an outdated node retryable, since a newer node may support the request.
 
-    A node whose version has no collections, counters or touch rejects their flags as invalid.
-    Another node may support them. Other refusals are returned unchanged.
+    A node whose version has no collections, counters or `touch` rejects such requests as having
+    invalid flags. All other errors are returned unchanged.
     """
     is_older = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith("flags ")
     is_new_kind = bool(operation.is_put and operation.flags & (pb.PUT_INCREMENT | pb.PUT_TOUCH))
@@ -120,7 +120,9 @@ def backoff_s(attempts: int, rng: Random, bounds: Bounds) -> float:
 
 
 def is_in_doubt(operation: Operation) -> bool:
-    """Return whether an attempt may have been applied, so that no refusal settles the outcome."""
+    """Return whether some attempt of this write may have been applied. If so, an error from another
+    attempt does not prove that the write failed.
+    """
     return operation.may_have_applied or (operation.is_put and bool(operation.others))
 
 
@@ -154,8 +156,10 @@ def overloaded(operation: Operation, refusal: Refusal) -> KVError:
 
 
 def comes_too_late(operation: Operation, now: float, bounds: Bounds) -> bool:
-    """Return whether a put is so near its deadline that a retry could only turn `not applied` into
-    `uncertain`.
+    """Return whether a put that has certainly not been applied is too close to its deadline to
+    retry.
+
+    The response to a retry would come too late, which would make the outcome uncertain.
     """
     if not operation.attempts or not operation.is_put or operation.may_have_applied:
         return False
@@ -169,7 +173,8 @@ def error_at_deadline(operation: Operation) -> KVError:
     pending = waits or bool(operation.others)
     may_apply = operation.is_put and (operation.may_have_applied or pending)
     if refusal is not None and refusal.code in FINAL and not may_apply:
-        # The operation was only waiting for another attempt, which would be refused as well.
+        # Report the non-retryable error. The operation was only waiting for another attempt, which
+        # would have got the same error.
         return FINAL[refusal.code](refusal.message, replies=operation.replies)
     if operation.is_put:
         if may_apply:
@@ -202,7 +207,7 @@ def _uncertain(operation: Operation, message: str) -> KVError:
 
 
 def _known(operation: Operation, refusal: Refusal | None) -> KVError:
-    """Return the error for an expired operation that certainly had no effect."""
+    """Return the error for a timed-out operation that certainly had no effect."""
     if (
         refusal is None
         and operation.connection is not None

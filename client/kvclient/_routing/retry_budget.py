@@ -31,7 +31,7 @@ class RetryBudget:
         return True
 
     def owe(self) -> None:
-        """Charge for an attempt that had to be made with an empty budget. Later attempts repay
-        it.
+        """Charge for a retry that was made although the budget was empty. The balance goes
+        negative, and tokens earned later repay it.
         """
         self._tokens = max(self._tokens - 1, -self._most)

@@ -1,17 +1,17 @@
 """The client's view of the topology, and the choice of a coordinator for each attempt.
 
-Operations that start together go to as few owners as possible, because a frame costs more than an
-operation, both from the client and between nodes. The first of the operations determines the owner,
-so over time the load is spread over all of them.
+Operations that start together go to as few replicas as possible, because each network message costs
+more than an operation in it, both from the client and between nodes. The first operation of such a
+group determines the coordinator, so over time the load is spread over all replicas.
 
 A node that cannot reach a quorum for a partition is avoided for a while, for that partition only:
 in a network partition it may still reach a quorum for other keys. The nodes that it did reach are
-probably on its side, so the refused operation tries the other nodes first.
+probably on its side of the network partition, so the refused operation tries the other nodes first.
 
 Invariants:
-- An owner that is ready and not avoided is preferred to any other node.
-- A node that refused an operation, or has not answered it yet, is not tried again before all others
-  were.
+- A replica that is ready and not avoided is preferred to any other node.
+- A node that refused an operation, or has not answered it yet, is tried again only after all other
+  nodes.
 - If all nodes are avoided, they are tried in their normal order.
 
 See DeCandia et al., "Dynamo" (2007), section 4.5 (partition-aware clients).
@@ -85,17 +85,17 @@ class Topology:
 
 
 _MUCH = 64
-"""With this many unanswered operations, a node's frames are full enough without combining them with
-other owners' work.
+"""The number of unanswered operations at which a node counts as busy. Messages to a busy node are
+already large, so its operations are not diverted into another replica's pending message.
 """
 
 
 class Router:
     """Orders the node connections by preference for each partition.
 
-    Only the owners are stored. They are recomputed for each new topology, which blocks all
+    Only the replicas are stored. They are recomputed for each new topology, which blocks all
     operations for 50 ms with 16,384 partitions. The full order of all nodes is computed only when
-    the first owner cannot be used.
+    the first replica cannot be used.
     """
 
     def __init__(self, bounds: Bounds = BOUNDS) -> None:
@@ -103,19 +103,25 @@ class Router:
         self._company = bounds.company_operations
         self._avoid_s = bounds.avoid_ms / 1000
         self._avoided: dict[int, dict[NodeConnection, float]] = {}
-        """For each partition, the avoided nodes and the time until which they are avoided."""
+        """For each partition, the nodes that recently failed to reach a quorum for it, and the time
+        until which each is tried last.
+        """
         self._n_of: dict[str, int] = {}
         self._r_of: dict[str, int] = {}
         self._connections: Mapping[int, NodeConnection] = {}
         self._walks: Sequence[tuple[int, ...]] = ()
         self.owners_of: Sequence[tuple[NodeConnection, ...]] = ()
-        """For each partition, the connections to its owners in any keyspace."""
+        """For each partition, the connections to all nodes that replicate it in at least one
+        keyspace.
+        """
         self._shift = TOKEN_BITS
 
     def install(self, topology: Topology, connections: Mapping[int, NodeConnection]) -> None:
-        """Start routing by a topology. `connections` maps each member's number to its connection.
+        """Start routing by a topology. `connections` maps each member's numeric id to its
+        connection.
 
-        Avoided nodes stay avoided, because the topology changes constantly during rebalancing.
+        The record of which nodes recently failed to reach a quorum is kept, because the topology
+        changes constantly during rebalancing.
         """
         self.topology = topology
         self._shift = TOKEN_BITS - topology.partition_bits
@@ -142,7 +148,9 @@ class Router:
 
     @property
     def avoided(self) -> Set[int]:
-        """The partitions for which some node is avoided."""
+        """The partitions for which some node is tried last, because it recently failed to reach a
+        quorum.
+        """
         return self._avoided.keys()
 
     def avoid(self, partition: int, connection: NodeConnection, now: float) -> None:
@@ -163,7 +171,8 @@ class Router:
     def choose(self, operation: Operation, now: float) -> NodeConnection | None:
         """Return the connection for the next attempt, or None if no node is available.
 
-        Idle nodes that are passed over start to connect.
+        As a side effect, this starts connecting to any preferred node that was skipped for having
+        no connection yet.
         """
         is_avoiding = operation.partition in self._avoided
         owners = self.owners_of[operation.partition]
@@ -194,11 +203,12 @@ class Router:
     def _prefer_open_frame(
         self, owners: tuple[NodeConnection, ...], operation: Operation
     ) -> NodeConnection:
-        """Return the first owner's connection, or that of another owner whose next frame has room.
+        """Choose a coordinator: the first replica, or another replica with a queued message that
+        the operation can join.
 
-        A busy first owner is always chosen. Its frames are well filled anyway, and concurrent puts
-        of one key then meet at one coordinator instead of conflicting on two. The first n nodes
-        count as owners even if they are down, as they do on the nodes.
+        A busy first replica is always chosen. Its messages are large anyway, and concurrent puts of
+        one key then go to one coordinator instead of conflicting on two. As on the server, the
+        first n nodes count as the replicas even if they are down.
         """
         if not owners[0].outbox and len(owners[0].unanswered) < _MUCH:
             for connection in owners[1 : self._n_of.get(operation.keyspace, 1)]:
@@ -213,25 +223,27 @@ class Router:
     def has_another(self, operation: Operation) -> bool:
         """Return whether any of the first 2n nodes has not refused this operation yet.
 
-        These are the key's owners and as many further nodes, which may act as fallbacks or reach
-        the owners.
+        These are the key's replicas and as many further nodes, which may act as fallbacks or reach
+        the replicas.
         """
         order = self.order(operation.partition)
         first = order[: 2 * self._n_of.get(operation.keyspace, 1)]
         return any(connection not in operation.refused for connection in first)
 
     def owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the connections to the owners of an operation's key."""
+        """Return the connections to the replicas of an operation's key."""
         return self.order(operation.partition)[: self._n_of.get(operation.keyspace, 1)]
 
     def first_owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Like `owners`, but cheaper, and without filling a short preference list with other
-        nodes.
+        """Return the connections to the replicas of an operation's key. This is cheaper than
+        `owners`, and does not pad a short replica list with other nodes.
         """
         return self.owners_of[operation.partition][: self._n_of.get(operation.keyspace, 1)]
 
     def generation_of(self, keyspace: str) -> int:
-        """Return the generation of a keyspace; 0 if the topology in use does not have it."""
+        """Return a keyspace's generation, which changes if it is dropped and recreated; 0 if the
+        keyspace is not in the current topology.
+        """
         return self.topology.generations.get(keyspace, 0) if self.topology else 0
 
     def r_of(self, keyspace: str) -> int:
@@ -251,7 +263,7 @@ class Router:
 def _order(
     walk: Iterable[int], connections: Mapping[int, NodeConnection], *, start: int
 ) -> tuple[NodeConnection, ...]:
-    """Return the partition's owners, then the other nodes, rotated by partition to spread the
+    """Return the partition's replicas, then the other nodes, rotated by partition to spread the
     load.
     """
     own = [connections[number] for number in walk if number in connections]
@@ -271,7 +283,9 @@ def _first_ready(order: tuple[NodeConnection, ...], operation: Operation) -> Nod
 
 
 def _least_bad(order: tuple[NodeConnection, ...], operation: Operation) -> NodeConnection | None:
-    """Choose a node when none is ready, preferring one that is connecting to a suspected one."""
+    """Choose the best node when none is ready: for example, one that is still connecting rather
+    than one suspected to be down.
+    """
     candidates = [
         connection
         for connection in order

@@ -1,19 +1,21 @@
 """Records the versions that a client has seen, for monotonic reads and so that writes replace them.
 
-The session supplies the context and the watermark that are sent with each operation. A watermark is
-a per-partition summary of the contexts that were evicted from the session. The nodes verify a
-context's MAC, and ensure that a response covers what was sent.
+The session keeps a causal context (version vector) for each recently used key. When it evicts a
+context, it folds it into a watermark, which is one summary vector per partition. Each operation is
+sent with its key's context and watermark. The nodes verify the context's MAC, and ensure that the
+response is at least as new as both.
 
 Invariants:
-- A context is evicted only into a watermark that covers it, or else is counted in `forgotten`.
-- What the session has seen of a key never shrinks.
+- An evicted context is either covered by a watermark or counted in `forgotten`.
+- The set of versions that the session has seen of a key never shrinks.
 - A session resumed from a token sends the same bytes as the exported one.
 
-A context is opaque except for its layout: a format byte (1), the number of pairs that are single
-dots (2 bytes), the (actor, counter) pairs (16 bytes each, little-endian, single dots last), and a
-16-byte MAC. A single dot counts as a full pair when computing what was seen, and not at all when
-computing what a context covers. A watermark may therefore require more than was seen, but never
-less.
+The client knows only this much of a context's layout: a format byte (1), the number of dots (2
+bytes), the (actor, counter) pairs (16 bytes each, little-endian, dots last), and a 16-byte MAC. An
+actor is a writing node. A normal pair stands for all of the actor's writes up to the counter, and a
+dot for one single write. When computing what the session has seen, a dot is treated like a normal
+pair. When computing what a context covers, it is ignored. A watermark may therefore require more
+than was seen, but never less.
 
 See Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (1994).
 """
@@ -52,8 +54,8 @@ _DOTS = Struct("<H")
 
 Pairs = dict[int, int]
 Answer = tuple[tuple[str, Name], int, bytes, bytes, bytes]
-"""A response as a session records it: (keyspace, key), partition, the returned context, and the
-context and watermark that were sent.
+"""A response as a session records it: (keyspace, key), the partition, the causal context returned,
+and the context and partition summary (watermark) that the request carried.
 """
 _NOTHING_SEEN = b"", b""
 
@@ -61,7 +63,8 @@ _NOTHING_SEEN = b"", b""
 class _Entry(NamedTuple):
     context: bytes
     partition: int
-    extra: bytes  # pairs from concurrent responses that the context does not cover
+    # Version vector entries, seen in concurrent responses, that `context` does not cover.
+    extra: bytes
 
 
 def _seen(item: tuple[tuple[str, Name], _Entry]) -> SeenVersions:
@@ -70,7 +73,9 @@ def _seen(item: tuple[tuple[str, Name], _Entry]) -> SeenVersions:
 
 
 def pairs_of(context: bytes) -> Pairs | None:
-    """Return the highest counter of each actor in a context, or None if its format is unknown."""
+    """Return a causal context as a version vector (the highest counter of each writing node), or
+    None if its format is unknown.
+    """
     body = len(context) - CONTEXT_HEAD_BYTES - MAC_BYTES
     if body < 0 or body % _PAIR.size or context[0] != CONTEXT_FORMAT:
         return None
@@ -81,8 +86,8 @@ def pairs_of(context: bytes) -> Pairs | None:
 
 
 def seen_in(context: bytes) -> tuple[Pairs, frozenset[tuple[int, int]]]:
-    """Return a context's version vector (the counter up to which it covers each actor) and its
-    single dots.
+    """Split a causal context into its version vector and its dots (ids of single writes outside the
+    vector).
     """
     if pairs_of(context) is None:
         return {}, frozenset()
@@ -93,7 +98,7 @@ def seen_in(context: bytes) -> tuple[Pairs, frozenset[tuple[int, int]]]:
 
 
 def lacking(context: bytes, other: bytes) -> Pairs:
-    """Return the pairs of `context` that `other` does not cover."""
+    """Return the version vector entries of `context` that the context `other` does not cover."""
     upto, dots = seen_in(context)
     other_upto, other_dots = seen_in(other)
     missing = _beyond(upto.items(), other_upto)
@@ -104,7 +109,9 @@ def lacking(context: bytes, other: bytes) -> Pairs:
 
 
 def _overreach(context: bytes, other: bytes) -> int:
-    """Return how many writes the result of `lacking` requires that are not in `context`."""
+    """Return how many unseen writes the session would require if it kept `other`, plus only the
+    version vector entries of `context` that `other` lacks.
+    """
     upto, dots = seen_in(context)
     other_upto, other_dots = seen_in(other)
     known = dots | other_dots
@@ -117,7 +124,7 @@ def _overreach(context: bytes, other: bytes) -> int:
 
 
 def pack_pairs(pairs: Iterable[tuple[int, int]]) -> bytes:
-    """Encode (actor, counter) pairs for the wire, in 16 bytes each."""
+    """Encode version vector entries (actor, counter) for the wire, in 16 bytes each."""
     return b"".join(_PAIR.pack(actor, counter) for actor, counter in pairs)
 
 
@@ -126,11 +133,13 @@ def _beyond(pairs: Iterable[tuple[int, ...]], cover: Pairs) -> Pairs:
 
 
 class Session(ForkAware):
-    """Remembers the latest context of each key, and watermarks for the contexts that no longer fit.
+    """Tracks the versions that a client has seen, to provide read-your-writes and monotonic reads.
 
-    A session is thread-safe, and a forked child continues from what the parent had seen. When the
-    watermarks exceed their bounds, the oldest pairs are dropped and counted in `forgotten`. Reads
-    of the affected keys may then return older values.
+    It keeps the latest causal context of each recently used key, and one summary (watermark) per
+    partition for older keys. When the summaries exceed their limits, their oldest entries are
+    dropped and counted in `forgotten`. Reads of the affected keys may then return older values.
+
+    A session is thread-safe, and a forked child continues from what the parent had seen.
     """
 
     def __init__(self, token: str | None = None, *, bounds: Bounds = BOUNDS) -> None:
@@ -146,7 +155,9 @@ class Session(ForkAware):
         """The generator of the session's write ids. The engine sets it at the first write."""
         self._bounds = bounds
         self._lock = threading.RLock()
-        """Reentrant, because a program may fork in a `__del__`, which can run at any point."""
+        """The lock is reentrant, because a fork takes it too, and a program may fork in a `__del__`
+        that runs while it is held.
+        """
         self._partition_bits = 0
         self._entries: OrderedDict[tuple[str, Name], _Entry] = OrderedDict()
         self._marks: dict[int, Pairs] = {}
@@ -184,7 +195,9 @@ class Session(ForkAware):
             self.is_bound = True
 
     def recall(self, keyspace: str, key: Name, partition: int) -> tuple[bytes, bytes]:
-        """Return the context and the watermark to send with an operation on a key."""
+        """Return what the session has seen of a key, to send with a request: the key's causal
+        context, and further version vector entries (the watermark).
+        """
         with self._lock:
             entry = self._entries.get((keyspace, key))
             if entry is not None:
@@ -217,7 +230,11 @@ class Session(ForkAware):
         sent: bytes,
         watermark: bytes = b"",
     ) -> None:
-        """Record the context of a response that covers `sent` and, for a read, `watermark`."""
+        """Record the causal context that a node returned for a key.
+
+        `sent` is the context that the request carried, and `watermark` the further version vector
+        entries that a read carried. The response is at least as new as both.
+        """
         self.remember_all([((keyspace, key), partition, context, sent, watermark)])
 
     def remember_all(self, answers: Iterable[Answer]) -> None:
@@ -243,13 +260,15 @@ class Session(ForkAware):
     def renounce(
         self, keyspace: str, key: Name, partition: int, *, unmet: tuple[bytes, bytes], found: bytes
     ) -> bool:
-        """Replace everything that the session has seen of a key with the context `found`.
+        """Accept data loss for a key: replace what the session has seen with the older context
+        `found`.
 
-        Does nothing if `recall` no longer returns `unmet` for the key.
+        `unmet` is the context and watermark that no replica could satisfy. If the session's state
+        for the key has changed since, this does nothing.
 
         Returns:
-            Whether a write was certainly lost. An unmet watermark does not prove that, because its
-            pairs may come from other keys.
+            Whether a write was certainly lost. An unsatisfied watermark does not prove that,
+            because it also summarizes other keys of the partition.
         """
         with self._lock:
             if self.recall(keyspace, key, partition) != unmet:
@@ -265,8 +284,8 @@ class Session(ForkAware):
     def export(self) -> str:
         """Return the session as an opaque token, for `Client(..., session=token)`.
 
-        If the token would be too long, the least recently used keys are first evicted into the
-        watermarks. That also changes this session.
+        If the token would be too long, the least recently used keys are first folded into
+        per-partition summaries. That also changes this session.
         """
         with self._lock:
             self._shorten()
@@ -276,18 +295,19 @@ class Session(ForkAware):
         return encoded(contents)
 
     def _extra_pairs(self, partition: int, context: bytes, covered: bytes) -> bytes:
-        """Return the watermark pairs that a new entry must keep because its context does not cover
-        them.
+        """Return the entries of the partition's summary vector (watermark) that `context` does not
+        cover. A newly tracked key must keep requiring them.
         """
         if partition not in self._marks or self._packed_mark(partition) == covered:
             return b""
         return pack_pairs(_beyond(self._marks[partition].items(), seen_in(context)[0]).items())
 
     def _merged(self, old: _Entry, context: bytes) -> _Entry:
-        """Merge the contexts of concurrent responses.
+        """Combine the causal contexts of two concurrent responses for one key.
 
-        The later context is kept, with the pairs that it lacks stored as extra pairs. The earlier
-        context is kept instead if that requires fewer writes that the session never saw.
+        Contexts are signed, so one is kept intact, and the version vector entries that only the
+        other has are stored next to it. The later context is kept, unless keeping the earlier one
+        makes the session require fewer writes that it never saw.
         """
         if pairs_of(context) is None or pairs_of(old.context) is None:
             return _Entry(context, old.partition, old.extra)
@@ -316,7 +336,8 @@ class Session(ForkAware):
             self.forgotten += 1
             return
         self._raise_mark(entry.partition, _PAIR.iter_unpack(entry.extra))
-        # Actor ids grow over time, so sorting makes a key's oldest actor the first to be dropped.
+        # Sort by actor id: ids grow over time, so the oldest writer's entry is dropped first if the
+        # partition's summary overflows.
         self._raise_mark(entry.partition, sorted(pairs.items()))
 
     def _shorten(self) -> None:

@@ -20,10 +20,10 @@ from typing import NamedTuple
 from kvclient._base.key_names import Entry, Name
 
 _PLAIN, _WITH_COLLECTIONS = 1, 2
-_HEAD = Struct("<B16sBII")  # format, cluster, partition bits, keys, watermarks
+_HEAD = Struct("<B16sBII")  # format, cluster id, log2 of partitions, key count, watermark count
 _LENGTHS = Struct("<HHII")  # lengths of keyspace, key, context, extra pairs
-_MARK = Struct("<II")  # partition, length
-_COLLECTION = Struct("<H")  # length
+_MARK = Struct("<II")  # a watermark's partition and its length in bytes
+_COLLECTION = Struct("<H")  # the length of a collection's name
 
 HEAD_BYTES, MARK_BYTES = _HEAD.size, _MARK.size
 

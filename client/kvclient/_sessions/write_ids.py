@@ -33,12 +33,16 @@ class WriteIds:
         self._client = random_bytes(CLIENT_BYTES)
         self._last = 0
         self._left = (b"", 0)
-        """The previous client id, and the last timestamp used with it."""
+        """The client id that was in use before the current one, and the last timestamp used with
+        it.
+        """
 
     def disown(self, write_id: bytes, stamp: int) -> bool:
-        """Return whether this object never issued `stamp` under the client id in `write_id`.
+        """Check a write timestamp that a node reports for the client id in `write_id`. Return True
+        if this generator never issued it.
 
-        In that case this process was rolled back or copied, and it switches to a new client id.
+        That means that this process was rolled back or cloned, so the generator switches to a new
+        client id.
         """
         if write_id.startswith(self._client):
             if stamp <= self._last:
@@ -54,8 +58,8 @@ class WriteIds:
     def draw(self, stamp: int) -> bytes:
         """Return a unique id for the write with this timestamp.
 
-        The id is greater than all earlier ones. If the clock was set back, it has a new client id
-        instead.
+        Ids increase with the timestamp. If the clock was set back, the generator switches to a new
+        client id to keep them unique.
         """
         if stamp <= self._last:
             self._rename()

@@ -34,8 +34,8 @@ _LOST = (
     Code.CANCELLED,
     Code.PERMISSION_DENIED,  # the node belongs to another cluster
 )
-"""Codes for a lost node or connection. They do not imply that the next bulk stream will be
-refused.
+"""Status codes which mean that the node or the connection was lost, rather than that the node does
+not accept a second stream for large values.
 """
 
 
@@ -98,9 +98,9 @@ class BulkStream:
                 code = error.status.code
                 self._is_refused = not self._has_received and code not in _LOST
                 if code is Code.PERMISSION_DENIED:
-                    # The node belongs to another cluster. The main stream gets the same status, and
-                    # then knows that nothing was applied. Ending it from here would make its writes
-                    # uncertain.
+                    # The node belongs to another cluster. Let the main stream find that out by
+                    # itself, because it then knows that none of its writes was applied. Ending the
+                    # main stream from here would make their outcome uncertain.
                     self._on_end = lambda _: None
             # The main stream ends too, and reports the failure to the affected operations.
             log.debug("bulk_ended", extra={"node": self._connection.node, "why": str(error)})

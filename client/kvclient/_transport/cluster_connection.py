@@ -39,24 +39,26 @@ from kvproto.tls import TLS
 
 REDISCOVER_S = 0.5
 HINTS_S = 1.0
-"""The timeout for asking a node whether it holds hints."""
+"""The timeout, in seconds, for asking a node whether it holds hints."""
 HINTS_PAUSE_S = 0.05
-"""The minimum interval between polls for hints. Thousands of reads may be refused for other
-reasons.
+"""The minimum interval, in seconds, between checks for pending hints. Failed session reads trigger
+these checks, and thousands of reads can fail at once.
 """
 LOSSES_S = 60.0
-"""The minimum interval between warnings about lost writes, which usually affect many keys at
-once.
+"""The minimum interval, in seconds, between warnings about lost writes, which usually affect many
+keys at once.
 """
 LEAST_S = 0.001
-"""No request is sent with less time than this left."""
+"""A request is not sent if fewer seconds than this remain until its deadline."""
 
 log = logging.getLogger("kvclient")
 T = TypeVar("T")
 
 
 class ClusterConnection:
-    """Runs the engine, its streams and its timer in the current event loop."""
+    """One client's connection to a cluster. It runs the request engine, the node streams and the
+    timer in the current event loop.
+    """
 
     def __init__(
         self,
@@ -77,8 +79,8 @@ class ClusterConnection:
         self._rediscovery: asyncio.TimerHandle | None = None
         self._asks_for_hints_at = self._next_loss_warning_at = 0.0
         self._search: asyncio.Task[None] | None = None
-        """The running search for members that did not respond at their known address. Callers share
-        it.
+        """The running task that looks up the current addresses of unresponsive members. Concurrent
+        callers share it.
         """
         self.is_closed = False
         self.engine = Engine(
@@ -103,7 +105,7 @@ class ClusterConnection:
 
     @property
     def epoch(self) -> int:
-        """The topology's epoch; 0 while there is none."""
+        """The version number (epoch) of the client's topology; 0 while there is none."""
         topology = self.engine.router.topology
         return topology.epoch if topology else 0
 
@@ -127,7 +129,8 @@ class ClusterConnection:
         topology, status, address = await self._first(
             self.seeds, self.asker.seat, timeout_s, is_patient=True
         )
-        if not status.hlc:  # the seed considers its own clock wrong
+        # The seed does not trust its own clock, so get the time from another node.
+        if not status.hlc:
             others = [each.address for each in topology.members if each.address != address]
             left_s = deadline - self._loop.time()
             status = await self._first(others, self._ask_time, left_s, is_patient=True)
@@ -253,8 +256,8 @@ class ClusterConnection:
             self._rediscovery = self._loop.call_later(REDISCOVER_S, self._rediscover_if_lost)
 
     def _rediscover_if_lost(self) -> None:
-        """Search for the members if operations are pending and all nodes are down: they may have
-        moved.
+        """Look up the members' addresses again if operations are pending and all nodes seem down,
+        since the nodes may have moved.
         """
         self._rediscovery = None
         if not self.engine.pending or self.is_closed:
@@ -265,7 +268,7 @@ class ClusterConnection:
             self._plan_rediscovery()
 
     async def _rediscover(self) -> None:
-        # on failure, the operations run into their own deadlines
+        # A failed lookup is not reported: the pending operations simply time out.
         await self._find_members(REDISCOVER_S * 4)
         if not self.is_closed and self._rediscovery is None:
             self._plan_rediscovery()
@@ -362,8 +365,7 @@ class ClusterConnection:
         self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
 
     async def conflicts(self, keyspace: str, state: str, timeout_s: float) -> list[Conflict]:
-        """Return the conflicts of all nodes that respond: first the open ones, then the settled
-        ones.
+        """Return the conflicts of all nodes that respond, with unresolved conflicts first.
 
         Raises:
             Unavailable: No node responded.
@@ -394,7 +396,7 @@ class ClusterConnection:
 
     async def close(self) -> None:
         """Stop, and wait until all streams and tasks have ended. Idempotent."""
-        self.stop()  # before the first await, because the caller may be cancelled there
+        self.stop()  # Stop before the first await, at which the caller may be cancelled.
         await asyncio.gather(*self._tasks, return_exceptions=True)
         closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
         await asyncio.gather(*closing, return_exceptions=True)

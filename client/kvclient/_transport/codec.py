@@ -1,10 +1,11 @@
-"""Encodes operations as pipeline frames, and decodes the responses (see kv.proto).
+"""Encodes operations as messages (frames) of the Pipeline stream, and decodes the responses.
 
-On the hot path, no protobuf object leaves this module. Encoding and decoding together cost about 2
-us per operation, because whole columns are passed to protobuf.
+A frame is columnar: each repeated field holds one attribute of all its operations (see kv.proto).
+Passing whole columns to protobuf keeps encoding and decoding at about 2 us per operation. On the
+hot path, no protobuf object leaves this module.
 
 Invariants:
-- A column is empty if all its entries are the default. Otherwise it is as long as `id`.
+- A column is empty if all its entries are the default. Otherwise it is as long as the `id` column.
 - A response to an operation that is no longer awaited changes nothing.
 """
 
@@ -161,7 +162,8 @@ def _puts(
         context=_sparse([o.context for o in operations]),
         write_id=[o.write_id for o in operations],
         timestamp=[o.timestamp for o in operations],
-        # The node applies the default TTL: the one in the client's topology may be out of date.
+        # Send an expiry only for an explicit TTL. The node applies the keyspace's default TTL
+        # itself, because the client's copy of that setting may be out of date.
         expires_ms=_sparse([o.expires_ms if o.ttl_ms else 0 for o in operations]),
         generation=_sparse([o.generation for o in operations]),
         w=_sparse([o.quorum for o in operations]),
@@ -172,10 +174,10 @@ def _puts(
 
 
 def _names(operations: list[Operation]) -> tuple[Sequence[Any], Sequence[bytes], list[int]]:
-    """Return the key, collection and flags columns."""
+    """Return the keys, collection names and flags of the operations, as three parallel lists."""
     names, flags = [o.key for o in operations], [o.flags for o in operations]
     if Entry not in set(map(type, names)):
-        return names, (), flags  # the common case
+        return names, (), flags  # The common case: no key is in a collection.
     entries = [name if isinstance(name, Entry) else Entry(b"", name) for name in names]
     flags = [
         flag | IN_COLLECTION if entry.collection else flag
@@ -198,7 +200,7 @@ def _time_left(operations: list[Operation], now: float) -> list[int]:
     deadline.
     """
     deadlines = [o.deadline for o in operations]
-    # a batch has one deadline
+    # Compute each distinct deadline only once, since a batch shares one.
     left_ms = {each: time_left_ms(each - now) for each in set(deadlines)}
     return [left_ms[each] for each in deadlines]
 
@@ -251,7 +253,7 @@ def _attach(details: Iterable[pb.Detail], answered: list[Operation]) -> None:
 def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[Operation]:
     """Store put results in their operations, remove those from `unanswered`, and return them.
 
-    `newer` stays 0 unless an owner holds a newer version.
+    An operation's `newer` field stays 0 unless a replica holds a version newer than the put.
     """
     ids = list(results.id)
     columns = (
@@ -281,7 +283,7 @@ def _column(repeated: Sequence[T], default: T, length: int) -> Iterable[T]:
 
 
 def acked_numbers(acked: bytes) -> tuple[int, ...]:
-    """Return the node numbers in an acknowledgement."""
+    """Decode the numeric ids of the nodes that acknowledged a write."""
     return tuple(number for (number,) in _NODE.iter_unpack(acked))
 
 
@@ -335,8 +337,8 @@ def record_of(operation: Operation) -> Record | None:
 
 
 def live_values(operation: Operation) -> tuple[bytes, ...]:
-    """Return the sibling values that the caller must merge, newest first; empty unless they
-    differ.
+    """Return the conflicting values that the caller must merge, newest first. The result is empty
+    if there are fewer than two distinct values.
     """
     is_merged = _confidence(operation.confidence) is not Confidence.SIBLINGS
     if is_merged or operation.detail is None or operation.value is None:
@@ -360,7 +362,7 @@ def _confidence(number: int) -> Confidence:
 
 
 def sibling_of(sibling: pb.Sibling) -> Sibling:
-    """Convert a `Sibling` message to a `Sibling`."""
+    """Convert a protobuf `Sibling` to the client's `Sibling`."""
     return Sibling(
         f"{sibling.actor:016x}:{sibling.counter}",
         None if sibling.tombstone or sibling.left_out else sibling.value,
@@ -372,17 +374,17 @@ def sibling_of(sibling: pb.Sibling) -> Sibling:
 
 
 def votes_of(votes: Iterable[pb.Vote], siblings: Sequence[Sibling]) -> dict[str, str]:
-    """Return the dot that each owner voted for."""
+    """Return, for each replica, the id (dot) of the sibling that it voted for by accepting it."""
     return newest_votes(
         (vote.node, siblings[vote.sibling]) for vote in votes if vote.sibling < len(siblings)
     )
 
 
 def newest_votes(votes: Iterable[tuple[str, Sibling]]) -> dict[str, str]:
-    """Return the dot of the newest version that each owner voted for.
+    """Return, for each replica, the id (dot) of the newest version that it accepted (voted for).
 
-    An owner that accepted several versions in turn has voted for each, but counts once: for the
-    newest by timestamp, then by dot. Nodes use the same rule.
+    A replica that accepted several versions has voted for each, but only its newest vote counts, by
+    timestamp and then by id. Nodes use the same rule.
     """
     counted: dict[str, Sibling] = {}
     for node, sibling in votes:

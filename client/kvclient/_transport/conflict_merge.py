@@ -1,16 +1,17 @@
 """Merges the conflict lists of several nodes into one list.
 
-    open      one entry per key, with its versions by dot and the votes from all nodes
-    settled   one entry per key, time and winner, with the losing versions by dot
+An unresolved ("open") conflict gets one entry per key, with the versions and votes from all nodes.
+A resolved ("settled") conflict gets one entry per key, time and winner, with the losing versions.
+Versions are identified by their unique id (dot), and a replica votes for a version by accepting it.
 
 Each node marks the leading version according to the votes that it knows. If nodes mark different
 versions, the combined votes decide.
 
 Invariants:
 - The order of nodes and pages does not affect the result.
-- An owner's vote counts for the newest version that it voted for.
+- A replica's vote counts for the newest version that it voted for.
 - A losing version is listed once, with the earliest time at which it was logged. It is not listed
-  as lost while another node still lists it as open.
+  as lost while another node still lists it as unresolved.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ _Name = tuple[str, bytes, bytes]
 
 
 def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
-    """Merge the nodes' pages: open conflicts by key, then settled conflicts by key and time."""
+    """Merge the nodes' conflict lists: unresolved conflicts sorted by key, then resolved ones by
+    key and time.
+    """
     opened: dict[_Name, Conflict] = {}
     lost: dict[tuple[_Name, str], Conflict] = {}
     for conflict in map(conflict_of, chain.from_iterable(pages)):
@@ -56,7 +59,7 @@ def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
 
 
 def conflict_of(conflict: pb.Conflict) -> Conflict:
-    """Convert a `Conflict` message to a `Conflict`."""
+    """Convert a protobuf `Conflict` to the client's `Conflict`."""
     siblings = tuple(map(sibling_of, conflict.siblings))
     return Conflict(
         conflict.keyspace,
@@ -72,7 +75,9 @@ def conflict_of(conflict: pb.Conflict) -> Conflict:
 
 
 def message_of(conflict: Conflict, keyspace: str) -> pb.Conflict:
-    """Convert a settled conflict to a message that restores it into `keyspace`."""
+    """Convert a resolved conflict to the protobuf message that restores it into `keyspace`'s
+    conflict log.
+    """
     message = pb.Conflict(
         keyspace=keyspace,
         key=conflict.key,

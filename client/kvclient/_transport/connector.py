@@ -77,7 +77,9 @@ class Connector:
         self._usual_s = usual_s
         self._attempt: asyncio.Task[None] | None = None
         self._beginning = threading.Lock()
-        """Guards the first attempt, which event loops in several threads may try to start."""
+        """Guards the start of a connection attempt, which event loops in several threads may race
+        for.
+        """
         self._ends_at = 0.0
         self._waiting = 0
         self.is_closed = False
@@ -149,7 +151,9 @@ class Connector:
             raise RuntimeError(OTHER_LOOP)
 
     def _in_flight(self, deadline: float) -> tuple[asyncio.Task[None], float]:
-        """Return the running attempt, starting one if necessary, and its deadline."""
+        """Return the running connection attempt and its deadline. Start an attempt if there is
+        none.
+        """
         loop = asyncio.get_running_loop()
         with self._beginning:
             self._require_own(loop)

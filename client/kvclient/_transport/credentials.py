@@ -31,7 +31,8 @@ def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | No
             chosen.context()
         except (OSError, ValueError) as error:
             raise InvalidRequest(str(error)) from error
-        if chosen.user is not None:  # A client that changes its password updates only its own copy.
+        # Copy the credentials, so that a password change affects only this client.
+        if chosen.user is not None:
             return copy.copy(chosen)
     return chosen
 

@@ -38,8 +38,8 @@ INSIDE = (
 
 
 GRACE_S = 10.0
-"""The thread finishes each call by its deadline. A caller waits this much longer before it reports
-the thread as stuck.
+"""Seconds beyond a call's deadline that the caller waits before it reports the background thread as
+stuck. The thread normally finishes every call by its deadline.
 """
 
 
@@ -71,8 +71,8 @@ class _Process(ForkAware):
     def __init__(self) -> None:
         self.thread: LoopThread | None = None
         self.lock = threading.RLock()
-        """Reentrant, because a `__del__` that creates or closes a client can interrupt its
-        holder.
+        """The lock is reentrant, because a `__del__` that creates or closes a client can run while
+        the same thread holds it.
         """
 
     def renew(self) -> None:
@@ -96,9 +96,11 @@ class LoopThread:
         self.loop = asyncio.new_event_loop()
         self._submitted: deque[Callable[[], object]] = deque()
         self._drained = 0
-        """The number of times that the loop has started to drain the submissions."""
+        """The number of times that the loop has started to run the queue of submitted actions."""
         self._due = 0
-        """A drain is already scheduled while `_drained` is below this number."""
+        """The value that `_drained` will have once the scheduled run of the queue starts. While
+        `_drained` is lower, the loop need not be woken again.
+        """
         self._has_ended = False
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
         self._thread.start()
@@ -188,7 +190,9 @@ class LoopThread:
             self._thread.join()
 
     def require_other(self) -> None:
-        """Raise RuntimeError if the loop thread could not run while the caller waits for it."""
+        """Raise RuntimeError if waiting for the loop thread would hang, because the caller is that
+        thread or the interpreter is exiting.
+        """
         if self._is_current():
             raise RuntimeError(INSIDE)
         if sys.is_finalizing():
@@ -202,7 +206,8 @@ class LoopThread:
         try:
             self.loop.run_forever()
         finally:
-            # set first: later submissions are refused, and earlier ones still run
+            # Set the flag first, so that new submissions are refused while those already queued
+            # still run.
             self._has_ended = True
             self.loop.call_soon(self._drain)
             self.loop.run_until_complete(self._end_tasks())
@@ -223,7 +228,8 @@ class LoopThread:
             raise RuntimeError(CLOSED)
 
     def _drain(self) -> None:
-        # Count first: an action appended from now on is either run below or schedules a new drain.
+        # Increment the counter first, so that an action submitted from now on either runs below or
+        # schedules another run of this method.
         self._drained += 1
         submitted = self._submitted
         left = len(submitted)

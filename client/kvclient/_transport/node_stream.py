@@ -84,8 +84,8 @@ class NodeStream:
         self._asked_at = 0.0
         self._bulk: BulkStream | None = None
         self._pair = b""
-        """The id by which the node links this stream to its bulk stream. Each connection gets a new
-        one.
+        """The random id by which the node pairs this stream with the client's second stream for
+        large values. Each connection gets a new id.
         """
         self._has_received = False
         self._has_connected = False
@@ -93,7 +93,9 @@ class NodeStream:
         self.is_foreign = False
         """Whether the last node that responded at this address belongs to another cluster."""
         self._is_rejected = False
-        """Whether the node refused the last login. It gets no operation until it accepts one."""
+        """Whether the node rejected the last login. No operations are sent to it until a login
+        succeeds.
+        """
         self._closing = asyncio.Event()
         self.is_settled = asyncio.Event()
         """Set once the first connection attempt has succeeded or failed."""
@@ -165,7 +167,9 @@ class NodeStream:
             self._stream = stream = await self._open()
             self._progress = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
             self._pair = os.urandom(16)
-            if not (self.is_foreign or self._is_rejected):  # Otherwise wait for its first frame.
+            # A node that rejected the client last time is marked ready only once it sends a
+            # message.
+            if not (self.is_foreign or self._is_rejected):
                 self._engine.on_connected(self.connection, self._loop.time())
             self.is_settled.set()
             self._on_wake()
@@ -175,7 +179,8 @@ class NodeStream:
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
                 self._is_rejected = not self._has_received
-                # Deferred until this connection is marked down and its operations are rerouted.
+                # Report the rejection later, after this connection has been marked down and its
+                # operations rerouted.
                 self._loop.call_soon(self._owner.rejection.refused, str(ended))
             is_refused = ended.status.code is Code.PERMISSION_DENIED
             if is_denial(ended.status):
@@ -204,7 +209,7 @@ class NodeStream:
             tls=self._owner.tls,
         )
 
-    # ---- frames ----
+    # ---- sending and receiving messages ----
 
     async def _serve(self, stream: ClientEnd) -> str:
         assert self._progress is not None
@@ -318,8 +323,8 @@ class NodeStream:
     # ---- large values ----
 
     def _on_wake_bulk(self) -> None:
-        """Wake the bulk stream for a large request or response. Open it if the main stream is
-        open.
+        """Wake the stream for large values, opening it first if necessary. It is opened only while
+        the main stream is open.
         """
         if self._bulk is not None:
             self._bulk.wake()
@@ -388,7 +393,8 @@ class NodeStream:
         except StreamEnded:
             return False
         except TimeoutError:
-            return stream.heard_at > heard_at  # on a slow link, the reply to an earlier ping
+            # On a slow link, a late reply to an earlier ping also counts.
+            return stream.heard_at > heard_at
         return True
 
     async def _reset(self) -> None:

@@ -17,13 +17,15 @@ from kvproto.tls import TLS
 
 _PATH = "/kvnode.v1.KV/Lists"
 _QUIET_S = 2.0
-"""After this long without data the node is pinged. The stream is closed after half as long
-again.
+"""Seconds without incoming data after which the node is pinged. If it stays silent for another half
+of this time, the stream is closed.
 """
 
 
 class PageStreams:
-    """The page streams of one client. Use it only in the client's event loop."""
+    """One client's streams for fetching scan pages, one per node. Use it only in the client's event
+    loop.
+    """
 
     def __init__(self, tls: TLS | None = None) -> None:
         self._tls = tls
@@ -56,7 +58,7 @@ class PageStreams:
 
 
 class _PageStream:
-    """The page stream to one node."""
+    """The stream over which scan pages are fetched from one node."""
 
     def __init__(self, address: str, tls: TLS | None) -> None:
         self._tls = tls

@@ -38,11 +38,11 @@ class TransferProgress:
         self._stream = stream
         self._large_bytes = large_bytes
         self._left = 0
-        """The bytes up to the end of the last large message that were unaccepted at the last
-        poll.
+        """At the last poll, how many bytes the peer had yet to accept before the last large message
+        was fully sent.
         """
         self._behind = 0
-        """The bytes written after the last large message."""
+        """The number of bytes written to the stream since the last large message."""
         self._taken_at = 0.0
 
     async def write(self, message: bytes) -> None:

@@ -40,14 +40,16 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 SILENT_S = 1.0
-"""If a node has not responded for this long, the next node is tried too. Consensus normally takes
-milliseconds.
+"""Seconds without a response after which a topology change is also sent to the next node. Consensus
+normally takes milliseconds.
 """
 PAUSES_S = 0.1, 1.0
-"""The first and the maximum backoff for retrying a node that has no majority."""
+"""The initial and the maximum backoff, in seconds, for retrying a node that cannot reach a
+majority.
+"""
 LAST_S = 0.1
-"""With less time than this left, a change that was certainly not applied is not retried. A retry
-could only make its outcome uncertain.
+"""If fewer seconds than this remain, a change that was certainly not applied is not retried. A
+retry that timed out would only make the outcome uncertain.
 """
 _ID_BYTES = 16
 
@@ -65,8 +67,8 @@ _NOWHERE = {
     Code.UNAUTHENTICATED,
     Code.UNIMPLEMENTED,
 }
-"""Codes which mean that the node did not start the change, or did not get far enough for another
-node to complete it.
+"""Status codes which guarantee that this attempt will never apply the change: the node did not
+start it, or did not get far enough for another node to complete it.
 """
 OLD = "this node's version does not support topology changes: upgrade it first"
 _TOO_LATE = Status(Code.UNAVAILABLE, "not tried: too little time was left")
@@ -160,7 +162,7 @@ class _Asked:
         """
         if left_s < LAST_S and self._refusals and not self._may_be_made:
             raise StreamEnded(*self._refusals.get(address, _TOO_LATE))
-        # so that the node's response arrives before the deadline
+        # Shorten the timeout slightly, so that the node's response arrives before the deadline.
         left_s = time_left_ms(left_s) / 1000
         self._in_flight += 1
         try:

@@ -48,7 +48,7 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
 
 
 def status_of(status: pb.Status) -> Status:
-    """Convert a `Status` message to a `Status`."""
+    """Convert a protobuf `Status` to the client's `Status`."""
     return Status(
         status.node,
         status.cluster,

@@ -28,7 +28,7 @@ T = TypeVar("T")
 Seat: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
 """A seed's topology, status and address."""
 Question: TypeAlias = Callable[[str, float], Coroutine[Any, Any, T]]
-"""Sends a request to an address, with a timeout in seconds."""
+"""A function that sends a request, given a node's address and a timeout in seconds."""
 
 _TRANSIENT = (
     Code.UNAVAILABLE,
@@ -95,9 +95,13 @@ class _Race(Generic[T]):
         self._asked: dict[asyncio.Task[T], str] = {}
         self._replies: dict[str, Reply] = {}
         self._login_failure = ""
-        """Why a node refused the login, which waiting does not change; empty if none did."""
+        """The error message of a node that rejected the credentials, which a retry cannot fix;
+        empty if no node did.
+        """
         self._denial = ""
-        """Why a node denied the request; empty if none did."""
+        """The error message of a node that denied permission for the request; empty if no node
+        did.
+        """
 
     async def winner(self) -> T:
         """Return the first response, or raise the errors listed in `first_answer`."""
@@ -154,7 +158,8 @@ class _Race(Generic[T]):
             self._login_failure = login_failure(address, str(error))
         if isinstance(error, StreamEnded) and is_denial(error.status) and not self._denial:
             self._denial = error.status.details
-            # The others get one chance each: this node may not know a right that was just granted.
+            # Still try each remaining node once, because this node may not know yet of a permission
+            # that was just granted.
             self._ends_at = min(self._ends_at, now + self._stagger_s * (len(self._fresh) + 1))
         is_transient = code in _TRANSIENT
         if self._pauses_s is not None and is_transient:
@@ -183,8 +188,8 @@ class UnaryCaller:
         """Use the credentials `tls`, or plaintext if it is None."""
         self.tls = tls
         self.cluster_id = b""
-        """The id sent with each call once it is known, so that nodes of other clusters refuse the
-        call.
+        """The cluster's id. Once known, it is sent with each call, so that a node of another
+        cluster refuses the call.
         """
 
     async def ask(

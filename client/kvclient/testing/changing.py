@@ -35,10 +35,11 @@ PASSING = "passing"
 _PASSING_KEYS = 50
 _ANSWER_S = 5.0
 _POLL_S = 0.5
-"""The interval between polls of the rebalancing status. Each poll costs a node some CPU time."""
+"""Seconds between polls of the rebalancing status. Each poll costs a node some CPU time."""
 _TEMPORARY_REFUSALS = "does not answer", "that is done"
-"""Texts of refusals that are temporary: a joining node is still starting or was killed, or
-rebalancing and a change of a keyspace's n have to wait for each other.
+"""Fragments of error messages which mean that a change should be retried later: a joining node is
+still starting or was killed, or rebalancing and a change of replication factor are blocking each
+other.
 """
 _FEWER, _USUAL = (2, 1, 2), (3, 2, 2)
 """The two settings of (n, r, w) between which the temporary keyspace alternates."""
@@ -108,7 +109,8 @@ class Changer:
         async with AsyncExitStack() as held:
             for name in sorted(change.nodes or (PASSING,)):  # sorted, to avoid a deadlock
                 await held.enter_async_context(self._locks[name])
-            # last, so that waiting for a node holds no slot
+            # Take a concurrency slot last, so that a change does not hold one while it waits for a
+            # node's lock.
             await held.enter_async_context(self._slots)
             if self._is_over.is_set():
                 return
@@ -176,7 +178,7 @@ def _is_temporary(error: KVError) -> bool:
     return any(words in str(error) for words in _TEMPORARY_REFUSALS)
 
 
-# ---- members -----------------------------------------------------------------------------------
+# ---- adding, removing and replacing nodes ----
 
 
 async def change(

@@ -43,7 +43,7 @@ from kvclient.testing.history import NEVER, History, HistoryError, Op, Place
 from kvclient.testing.slowest import slow, slowest
 
 _CLOCKS_MS = 100.0
-"""The maximum difference between the clocks of clients of the same cluster."""
+"""The largest assumed difference, in milliseconds, between the clocks of a cluster's clients."""
 
 
 class Kind(StrEnum):
@@ -54,8 +54,8 @@ class Kind(StrEnum):
     ZOMBIE = "zombie"
     """A deleted value came back."""
     STALE = "stale read"
-    """A read returned a value that its session, or in a strict keyspace any session, had seen
-    replaced.
+    """A read returned an old value after its session had seen that value overwritten. In a keyspace
+    with strict quorums, it is enough that any session had.
     """
     PHANTOM = "visible not-applied write"
     """A read returned a write that was reported as not applied."""
@@ -120,8 +120,8 @@ class Verdict:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every key was read after the final mark, so that any lost write would have been
-        found.
+        """Whether every key was read again after the cluster had converged, so that any lost write
+        would have been found.
         """
         return self.unread == 0
 
@@ -218,7 +218,9 @@ class _Seen:
 
 
 class _Key:
-    """Checks one key by replaying its events in order and tracking what each worker has seen."""
+    """Checks the history of one key by replaying its events in order and tracking the writes that
+    each worker has seen.
+    """
 
     def __init__(
         self,
@@ -239,17 +241,21 @@ class _Key:
         if len(self._by_value) < sum(op.f == "put" for op in self._writes):
             raise HistoryError(f"two writes of {ops[0].key} have the same value")
         self._deletes: list[int] = []
-        """The numbers of the deletes that have started and may have taken effect."""
+        """The indexes in `_writes` of the deletes that have started and may have taken effect."""
         self._covers = [0] * len(self._writes)
         self._sessions: dict[int, _Seen] = {}
         self._all = _Seen()
         self._acked = 0
         """The bit set of the writes acknowledged so far."""
         self._newest_acked = -1
-        """The latest start position of any write acknowledged so far."""
+        """The position in the history at which the most recently started acknowledged write
+        began.
+        """
         self._at_invoke: dict[int, tuple[_Seen, int]] = {}
         self._returned: dict[int, int] = {}
-        """For each read, the writes that its context covers."""
+        """For each read, the bit set of the writes that it returned or that those had
+        overwritten.
+        """
         self._found: list[Finding] = []
         self._events = sorted(
             [(op.invoked, False, op) for op in ops]
@@ -323,14 +329,14 @@ class _Key:
             self._learn(write, read.worker)
 
     def _covered_by(self, writes: Iterable[Op]) -> int:
-        """Return the bit set of the writes that any of `writes` covers."""
+        """Return the bit set of the writes that are causally overwritten by any of `writes`."""
         covered = 0
         for write in writes:
             covered |= self._covers[self._number[write.op]]
         return covered
 
     def _with_covered(self, writes: Sequence[Op]) -> int:
-        """Return the bit set of `writes` and of all the writes that they cover."""
+        """Return the bit set of `writes` and of all the writes that they causally overwrite."""
         there = self._covered_by(writes)
         for write in writes:
             there |= 1 << self._number[write.op]
@@ -380,8 +386,8 @@ class _Key:
             self._judge_absence_by_time(read)
 
     def _judge_absence_by_time(self, read: Op) -> None:
-        """Report an absent key as lost if an acknowledged put began well after every delete had
-        ended.
+        """Report a lost write if a read found the key absent, although an acknowledged put began
+        well after every delete had ended.
         """
         deletes = [self._writes[number] for number in self._deletes]
         for put in self._acked_after(-1, read.invoked):
@@ -394,14 +400,14 @@ class _Key:
         """Return whether some delete can explain why a read that ends now found the key absent."""
         return any(
             self._writes[number].ended >= newest_acked and not covered >> number & 1
-            for number in reversed(self._deletes)  # a match is most likely among the latest
+            for number in reversed(self._deletes)  # Recent deletes are the likeliest match.
         )
 
     def _judge_siblings(
         self, read: Op, found: Sequence[Op], known: _Seen, *, is_final: bool
     ) -> None:
-        """Check that every known put is returned, covered by a returned sibling, or possibly
-        deleted.
+        """Check that a read of all siblings lost no write: each known put must be returned,
+        overwritten by a returned sibling, or possibly deleted.
         """
         there = self._with_covered(found)
         for number in _members(known.writes & ~there):

@@ -46,7 +46,9 @@ from kvproto.tls import usual
 
 NODES_MAX = 50
 READY_S = 60.0
-"""The default timeout for a node to start. Recovering a large log takes a while."""
+"""The default timeout, in seconds, for a node to start. Replaying a large write-ahead log takes a
+while.
+"""
 _STATUS_S = 2.0
 _ENDINGS = (SIGKILL, SIGTERM)
 
@@ -138,7 +140,8 @@ class Cluster:
         self._links = Links()
         self._directory = self._given or Path(tempfile.mkdtemp(prefix="kvcluster-"))
         if self._given is None:
-            self._links.own(self._directory)  # the relay removes it if this process is killed
+            # The relay process removes the directory if this process is killed.
+            self._links.own(self._directory)
         files = make_folder(
             self._directory,
             self._ports.numbers,
@@ -185,7 +188,9 @@ class Cluster:
             self._ports.close()
 
     def _serve(self, files: Mapping[str, NodeFiles], name: str) -> list[str]:
-        """Open a node's links to its peers, and return its command line."""
+        """Set up the proxied links from a node to its peers, and return the command line that
+        starts the node.
+        """
         config = SETTINGS if name in self.ids else NEWCOMERS
         words = ["serve", "--node", name, "--config", str(self.directory / config)]
         words += ["--data", str(files[name].folder)]
@@ -316,7 +321,9 @@ class Cluster:
                 self._relay.forget(pid)
 
     def _drain_s(self) -> float:
-        """Return the `drain_ms` of the settings in seconds, or 0 if they do not set it."""
+        """Return the nodes' graceful shutdown timeout (`drain_ms`) in seconds, or 0 if the settings
+        do not set it.
+        """
         return float(tomllib.loads(self._settings).get("limits", {}).get("drain_ms", 0)) / 1_000
 
     def restart(self, *names: str) -> None:
@@ -432,13 +439,14 @@ class Cluster:
         self.cut_flows([*self._relay.cut_flows, self._flow(source, sink)])
 
     def cut_flows(self, flows: Iterable[Flow]) -> None:
-        """Cut exactly the given flows, and heal all others. Traffic on a cut flow stalls.
+        """Block exactly the given one-way links between nodes, and heal all others. Blocked traffic
+        stalls.
 
         Args:
             flows: Pairs of node ids, each as (sender, receiver).
 
         Raises:
-            KitError: A flow leads from a node to itself, or the cluster was created with
+            KitError: A pair names the same node twice, or the cluster was created with
                 `links=False`.
         """
         if not self._has_links:
@@ -468,7 +476,8 @@ class Cluster:
             raise KitError("cannot slow links: this cluster was created with links=False")
         self._flows_at(where)  # validate before storing it
         self._slowed_ms[where] = delay_ms
-        slowed = sorted(self._slowed_ms.items(), key=lambda each: each[1])  # the longest wins
+        # Sort so that the longest delay of a link is applied last.
+        slowed = sorted(self._slowed_ms.items(), key=lambda each: each[1])
         self._relay.slow({flow: ms for at, ms in slowed for flow in self._flows_at(at)})
 
     def wait_linked(self, timeout_s: float = 30.0) -> None:

@@ -24,14 +24,20 @@ from kvclient.testing.history import Recorder
 from kvclient.testing.workloads import WORKLOADS, Load, Pace, Tally, Worker, Workload
 
 READERS = 64
-"""The number of concurrent final reads."""
+"""The number of concurrent readers that read back every key at the end of a run."""
 READ_ALL_S = 120.0
-"""The time limit for the final reads. An unhealthy cluster can take seconds to refuse each one."""
+"""The time limit, in seconds, for reading back every key at the end of a run. An unhealthy cluster
+can take seconds to refuse each read.
+"""
 READER = 1_000_000
-"""The worker number that is reserved for the final reads."""
+"""The worker number under which the history records the read-back of all keys at the end of a
+run.
+"""
 _FINAL_RATE = 5_000.0
 _AGAIN_S = 0.2
-"""The pause after a failed final read, so that immediate refusals cause no busy loop."""
+"""Seconds to pause after a failed read-back of a key, so that immediate errors cause no busy
+loop.
+"""
 _FREEZE_S = 1.0
 
 

@@ -67,8 +67,8 @@ class NodeFiles:
 
     @property
     def complaints(self) -> Path:
-        """The path of the latest process's standard error. It is separate because the node rotates
-        its log.
+        """The file with the standard error of the node's latest process. It is separate from the
+        log, which the node rotates.
         """
         return self.folder.with_name(f"{self.id}.err")
 

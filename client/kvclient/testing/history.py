@@ -35,7 +35,7 @@ from kvclient.errors import KVError
 
 DEFAULT: Final = "default"
 NEVER: Final = 1 << 62
-"""The position of an event that never happened."""
+"""A position after all real events in a history, used for an event that never happened."""
 ENDS = ("ok", "not_applied", "uncertain", "fail")
 WRITES = ("put", "delete")
 TOKEN_CHARS = 64
@@ -114,7 +114,9 @@ class History:
     faults: list[Mark] = field(default_factory=list)
     """The starts and ends of faults, in order."""
     final_at: Place = NEVER
-    """The position of the final mark, from which on the cluster had converged."""
+    """The position in the history from which on all faults were over and the cluster had
+    converged.
+    """
 
 
 class Recorder:
@@ -200,7 +202,7 @@ class Recorder:
         self._write(_fault_line, mark)
 
     def final(self) -> None:
-        """Record the final mark: all faults are over, and the cluster has converged."""
+        """Record that all faults are over and the cluster has converged."""
         self.history.final_at = self._next()
         self._write(_final_line, self._now_ms())
 

@@ -46,7 +46,7 @@ class Links:
 
     @property
     def cut_flows(self) -> tuple[Flow, ...]:
-        """The flows that are currently cut."""
+        """The one-way links, as (sender, receiver), that are currently blocked."""
         return tuple(self._cut)
 
     def open(self, flow: Flow, port: int) -> str:
@@ -63,18 +63,20 @@ class Links:
         return f"127.0.0.1:{answer['port']}"
 
     def cut(self, flows: Iterable[Flow]) -> None:
-        """Stall exactly the given (sender, receiver) flows, and heal all others."""
+        """Block exactly the given one-way links (sender, receiver), and heal all others."""
         self._cut = dict.fromkeys(flows)
         self._order(do="cut", flows=list(self._cut))
 
     def slow(self, delays_ms: Mapping[Flow, float]) -> None:
-        """Delay each flow in `delays_ms` by its number of milliseconds, and remove all other
-        delays.
+        """Delay each one-way link in `delays_ms` by its number of milliseconds, and remove all
+        other delays.
         """
         self._order(do="delay", flows=[(*flow, ms) for flow, ms in delays_ms.items()])
 
     def watch(self, pid: int) -> None:
-        """Make the relay kill the process `pid` when it exits, even if `close` is never called."""
+        """Make the relay kill the process `pid` when the relay exits, even if `close` is never
+        called.
+        """
         self._order(do="watch", pid=pid)
 
     def forget(self, pid: int) -> None:
@@ -82,8 +84,8 @@ class Links:
         self._order(do="forget", pid=pid)
 
     def own(self, folder: Path | None) -> None:
-        """Make the relay remove `folder` when it exits. This replaces any earlier one; None clears
-        it.
+        """Make the relay delete `folder` when the relay exits. This replaces any folder set
+        earlier, and None means no folder.
         """
         self._order(do="own", folder=None if folder is None else str(folder.absolute()))
 

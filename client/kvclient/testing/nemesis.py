@@ -62,13 +62,13 @@ class Sufferer(Protocol):
         """Kill nodes and remove their data."""
 
     def cut_flows(self, flows: Sequence[Flow]) -> None:
-        """Cut exactly the given flows, and heal all others."""
+        """Block exactly the given one-way links between nodes, and heal all others."""
 
     def slow(self, where: str, delay_ms: float) -> None:
         """Delay the traffic to and from a node."""
 
     def slow_disk(self, name: str, delay_ms: float) -> None:
-        """Delay a node's syncs."""
+        """Delay every sync of a node's write-ahead log."""
 
     def skew(self, name: str, offset_ms: float) -> None:
         """Offset a node's clock."""
@@ -116,7 +116,7 @@ class Nemesis:
         try:
             for at_s, is_end, fault in self._moments():
                 if is_end and fault not in self._active:
-                    continue  # it was skipped, which has been reported
+                    continue  # The fault was never injected, and that has already been reported.
                 await asyncio.sleep(max(0.0, origin + at_s - loop.time()))
                 origin = max(origin, loop.time() - at_s)
                 await self._do(self.end if is_end else self.begin, fault)
@@ -186,7 +186,9 @@ class Nemesis:
             raise errors[0]
 
     def _show(self, fault: Fault, amount_ms: float) -> None:
-        """Apply the current setting for a network, disk or clock fault."""
+        """Set a delay or clock offset to `amount_ms`, or block the links that the active network
+        faults require.
+        """
         match fault.kind:
             case "slow":
                 self._cluster.slow(fault.nodes[0], amount_ms)
@@ -223,10 +225,10 @@ def is_like(one: Fault, other: Fault) -> bool:
 
 
 def flows_of(fault: Fault, ids: Sequence[str], newcomers: Sequence[str] = ()) -> list[Flow]:
-    """Return the flows that a fault cuts.
+    """Return the one-way links (sender, receiver) that a fault blocks.
 
     Args:
-        fault: Any fault. Only network faults cut flows.
+        fault: Any fault. Only network faults block links.
         ids: The ids of the initial nodes.
         newcomers: The ids of the spare nodes. A partition of the whole cluster does not affect
             them.

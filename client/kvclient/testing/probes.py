@@ -26,14 +26,18 @@ def _linux() -> str | None:
 
 
 def _strace() -> str | None:
-    """Run strace, because tracing may be forbidden even if it is installed."""
+    """Return why strace is unusable, or None. It is really run, because tracing may be forbidden
+    even if it is installed.
+    """
     if shutil.which("strace") is None:
         return "needs strace: apt-get install strace"
     return _tried(["strace", "-f", "-o", os.devnull, "true"], "needs permission to trace processes")
 
 
 def _tmpfs() -> str | None:
-    """Mount a tmpfs, because even root may be forbidden to, as in a container."""
+    """Return why a tmpfs cannot be mounted, or None. It is really tried, because even root may not
+    be allowed to, as in a container.
+    """
     if _linux() or _root():
         return "needs root on Linux, to mount a tmpfs"
     with tempfile.TemporaryDirectory() as folder:

@@ -29,7 +29,7 @@ from kvclient.testing.ports import HTTP_PORT_OFFSET
 from kvproto.tls import TLS
 
 END_S = 20.0
-"""How long a node may take to drain, sync and exit."""
+"""Seconds that a node may take to finish its requests, sync and exit."""
 _PAUSE_S = 5.0
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
 _ANSWER_S = 1.0
@@ -145,7 +145,7 @@ class NodeProcess:
             self._child = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # the same text is in its log
+                stdout=subprocess.DEVNULL,  # The node writes the same text to its log file.
                 stderr=complaints,
                 start_new_session=True,  # so that Ctrl-C reaches only this process
                 env=self._environment,
@@ -282,12 +282,14 @@ class NodeProcess:
         assert self._child is not None
         died = KitError(f"{self.files.id} died while being paused")
         try:
-            # waitid could wait for stops only, but macOS has it only since Python 3.13.
+            # Use waitpid, which also reaps an exited child. waitid could avoid that, but macOS has
+            # it only since Python 3.13.
             pid, status = os.waitpid(self._child.pid, os.WUNTRACED | os.WNOHANG)
         except ChildProcessError as error:
             raise died from error
         if pid and not os.WIFSTOPPED(status):
-            self._child.returncode = os.waitstatus_to_exitcode(status)  # it is reported only once
+            # Save the exit status, because waitpid reports it only once.
+            self._child.returncode = os.waitstatus_to_exitcode(status)
             raise died
         return pid != 0
 

@@ -34,11 +34,15 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 CHUNK_BYTES = 256 * 1024
-"""The size of one read."""
+"""The maximum number of bytes read from a socket at a time."""
 FLOW_BYTES = 1024 * 1024
-"""The buffer limit of a flow without a delay. It can be exceeded by one chunk."""
+"""The most bytes that the relay buffers for one direction of an undelayed connection. One read can
+exceed it.
+"""
 DELAYED_BYTES = 8 * 1024 * 1024
-"""The buffer limit of a delayed flow, and so the most that it carries per delay period."""
+"""The most bytes that the relay buffers for one direction of a delayed connection. This also limits
+the bytes carried per delay period.
+"""
 CONNECTIONS = 64
 """The maximum connections per link. A further connection evicts the oldest."""
 _RESET = struct.pack("ii", 1, 0)
@@ -47,7 +51,7 @@ _POLL_S = 0.01
 _WAITING = (errno.EAGAIN, errno.EWOULDBLOCK, errno.EINPROGRESS)
 
 FlowName: TypeAlias = tuple[str, str]
-"""The ids of a flow's sender and receiver."""
+"""One direction of traffic between two nodes, as the ids of the sender and the receiver."""
 
 
 class Flow:
@@ -82,9 +86,13 @@ class Connection:
         self.back = Flow(self, (y, x), there, here)
         self.is_open = False
         self.is_touched = False
-        """Whether a cut has affected the connection, so that healing must reset it."""
+        """Whether a simulated network cut has affected the connection, which must then be reset
+        when the cut heals.
+        """
         self.is_frozen = False
-        """Whether one end has closed during a cut, which must be hidden from the other end."""
+        """Whether one end closed while the link was cut. The other end must not notice until the
+        cut heals.
+        """
 
 
 class Link:
@@ -125,7 +133,9 @@ class Relay:
         return port
 
     def cut(self, flows: Iterable[FlowName]) -> None:
-        """Stall exactly the given flows, and reset the connections that this heals."""
+        """Block exactly the given one-way links, and reset the connections that are no longer
+        blocked.
+        """
         before, self._cut = self._cut, frozenset(flows)
         healed = before - self._cut
         for connection in self._connections():
@@ -138,8 +148,8 @@ class Relay:
                 self._rearm(connection)
 
     def delay(self, delays_ms: dict[FlowName, float]) -> None:
-        """Delay each flow in `delays_ms` by its number of milliseconds, and remove all other
-        delays.
+        """Delay each one-way link in `delays_ms` by its number of milliseconds, and remove all
+        other delays.
         """
         self._delays_s = {name: ms / 1_000 for name, ms in delays_ms.items() if ms > 0}
 
@@ -201,7 +211,8 @@ class Relay:
         self._flows[here] = connection.forth, connection.back
         self._flows[there] = connection.back, connection.forth
         if self._is_cut(connection):
-            connection.is_touched = True  # the TCP handshake would not get through
+            # The link is cut, so a real TCP handshake would not get through.
+            connection.is_touched = True
             return
         if there.connect_ex(link.target) not in (0, *_WAITING):
             self._fail(connection)
@@ -214,7 +225,7 @@ class Relay:
     def _on_socket(self, one: Any, mask: int) -> None:
         feeds, drains = self._flows.get(one, (None, None))
         if feeds is None or drains is None:
-            return  # reset by an earlier event of this turn
+            return  # An earlier event in this loop iteration has reset the connection.
         connection = feeds.connection
         if not connection.is_open:
             self._on_connected(connection)
@@ -234,8 +245,8 @@ class Relay:
             self._rearm(connection)
 
     def _fail(self, connection: Connection) -> None:
-        """Reset a connection that has lost one end, or freeze it if a cut hides that from the
-        other.
+        """Handle the loss of one end of a connection: reset it, or leave it hanging if the link is
+        cut, so that the other end does not notice.
         """
         if self._is_cut(connection):
             connection.is_frozen = True
@@ -254,7 +265,7 @@ class Relay:
             flow.held.clear()
             flow.held_bytes = 0
 
-    # ---- bytes -----------------------------------------------------------------------------------
+    # ---- forwarding and buffering data ----
 
     def _feed(self, flow: Flow) -> None:
         """Read from a flow's source, and forward or buffer the data."""
@@ -452,7 +463,8 @@ def _execute(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any
 
 def main() -> None:
     """Execute commands from standard input until it ends, then clean up."""
-    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # the parent may get these too
+    # These signals may be aimed at the parent; the relay must survive them to clean up.
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     relay, watch = Relay(), Watch()
     os.set_blocking(0, False)

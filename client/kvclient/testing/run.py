@@ -148,8 +148,8 @@ async def _inject_faults(
             injecting = tasks.create_task(nemesis.run())
             tasks.create_task(changer.run())
             await driving
-            injecting.cancel()  # this undoes the active faults
-            changer.finish()  # this undoes the active changes
+            injecting.cancel()  # Cancelling the task undoes the active faults.
+            changer.finish()  # This reverts the active topology changes.
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from errors
 
@@ -158,7 +158,8 @@ def judged(history: History) -> Verdict:
     """Check a history of the standard workloads, with the rules that apply to each of their
     keyspaces.
     """
-    # A wiped node counts towards w before it has recovered the versions that a write must replace.
+    # Skip the last-write-wins check after clock skew or a disk wipe. A wiped node counts towards w
+    # before it has recovered the old versions that a write must replace.
     kinds = {mark.text.split()[0] for mark in history.faults}
     return check(
         history,

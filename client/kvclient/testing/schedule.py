@@ -39,23 +39,25 @@ PARTITIONS = tuple(shape for shape in SHAPES if shape != "isolated")
 ON_A_NODE = ("kill", "pause", "isolate", "wipe", "slow", "slow-disk", "skew")
 ON_A_LINK = ("cut",)
 CHANGES = ("add", "remove", "replace", "weigh", "keyspace")
-"""The kinds that change the topology of the running cluster."""
+"""The kinds of scheduled event that change the topology of the running cluster."""
 KINDS = (*ON_A_NODE, *ON_A_LINK, *PARTITIONS, *CHANGES)
 NEWCOMERS = 2
 """The maximum number of spare nodes that changes add to a cluster at once."""
 _LEAST_TO_REMOVE = 4
 """The smallest cluster from which a node can be removed, given three replicas per key."""
 HARMLESS = ("slow", "slow-disk", "skew")
-"""The kinds under which a node still responds, though late or with a wrong clock."""
+"""The kinds of fault under which a node still responds, though late or with a wrong clock."""
 AMOUNTS_MS: Mapping[str, tuple[float, float]] = {
     "slow": (20.0, 300.0),
     "slow-disk": (50.0, 500.0),
     "skew": (-50_000.0, 50_000.0),
 }
-"""The ranges of generated amounts. Skew stays below max_skew (60 s)."""
+"""For each kind of fault, the range of the random delay or clock offset in milliseconds. Offsets
+stay below the nodes' skew limit (60 s).
+"""
 REST_OF_A_WIPE = 2
-"""The number of intervals between a wipe and the next fault, so that the node can recover its
-data.
+"""The pause after a disk wipe, in multiples of the normal interval between faults, so that the node
+can recover its data.
 """
 FAULTS_MAX = 10_000
 _LATEST_S = 1e6
@@ -137,7 +139,8 @@ def by_chance(
     if not is_hard and for_s >= every_s:
         raise KitError(f"faults of {for_s:g} s every {every_s:g} s would overlap")
     chance = random.Random(seed)
-    wiped = chance.choice(ids)  # always the same node: two wiped replicas could lose a write
+    # Always wipe the same node, since wiping two replicas could lose a write.
+    wiped = chance.choice(ids)
     suffered = [kind for kind in kinds if kind not in CHANGES]
     stays = wiped if "wipe" in kinds else ""
     changes = _changes(seed, ids, kinds, stays, seconds=seconds, every_s=every_s, for_s=for_s)

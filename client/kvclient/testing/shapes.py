@@ -1,4 +1,4 @@
-"""Computes which flows of traffic a network partition cuts.
+"""Computes which one-way links between nodes ("flows") a network partition blocks.
 
 A partition is a list of groups: two nodes can reach each other exactly if some group contains both.
 A node in several groups is a bridge between them, and a node in none is isolated. A partition
@@ -46,13 +46,14 @@ def groups_of(shape: str, ids: Sequence[str]) -> Groups:
 
 
 def flows_between(ids: Iterable[str]) -> list[Flow]:
-    """Return both flows between every two of the nodes `ids`."""
+    """Return every (sender, receiver) pair of two different nodes in `ids`."""
     listed = list(ids)
     return [(x, y) for x in listed for y in listed if x != y]
 
 
 def flows_cut(ids: Sequence[str], groups: Groups) -> list[Flow]:
-    """Return the flows that a partition cuts: those between nodes that share no group.
+    """Return the (sender, receiver) pairs that a network partition blocks: those that share no
+    group.
 
     Args:
         ids: The ids of all nodes.

@@ -43,12 +43,14 @@ sloppy = false
 
 SHARED_KEYS = 1_000
 DELETED_KEYS = 200
-"""The number of shared keys that are sometimes deleted. A possible delete hides a lost write, so
-the other shared keys are never deleted.
+"""The number of shared keys that the workload sometimes deletes. The other shared keys are never
+deleted, because the checker cannot tell a lost write from a delete.
 """
 KEPT_KEYS = 16
 WRITES_OF_A_KEY = 2_000
-"""A worker switches to a new key after this many writes, because checking is quadratic in them."""
+"""A worker switches to a new key after this many writes, because the checker's cost is quadratic in
+the number of writes to a key.
+"""
 _TRIES = 10
 
 
@@ -75,7 +77,7 @@ class Pace:
     """A rate limiter that spaces the operations of all workers evenly."""
 
     BACKLOG_S = 0.1
-    """How long unused turns are saved up."""
+    """Seconds' worth of unused rate that the limiter saves up for a later burst."""
 
     def __init__(self, rate: float) -> None:
         """Allow `rate` operations per second."""
@@ -83,7 +85,7 @@ class Pace:
         self._next_s = 0.0
 
     async def turn(self) -> None:
-        """Wait for the next turn."""
+        """Wait until the rate limit allows the next operation."""
         now_s = asyncio.get_running_loop().time()
         self._next_s = max(self._next_s + self._gap_s, now_s - self.BACKLOG_S)
         if self._next_s > now_s:
@@ -184,7 +186,9 @@ class Worker:
 
 
 def values_of(record: Record | None, *, is_kept: bool) -> list[str]:
-    """Return the values in `record`: all live siblings if `is_kept`, otherwise only the winner."""
+    """Return the values in `record`: all live siblings if the keyspace keeps siblings (`is_kept`),
+    otherwise only the winner.
+    """
     if record is None:
         return []
     if is_kept and record.siblings:
@@ -203,7 +207,9 @@ async def _step_set(worker: Worker) -> None:
 
 
 def _own_key(worker: Worker, letter: str, place: int | None = None) -> str:
-    """Return the worker's current key, or the corresponding key of the worker at `place`."""
+    """Return the key that this worker currently writes, or the corresponding key of the worker with
+    index `place`.
+    """
     place = worker.place if place is None else place
     return f"{letter}{place}.{worker.count // WRITES_OF_A_KEY}"
 
