@@ -20,9 +20,12 @@ DISTRIBUTIONS: tuple[Distribution, ...] = get_args(Distribution)
 Draw: TypeAlias = Callable[[], int]
 
 THETA = 0.99
-"""YCSB's skew. The most popular of a million keys gets 7% of all operations."""
+"""The exponent of YCSB's Zipfian distribution. With it, the most popular of a million keys gets 7%
+of all operations.
+"""
 SCRAMBLED_ITEMS = 10_000_000_000
-"""The number of ranks that are drawn from before hashing them to keys.
+"""The number of popularity ranks in the scrambled Zipfian distribution. A rank is drawn, and then
+hashed to a key.
 
 Hashing keeps popular keys apart, and makes their popularity nearly independent of the number of
 keys.
@@ -35,7 +38,9 @@ _OCTETS = 8
 _PRIMES = tuple(pow(_FNV_PRIME, power, 1 << 64) for power in range(_OCTETS + 1))
 _ZETA_EXACT = 1000
 _POPULAR = 4096
-"""The hashes of ranks below this are precomputed. They cover a third of all draws."""
+"""The number of most popular Zipfian ranks whose hashes are precomputed. These ranks make up a
+third of all draws.
+"""
 
 
 def uniform(count: int, rng: Random) -> Draw:

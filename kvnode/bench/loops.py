@@ -27,12 +27,14 @@ from kvnode.bench.workload import Job, Step, Work
 
 NOT_SENT = "not sent"
 LATE_MAX_S = 10.0
-"""If the store cannot keep up with the rate, a run continues at most this long past its end."""
+"""If the store cannot keep up with the requested rate, a run continues for at most this many
+seconds past its planned end.
+"""
 _NS = 1_000_000_000
 
 
 class Run:
-    """The part of a run that one process executes."""
+    """One load generator process's share of a benchmark run."""
 
     def __init__(
         self,
@@ -79,8 +81,8 @@ class Run:
             caller.cancel()
 
     async def _call_closed(self) -> None:
-        """Run one closed-loop caller. One clock reading both ends an operation and starts the
-        next.
+        """Send requests back to back (closed loop). A single clock reading ends one operation and
+        starts the next.
         """
         began_ns = self._clock()
         while began_ns < self._end_ns:

@@ -18,7 +18,9 @@ from typing import Any, Protocol, TypeAlias
 import kvclient
 
 TIMEOUT_S = 30.0
-"""The request timeout. It is long, so that slow responses are measured rather than cut off."""
+"""The request timeout in seconds. It is long, so that slow responses are measured rather than cut
+off.
+"""
 OURS = "kvnode.bench.store:connect"
 
 

@@ -50,7 +50,9 @@ class Generator:
     loop: Loop = "uvloop"
     python: str = sys.executable
     environment: Mapping[str, str] | None = None
-    """The processes' environment. With None they inherit it and import the same packages."""
+    """The environment variables of the worker processes. With None, they inherit this process's
+    environment and import the same packages.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +66,9 @@ class RunMetrics:
     cpu_s: float
     """The CPU time of the load generator."""
     client: dict[str, int]
-    """The growth of the client's own counters, such as attempts, reroutes and frames."""
+    """How much each of the client's metrics, such as attempts and reroutes, increased during the
+    run.
+    """
     is_whole: bool = True
     """False if the run was stopped early."""
 

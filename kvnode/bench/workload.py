@@ -31,7 +31,7 @@ call. "scan" reads consecutive keys of a collection.
 """
 
 SCAN_MAX = 100
-"""The longest scan, as in YCSB. Lengths are distributed uniformly from 1 to this."""
+"""The maximum number of keys in a scan, as in YCSB. Scan lengths are uniform from 1 to this."""
 RANGE = 50
 THREAD = 1_000
 """The number of keys per collection in workload e."""
@@ -94,7 +94,9 @@ WORKLOADS: dict[str, Workload] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """A run of one workload or its load phase, or one process's share of either."""
+    """The parameters of a benchmark run or of its load phase, for all processes or for one of
+    them.
+    """
 
     workload: str
     draw: Distribution
@@ -109,7 +111,9 @@ class Job:
     is_load: bool = False
     """Whether this is the load phase, which writes every key once and has no time limit."""
     tag: str = "0"
-    """Part of the keys that this run inserts. It must be unique among the runs on a cluster."""
+    """A tag that is included in every key that this run inserts. It must be unique among the runs
+    on a cluster.
+    """
     process: int = 0
     processes: int = 1
 
@@ -177,7 +181,9 @@ class Work:
         self._rng = Random(f"{job.seed}/{job.process}/{job.processes}")
         self._pool = values(job.value_bytes, Random(job.seed))
         self._inserted = array("q")
-        """The numbers of this process's acknowledged inserts, in order of acknowledgement."""
+        """The sequence numbers of the keys that this process has inserted, in order of
+        acknowledgement.
+        """
 
     def steps(self) -> Iterator[Step]:
         """Yield operations endlessly, or one insert per key in the load phase."""
@@ -237,8 +243,8 @@ class Work:
         return (keys.scrambled if job.draw == "zipfian" else keys.zipfian)(job.keys, self._rng)
 
     def _key(self, number: int) -> bytes:
-        """Return the key for a drawn number. The `latest` distribution counts back from the
-        newest.
+        """Return the key for a randomly drawn number. With the `latest` distribution, 0 is the most
+        recently inserted key.
         """
         job = self._job
         if job.draw != "latest":

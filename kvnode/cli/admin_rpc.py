@@ -21,9 +21,11 @@ from kvproto.tls import TLS, usual
 TIMEOUT_S = 1.0
 
 TIMED_OUT = "timed out"
-"""The node may have accepted the connection, but did not respond in time."""
+"""The result of a call to a node that may have accepted the connection, but did not respond in
+time.
+"""
 REFUSED = "refused"
-"""Nothing listens at the node's address."""
+"""The result of a call to an address at which nothing listens."""
 
 
 class _Message(Protocol):
@@ -102,7 +104,9 @@ def statuses(addresses: Iterable[str], *, tls: TLS | None = None) -> dict[str, k
 
 
 def limits(addresses: Iterable[str], *, tls: TLS | None = None) -> list[Limits]:
-    """Return the limits of each node that answers. Releases before 0.3.0 report the defaults."""
+    """Return the `[limits]` settings of each node that answers. Releases before 0.3.0 report the
+    defaults.
+    """
     answers = statuses(addresses, tls=tls).values()
     return [Limits.from_overrides(one.limits) for one in answers if not isinstance(one, str)]
 

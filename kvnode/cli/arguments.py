@@ -82,7 +82,9 @@ def parse(name: str, command: Command, words: Sequence[str]) -> Arguments:
 
 
 def _refuse_unknown_flags(parser: Parser, words: Sequence[str]) -> None:
-    """Report an unknown option first, because argparse would complain about its value."""
+    """Reject an unknown option before parsing, because argparse's error would blame the option's
+    value instead.
+    """
     actions = parser._actions  # noqa: SLF001 (argparse offers no other way to list them)
     known = [flag for action in actions for flag in action.option_strings]
     known += parser.get_default(CHANGE_WORDS) or ()

@@ -37,8 +37,9 @@ _OUTCOMES = {
     "save": "no file was written",
     "wait-converged": "the cluster may not have converged yet; the nodes continue to repair it",
 }
-"""What an interrupt leaves behind at the start of a command, until the command sets another
-outcome. A command that is not listed is reported as possibly applied."""
+"""For each command, the message to print if it is interrupted before it has set a more specific
+one. An unlisted command is reported as possibly applied.
+"""
 
 
 def run(words: list[str]) -> int:
@@ -93,7 +94,8 @@ def _command(name: str) -> Command:
 def _call(command: Command, name: str, words: list[str]) -> int:
     arguments = parse(name, command, words)
     module, _, function = command.handler.partition(":")
-    with interrupts.deferred():  # Extension modules turn an interrupt into other errors.
+    # Delay Ctrl-C during the import, where C extensions would turn it into other errors.
+    with interrupts.deferred():
         handler = getattr(importlib.import_module(f"kvnode.cli.{module}"), function)
     interrupts.set_outcome(_OUTCOMES.get(name, f"`kvnode {name}` may or may not have taken effect"))
     if "certs" not in arguments:

@@ -40,7 +40,8 @@ _state = _State()
 
 
 def set_outcome(outcome: str | Callable[[], str]) -> None:
-    """Set what is reported as done and not done if the command is interrupted from now on.
+    """Set the message, printed if the command is interrupted from now on, that says what was and
+    was not done.
 
     Args:
         outcome: The text, or a function that computes it at the time of the interrupt.
@@ -54,17 +55,19 @@ def is_termination() -> bool:
 
 
 def run_in_foreground() -> None:
-    """Declare a command that owns processes and is normally ended by a signal.
+    """Mark the command as one that runs child processes and is normally ended by a signal.
 
-    It obeys SIGINT even in a script's background job, and its exit status is the same for every
-    signal.
+    Such a command obeys SIGINT even as a background job of a script, and exits with the same status
+    for every signal.
     """
     _state.is_foreground = True
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 def exit_status() -> int:
-    """Return the exit status of an interrupted command, which is the shell's for that signal."""
+    """Return the exit status of an interrupted command: 128 plus the signal's number, as in a
+    shell.
+    """
     return 128 + (signal.SIGINT if _state.is_foreground else _state.signal)
 
 
@@ -105,7 +108,8 @@ def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], obje
     before = {number: signal.getsignal(number) for number in _SIGNALS}
     blocked, hook = set(mask), sys.unraisablehook
     if before[signal.SIGINT] is signal.SIG_IGN:
-        # Blocked instead of ignored, so that there is a handler for the other signals to call.
+        # SIGINT was ignored at the start. Block it instead, so that it can have a handler, which
+        # SIGTERM and SIGHUP are forwarded to.
         blocked.add(signal.SIGINT)
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in _FORWARDED:
@@ -131,14 +135,15 @@ def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], obje
 
 
 def ignore_further() -> None:
-    """Ignore interrupts for the rest of `handled`, so that the command's last line is printed."""
+    """Ignore further interrupts until the command ends, so that its final message is printed."""
     if _is_main_thread():
         signal.signal(signal.SIGINT, lambda *_: None)
 
 
 def is_cause_of(error: BaseException | None) -> bool:
     """Return whether `error` is an interrupt, or was raised while one was being handled."""
-    # A member that is raised again out of its group has that group as its context: a cycle.
+    # Track visited exceptions, because the chain can have a cycle: an exception that is re-raised
+    # from its ExceptionGroup has that group as its context.
     pending, seen = [error], set[int]()
     while pending:
         if isinstance(each := pending.pop(), KeyboardInterrupt):
@@ -158,7 +163,9 @@ def report() -> None:
 
 
 def silence_shutdown() -> None:
-    """Discard Python's complaints at exit about the tasks that an interrupt has abandoned."""
+    """Discard the warnings that Python prints at exit about tasks that an interrupt has
+    abandoned.
+    """
     if not os.environ.get("KVNODE_DEBUG"):
         sys.stderr = open(os.devnull, "w")  # noqa: PTH123, SIM115 (open until the process exits)
 

@@ -86,7 +86,7 @@ class _OnBar:
         )
 
     def bytes_done(self, size: int) -> None:
-        """Move the bar."""
+        """Advance the bar by `size` bytes, if it measures bytes."""
         if self._is_by_size:
             self._bar.advance(self._task, size)
 

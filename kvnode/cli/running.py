@@ -1,9 +1,9 @@
-"""Runs one command and turns the way it ended into an exit status.
+"""Runs one command, and converts its result or error into an exit status.
 
-The status is 0 for done, 1 for failed or absent, 2 for wrong usage, and 128 plus the signal's
-number for interrupted. No traceback reaches the terminal unless KVNODE_DEBUG=1 asks for it, a
-reader that closes the pipe causes no message, and printing never fails because of the locale or a
-closed stream. Everything else is imported only after the signal handlers are in place.
+The status is 0 for success, 1 for a failure or a missing key, 2 for wrong usage, and 128 plus the
+signal's number after an interrupt. A traceback is printed only with KVNODE_DEBUG=1. A closed output
+pipe causes no error message, and printing never fails because of the locale or a closed stream. The
+rest of the CLI is imported only after the signal handlers are in place.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ def run_interruptibly(words: list[str], mask: set[int], *, owns_process: bool) -
             finally:
                 interrupts.ignore_further()
         except (KeyboardInterrupt, Exception, BaseExceptionGroup) as error:
-            interrupts.ignore_further()  # A second interrupt may have cut the first call short.
+            # Repeat the call, in case a second interrupt cut the first one short.
+            interrupts.ignore_further()
             if not interrupts.is_cause_of(error):
                 raise
             interrupts.report()
@@ -44,7 +45,7 @@ def run_interruptibly(words: list[str], mask: set[int], *, owns_process: bool) -
             interrupts.silence_shutdown()
     try:
         sys.stdout.flush()
-    except OSError:  # Ctrl-C has also ended the reader of the pipe.
+    except OSError:  # Ctrl-C may also have killed the process that reads the pipe.
         _abandon_stdout()
     return interrupts.exit_status()
 

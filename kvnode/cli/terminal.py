@@ -39,7 +39,9 @@ STATE_STYLES = {
 
 
 _WORD_MAX = 28
-"""Longer words, such as keys, may be wrapped. Version ids are shorter than this."""
+"""The length of the longest word that is never wrapped in a table cell. Version ids are shorter,
+but keys may be wrapped.
+"""
 _VALUE_MAX = 60
 """The number of characters shown of a value in a table."""
 _CUT_MIN = 16
@@ -79,7 +81,9 @@ def brief_value(one: Sibling) -> str:
 
 
 def brief(stored: bytes) -> str:
-    """Return the start of a stored value, or the size of a value that is stored in parts."""
+    """Return the start of a stored value for display, or only the size if it is a chunked large
+    value.
+    """
     try:
         meaning = split(stored)
     except BadManifest:
@@ -110,7 +114,7 @@ def seconds(duration_s: float) -> str:
 
 
 def instant(timestamp: int) -> str:
-    """Return the wall time of a hybrid logical clock's value, in UTC, up to the year 9999."""
+    """Format a hybrid logical clock timestamp as a UTC time, capped at the year 9999."""
     at = datetime.fromtimestamp(min((timestamp >> 16) / 1000, _LATEST_S), UTC)
     return f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03}Z"
 

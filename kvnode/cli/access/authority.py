@@ -38,9 +38,9 @@ from kvproto.tls import AUTHORITY, AUTHORITY_KEY, NODE_URI, USER_URI, node_name,
 
 KEY, NEXT_KEY = AUTHORITY_KEY, "ca.next.key"
 OWN_DAYS = 3_650
-"""The lifetime of the authority's own certificate."""
+"""The lifetime of the certificate authority's own certificate, in days."""
 _BACKDATING = timedelta(hours=1)
-"""Certificates are valid from before their creation, because clocks differ."""
+"""How long before its creation a certificate becomes valid, to allow for clock skew."""
 _LOCAL = ("localhost", "127.0.0.1", "::1")
 _BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
@@ -68,17 +68,17 @@ class Holder:
 
     @property
     def is_node(self) -> bool:
-        """Whether it is a node rather than a user."""
+        """Whether the certificate is for a node rather than a user."""
         return self.uri.startswith(NODE_URI)
 
 
 def node(name: str, hosts: Iterable[str]) -> Holder:
-    """Return a node that is reached at these hosts."""
+    """Return the certificate holder for a node that is reached at these hosts."""
     return Holder(name, NODE_URI + name, tuple(dict.fromkeys((node_name(name), *hosts))))
 
 
 def user(name: str) -> Holder:
-    """Return a user."""
+    """Return the certificate holder for a user."""
     return Holder(name, USER_URI + name)
 
 
@@ -107,7 +107,7 @@ class Authority:
         self._certs = certs
 
     def create(self, cluster: str) -> None:
-        """Write ca.crt, and ca.key unless it exists."""
+        """Create the certificate authority: write ca.crt, and generate ca.key unless it exists."""
         make_folder(self._certs)
         own = _self_signed(_key_or_new(self.key_file), f"{cluster} authority")
         write_file(self.file, _pem(own), mode=0o644)
@@ -117,7 +117,7 @@ class Authority:
         return [self.file, self._certs / f"{name}.crt", self._certs / f"{name}.key"]
 
     def signer(self, key_file: Path | None = None) -> Signer:
-        """Return the authority that a key belongs to; by default, that of ca.key."""
+        """Load a CA's private key (by default ca.key), and find its certificate in ca.crt."""
         key_file = key_file or self.key_file
         if not key_file.exists():
             raise CommandError(
@@ -139,7 +139,7 @@ class Authority:
         return Signer(key, own)
 
     def sign(self, holder: Holder, *, days: int, signer: Signer | None = None) -> None:
-        """Write a first certificate, and a key unless the holder has one."""
+        """Issue a new certificate for a node or user, and generate a private key if it has none."""
         hosts = dict.fromkeys((*holder.hosts, *_LOCAL)) if holder.is_node else ()
         names = [x509.UniformResourceIdentifier(holder.uri), *map(general_name, hosts)]
         extensions: list[tuple[x509.ExtensionType, bool]] = [
@@ -151,7 +151,9 @@ class Authority:
         self._write(holder, _named(holder.name), extensions, days, signer or self.signer())
 
     def renew(self, holder: Holder, old: x509.Certificate, *, days: int, signer: Signer) -> None:
-        """Write `old` again with new dates, adding the hosts of `holder` that it lacks."""
+        """Reissue the certificate `old` with new validity dates, adding any of the holder's hosts
+        that it lacks.
+        """
         extensions: list[tuple[x509.ExtensionType, bool]] = []
         for each in old.extensions:
             value = each.value
@@ -163,7 +165,8 @@ class Authority:
 
     def start_rotation(self, cluster: str) -> None:
         """Create the next authority and add it to ca.crt. This does not need ca.key."""
-        read_certificates(self.file)  # Nothing is created if ca.crt is unusable.
+        # Validate ca.crt first, so that nothing is created if it is unusable.
+        read_certificates(self.file)
         key = _key_or_new(self.next_key_file)
         if self._certificate_of(key) is None:
             # Some TLS libraries find an issuer by its name alone, so the names must differ.
@@ -172,7 +175,7 @@ class Authority:
             write_file(self.file, read_file(self.file).rstrip() + b"\n" + _pem(own), mode=0o644)
 
     def promote_next(self) -> None:
-        """Make the next authority's key the one that signs, in place of the old key."""
+        """Make the new CA the signing one, by replacing ca.key with ca.next.key."""
         write_file(self.key_file, read_file(self.next_key_file), mode=0o600)
         remove_file(self.next_key_file)
 
@@ -200,8 +203,9 @@ class Authority:
             builder = builder.add_extension(value, critical=is_critical)
         signed = _signed(builder, signer.key)
         assert is_issued_by(signed, signer.certificate)
-        # The certificate goes first. After an interruption its key is then missing, which the next
-        # run repairs. The other order would leave an old certificate with a key that does not fit.
+        # Write the certificate before the key. If the command is interrupted in between, the key is
+        # missing, which the next run repairs. The other order could leave an old certificate next
+        # to a key that does not match it.
         write_file(file, _pem(signed), mode=0o644)
         if not has_key:
             _write_key(key_file, key)
@@ -214,7 +218,7 @@ def missing_hosts(holder: Holder, certificate: x509.Certificate) -> list[x509.Ge
 
 
 def general_name(host: str) -> x509.GeneralName:
-    """Return a host name or an IP address as a certificate lists it."""
+    """Convert a host name or an IP address to an X.509 subject alternative name."""
     with suppress(ValueError):
         return x509.IPAddress(ip_address(host))
     return x509.DNSName(host if host.isascii() else host.encode("idna").decode())
@@ -269,7 +273,7 @@ def _signed(builder: x509.CertificateBuilder, key: Key) -> x509.Certificate:
 
 
 def _issuer_identifier(signer: Signer) -> x509.AuthorityKeyIdentifier:
-    try:  # Another tool may have derived the authority's identifier in another way.
+    try:  # Reuse the CA's own key identifier, which another tool may have computed differently.
         own = signer.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
     except x509.ExtensionNotFound:
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.key.public_key())

@@ -34,7 +34,7 @@ from kvnode.storage.durable import write_file
 _FILE = "cluster.toml"
 _FOLDER = "certs"
 _DAYS_LEFT = 30
-"""A certificate with fewer days left is renewed."""
+"""A certificate is renewed once it has fewer than this many days of validity left."""
 _CLUSTER = re.compile(r"^[ \t]*\[[ \t]*cluster[ \t]*\][^\n]*$", re.MULTILINE)
 _UNUSABLE = (OSError, ValueError, CommandError)
 _NEXT_STEP = {
@@ -65,7 +65,7 @@ class Issued:
 
 
 def certs(arguments: Arguments) -> int:
-    """Issue what is missing, renew what expires soon, and list every certificate."""
+    """Issue missing certificates, renew those that expire soon, and list all of them."""
     home = arguments.data or (Path() if Path(_FILE).exists() else DEFAULT_DATA)
     was_open = is_open(home)
     issued = issue(
@@ -240,7 +240,9 @@ class _Issuer:
         except CommandError:
             if is_due:
                 raise
-            return False  # A wildcard may cover the hosts. The verification decides.
+            # The certificate cannot be reissued, but a wildcard in it may already cover the new
+            # hosts. The verification that follows finds out.
+            return False
         self.authority.renew(holder, old, days=self.days, signer=signer)
         return True
 
@@ -262,7 +264,9 @@ class _Issuer:
         return signer
 
     def _require_trusted(self, holder: Holder, old: x509.Certificate) -> None:
-        """Refuse to sign again what no trusted authority has signed. An expired one is accepted."""
+        """Raise an error unless a trusted CA signed `old`, so that a rotation never re-signs an
+        untrusted certificate. Expired certificates are accepted.
+        """
         trusted = checks.read_certificates(self.authority.file)
         if not any(checks.is_issued_by(old, each) for each in trusted):
             checks.check(self.authority.files(holder.name), holder.uri)
@@ -322,7 +326,9 @@ def _finish_rotation(authority: Authority, holders: Sequence[Holder]) -> None:
 
 @contextmanager
 def _locked(home: Path) -> Iterator[None]:
-    """Keep two runs from mixing the key of one with the certificate of the other."""
+    """Lock the directory, so that concurrent `kvnode certs` commands cannot leave a key from one
+    next to a certificate from the other.
+    """
     descriptor = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with suppress(OSError):  # Some network file systems cannot lock a directory.
@@ -333,7 +339,7 @@ def _locked(home: Path) -> Iterator[None]:
 
 
 def _name_folder(file: Path) -> None:
-    """Add `certs` to cluster.toml, and leave the rest of its text as it is."""
+    """Add the `certs` setting to cluster.toml, and leave the rest of the file unchanged."""
     text, line = file.read_text("utf-8-sig"), f'certs = "{_FOLDER}"'
     if _CLUSTER.search(text):
         text = _CLUSTER.sub(lambda found: f"{found[0]}\n{line}", text, count=1)

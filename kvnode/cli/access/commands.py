@@ -39,7 +39,8 @@ def host(text: str) -> str:
         raise argparse.ArgumentTypeError(
             f"expected a host name or an IP address, without a port, got {text!r}"
         )
-    if name.lower().endswith(NODE_DOMAIN):  # With such a name, any node could pose as another.
+    # Nodes verify each other by such names, so one could pose as another.
+    if name.lower().endswith(NODE_DOMAIN):
         raise argparse.ArgumentTypeError(f"names that end in {NODE_DOMAIN} are reserved")
     return name
 

@@ -39,7 +39,7 @@ def _folder(arguments: Arguments) -> str | None:
     from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
     from kvnode.runtime.settings.config import ConfigError  # noqa: PLC0415
 
-    with suppress(ConfigError):  # The command itself reports the invalid file.
+    with suppress(ConfigError):  # The command reports an invalid cluster.toml later.
         certs: Path | None = LocalCluster(arguments.data).certs
         return str(certs or "")
     return None

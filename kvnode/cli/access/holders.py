@@ -1,8 +1,9 @@
-"""Finds the nodes and users that `kvnode certs` is responsible for.
+"""Finds the nodes and users ("holders") whose certificates `kvnode certs` manages.
 
-Nodes, users and the authority share one directory, in which a name stands for two files. A name is
-therefore refused if its files would be those of another holder, also on a file system that ignores
-case. A certificate that is already there keeps the identity written in it, whatever its file name.
+Nodes, users and the certificate authority share one directory, in which each name has a .crt and a
+.key file. A name is therefore refused if its files would collide with another holder's, even if
+only on a case-insensitive file system. An existing certificate keeps the identity written in it,
+whatever its file name.
 """
 
 from __future__ import annotations
@@ -72,7 +73,8 @@ def _check_name(
         raise CommandError(f"{refusal}: the name is reserved for the cluster's own files")
     if name in others and others[name].uri != holder.uri:
         raise CommandError(f"{refusal}: {name}.crt is for {describe(others[name].uri)}")
-    if name in present:  # Names that differ only in case are accepted where both exist already.
+    # Skip the check for names that differ only in case if the files already exist.
+    if name in present:
         return
     for other in sorted({*present, *others} - {name}):
         if other.lower() == name.lower():
@@ -82,7 +84,9 @@ def _check_name(
 
 
 def _holder_in(file: Path, also: Sequence[str]) -> Holder:
-    """Return the holder that a file names. An unusable file is reported when it is checked."""
+    """Return the node or user that a certificate file identifies. An unreadable file is reported
+    later, during verification.
+    """
     uri = ""
     with suppress(OSError, ValueError):
         uri = identity(read_certificates(file)[0])

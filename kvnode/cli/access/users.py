@@ -112,7 +112,9 @@ def _rights(arguments: Arguments) -> list[kvclient.Right]:
         for place in getattr(arguments, role) or ():
             if len(place) > 2:
                 raise UsageError(f"--{role} takes at most a keyspace and a prefix")
-            if "" in place:  # An unset shell variable must not widen a right.
+            # Reject an empty argument, so that an unset shell variable cannot grant more access
+            # than intended.
+            if "" in place:
                 what, scope = ("prefix", "keys") if place[0] else ("keyspace name", "keyspaces")
                 raise UsageError(f"--{role}: the {what} is empty; omit it to grant all {scope}")
             keyspace, prefix = [*place, None, ""][:2] if len(place) < 2 else place

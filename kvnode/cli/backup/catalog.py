@@ -70,9 +70,11 @@ def choose(
         return snapshot
     snapshots, unreadable = _load_all(folder)
     snapshots = [each for each in snapshots if each.cluster_id.startswith(cluster_id or "")]
-    # If none holds the keyspaces, the caller reports what the latest one holds instead.
+    # If no backup has the requested keyspaces, fall back to all backups, so that the caller's error
+    # can list the keyspaces of the latest one.
     candidates = [each for each in snapshots if _holds(each, keyspaces)] or snapshots
-    # A cluster that never held any data is the replacement of the one to restore.
+    # Skip clusters whose backups are all empty: such a cluster is the new, still empty replacement
+    # of the one to restore.
     with_data = {each.cluster_id for each in candidates if _keys(each, keyspaces)}
     meant = [each for each in candidates if each.cluster_id in with_data] or candidates
     if unreadable and (not meant or max(unreadable) > meant[-1].name):
@@ -141,7 +143,7 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
 
 
 def _load_all(folder: BackupFolder) -> tuple[list[Snapshot], dict[str, CommandError]]:
-    """Return the snapshots, the oldest first, and by name the errors of the unreadable ones."""
+    """Load all backups, oldest first. Also return the error of each unreadable one, by name."""
     snapshots, unreadable = [], {}
     for name in folder.names():
         try:

@@ -1,7 +1,8 @@
 """Encodes the conflict log of a backup as JSON Lines, which people and `restore` can read.
 
-Each line is one resolved conflict: the losing versions, the rule and the winning version. Decoding
-a line restores the conflict, except for its votes and the winner's value.
+Each line is one resolved conflict: the losing versions, the rule that decided it, and the winning
+version. The winner's value and the replicas' votes (which replica accepted which version) are not
+saved.
 """
 
 from __future__ import annotations

@@ -32,7 +32,9 @@ from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
 
 _ATTEMPTS = 3
-"""How often a keyspace is read if it is dropped and created again meanwhile."""
+"""The maximum number of attempts to back up a keyspace that is dropped and recreated while it is
+read.
+"""
 
 
 @dataclass(slots=True)
@@ -40,7 +42,9 @@ class ByteCounts:
     """The number of bytes that a backup wrote and reused."""
 
     new_bytes: int = 0
-    """The size of the segments that no earlier snapshot contains."""
+    """The size of the data files (segments) that this backup had to write, because no earlier
+    backup has them.
+    """
     old_bytes: int = 0
 
 
@@ -90,7 +94,9 @@ def _check_usage(arguments: Arguments) -> None:
 async def _read_cluster(
     arguments: Arguments, folder: BackupFolder, writer: BackupWriter
 ) -> tuple[Snapshot, list[users.SavedUser] | None]:
-    """Write the segments of a backup; return the snapshot that describes them, and the users."""
+    """Write the data files (segments) of a backup. Return the snapshot that lists them, and the
+    users to save.
+    """
     began, named = datetime.now(UTC), list(dict.fromkeys(arguments.keyspace))
     async with kvclient.AsyncClient(
         target.reachable(arguments),
@@ -152,21 +158,24 @@ async def save_keyspace(
                 raise CommandError(f"{text}; --keyspace NAME saves the others") from error
             settings = current
         else:
-            # Nodes erase a dropped keyspace, so its last page may have been incomplete.
+            # Check that the keyspace still exists. If it was dropped, the nodes may have erased
+            # part of it before the last page was read.
             return None if await stored.settings() is None else space
 
 
 async def _settled_conflicts(
     client: kvclient.AsyncClient, spaces: Sequence[SavedKeyspace]
 ) -> list[kvclient.Conflict]:
-    """Return the conflict log of these keyspaces. The user may have no right to read any other."""
+    """Return the resolved conflicts of these keyspaces. Each is queried separately, because the
+    user may not be allowed to read other keyspaces.
+    """
     names = sorted(space.name for space in spaces)
     logs = await asyncio.gather(*(client.conflicts(name, state="settled") for name in names))
     return [conflict for log in logs for conflict in log]
 
 
 class BackupWriter:
-    """Writes keyspaces and the conflict log as segments."""
+    """Writes keyspaces and the conflict log into a backup's data files (segments)."""
 
     def __init__(self, folder: BackupFolder, written: ByteCounts, shown: Progress) -> None:
         self._folder = folder

@@ -35,9 +35,9 @@ from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_o
 FORMAT = 1
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
-"""The limit when decompressing a segment. No valid segment is larger."""
+"""The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
 _DRAFT = re.compile(r"\..*\.tmp")
-"""The name of a file that a killed backup was writing."""
+"""Matches the names of temporary files that a killed backup can leave behind."""
 _FILE_MODE, _FOLDER_MODE = 0o600, 0o700
 _VOLUME_ENTRIES = frozenset({
     "lost+found", ".snapshot", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
@@ -125,7 +125,9 @@ class BackupFolder:
 
     @contextmanager
     def being_read(self) -> Iterator[None]:
-        """Keep `remove` from deleting anything while the block runs. Needs no write access."""
+        """Hold a shared lock, so that no backup is pruned while the block runs. This needs no write
+        access.
+        """
         with self._lock_snapshots(fcntl.LOCK_SH):
             yield
 
@@ -157,14 +159,17 @@ class BackupFolder:
             make_folder(place.parent, mode=_FOLDER_MODE)
             write_file(place, zlib.compress(data, 1), mode=_FILE_MODE)
             return name, True
-        # The backup that wrote it may have been killed before it synced, or was of version 0.2.0.
+        # Sync the reused file, which may not be durable yet: the backup that wrote it may have been
+        # killed before syncing, or was made by version 0.2.0.
         with place.open("rb") as file:
             sync_open(file.fileno())
         sync_folder(place.parent)
         return name, False
 
     def read(self, name: str) -> bytes:
-        """Return a segment. Raises: DamagedBackup."""
+        """Read, decompress and verify a data file (segment). Raises DamagedBackup if it is missing
+        or corrupt.
+        """
         place = self._place(name)
         try:
             packer = zlib.decompressobj()
@@ -181,7 +186,8 @@ class BackupFolder:
         """Return an unused name for a snapshot that started at `began`."""
         name = f"{began:%Y-%m-%dT%H-%M-%SZ}"
         taken = [each.removeprefix(name) for each in self.names() if each.startswith(name)]
-        # A name that --keep has freed is not used again: it would sort before its predecessors.
+        # Number above the highest existing suffix. Reusing a name that --keep has freed would make
+        # the new backup sort before older ones.
         numbers = [int(suffix[1:]) for suffix in taken if suffix[1:].isdecimal()]
         return f"{name}-{max(numbers, default=1) + 1:02}" if taken else name
 
@@ -190,7 +196,8 @@ class BackupFolder:
         sync_folder(self._data)
         sync_folder(self.path)
         if users is None:
-            remove_file(self._users_file(snapshot.name))  # A killed backup may have left one.
+            # A killed backup may have left a users file under this name.
+            remove_file(self._users_file(snapshot.name))
         else:
             _write_document(self._users_file(snapshot.name), {"users": users})
         _write_document(self._snapshot_file(snapshot.name), asdict(snapshot))
@@ -208,7 +215,8 @@ class BackupFolder:
         if place.parent != self._snapshots or not place.exists():
             there = ", ".join(self.names()[-10:]) or "none"
             raise CommandError(f"snapshot {name!r} not found; available: {there}")
-        # A snapshot is known by its file, which its owner may have renamed.
+        # Use the file's name rather than the name stored in it, because the user may have renamed
+        # the file.
         return _snapshot({**_read_document(place), "name": name})
 
     def users(self, name: str) -> list[dict[str, Any]] | None:

@@ -1,9 +1,9 @@
-"""Keeps large values whole in a backup of a keyspace that is being written.
+"""Ensures that a backup has all chunks of every large value, even one written during the backup.
 
-The parts of a large value lie all over the keyspace, and its manifest is written last. A scan can
-pass the parts before they are written, or before their TTL is renewed, and still reach the new
-manifest. Such parts are fetched after the scan; nodes keep them for a day even if the value has
-been replaced since.
+A large value's chunks ("parts") are spread over the keyspace, and the manifest that refers to them
+is written last. The backup's scan can pass the chunks' positions before they are written, or before
+their TTL is renewed, and still find the new manifest. Such chunks are fetched after the scan. Nodes
+keep them for a day, even if the value has been replaced since.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, spl
 
 
 class Source(Protocol):
-    """A keyspace in its stored form."""
+    """A keyspace whose records can be read exactly as the nodes store them."""
 
     def saved(self) -> AsyncGenerator[SavedRecord, None]:
         """Yield every record."""
@@ -35,7 +35,7 @@ class Source(Protocol):
 
 
 async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
-    """Yield the records of a keyspace, and then the parts of large values that the scan missed."""
+    """Yield the records of a keyspace, and then any chunks of large values that the scan missed."""
     manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
     parts: dict[bytes, SavedVersion] = {}
     async with aclosing(source.saved()) as records:
@@ -66,7 +66,8 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
                         file=sys.stderr,
                     )
                 break
-            # It must be newer than the outdated copy, which is already in the backup.
+            # Give the fetched chunk a timestamp above that of any outdated copy already in the
+            # backup.
             timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
             write_id = hashlib.blake2b(version.write_id + part, digest_size=WRITE_ID_BYTES).digest()
             fetched = SavedVersion(timestamp, write_id, expires_ms=0, is_deleted=False, value=value)
@@ -82,5 +83,7 @@ def _manifest_of(version: SavedVersion) -> Manifest | None:
 
 
 def _end_ms(version: SavedVersion) -> float:
-    """Return the time until which a version can be read."""
+    """Return a version's expiry time in Unix ms: 0 for a tombstone, and infinity if it has no
+    TTL.
+    """
     return 0 if version.is_deleted else version.expires_ms or math.inf

@@ -37,16 +37,18 @@ from kvproto.expiry import requested_expiry
 _AT_ONCE = 8
 """The number of concurrent requests."""
 _KEYS, _BYTES = 256, 256 << 10
-"""The size limits of one request. A single key may exceed the byte limit."""
+"""The maximum keys and bytes in one restore request. A single key may exceed the byte limit."""
 _EXPIRED_SIBLING = SavedVersion(1, bytes(16), 1, is_deleted=False, value=b"")
-"""Is never written, but shows the node that the version it accompanies has siblings."""
+"""A dummy, already expired version. It is added to a request that carries only one of a key's
+siblings, so that the node treats that version as one of several. It is never stored.
+"""
 
 
 class Store(Protocol):
     """The keyspace that a restore writes to."""
 
     def first_owner(self, key: SavedRecord) -> int:
-        """Return the number of the node that should coordinate the write of a key."""
+        """Return the numeric id of the node that should coordinate the write of a key."""
 
     async def restore(self, several: Iterable[SavedRecord]) -> int:
         """Write records with their original timestamps; return how many had expired."""
@@ -124,7 +126,8 @@ async def _restore_snapshot(
         for name, lost in restorer.conflicts(snapshot, names):
             await client.keyspace(name).stored().restore_conflicts(lost)
         if wants_users:
-            # In the same cluster, a user who is missing was removed on purpose.
+            # When restoring into the original cluster, do not recreate missing users by default:
+            # they were removed on purpose.
             is_other_cluster = client.topology.cluster_id.hex() != snapshot.cluster_id
             await users.restore(client, saved_users, create=arguments.users or is_other_cluster)
 
@@ -132,7 +135,9 @@ async def _restore_snapshot(
 async def _resume_point(
     client: kvclient.AsyncClient, folder: BackupFolder, space: SavedKeyspace, name: str
 ) -> ResumePoint:
-    """Return what a keyspace already holds. Raises: CommandError, if it holds other data."""
+    """Return how much of the backup the target keyspace already holds. Raises CommandError if it
+    holds other data.
+    """
     if name not in client.topology.keyspaces:
         return ResumePoint({}, has_all_values=False)
     try:
@@ -159,7 +164,7 @@ class Restorer:
         self.folder = folder
         self.keys = self.expired = 0
         self.skipped = 0
-        """The keys that an earlier, interrupted run had restored."""
+        """The number of keys that an earlier, interrupted run had already restored."""
         self.was_complete = False
         """Whether the cluster held all values of the backup before this run."""
         self.has_begun = False
@@ -225,10 +230,13 @@ class Restorer:
         self, waiting: Iterator[list[SavedRecord]], store: Store, shown: Progress
     ) -> None:
         for several in waiting:
-            # A key that takes several requests has expired only if each of them says so.
+            # A key with large siblings is restored in several requests. It counts as expired only
+            # if every request reports that.
             expired = min([await store.restore(request) for request in within_limit(several)])
             keys = count_keys(several)
-            expired = min(expired, keys)  # Nodes also count the expired parts of older backups.
+            # Cap the count: for older backups, nodes also count expired chunks of large values,
+            # which are not keys.
+            expired = min(expired, keys)
             self.expired += expired
             self.keys += keys - expired
             shown.file_done(keys)
@@ -273,7 +281,9 @@ def _summarise_failures(error: kvclient.Unavailable) -> str:
 
 
 def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
-    """Spell out "never expires": nodes of 0.2.0 restore an expiry of 0 as the default TTL."""
+    """Replace an expiry of 0 with the explicit value for "never", because 0.2.0 nodes would restore
+    0 as the keyspace's default TTL.
+    """
     versions = (
         one if one.is_deleted else one._replace(expires_ms=requested_expiry(one.expires_ms))
         for one in saved_versions(key.versions)
@@ -284,7 +294,9 @@ def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
 def requests_of(
     keys: Iterable[SavedRecord], owner_of: Callable[[SavedRecord], int]
 ) -> Iterator[list[SavedRecord]]:
-    """Yield keys in batches that have one owner. A key that is larger than a batch comes alone."""
+    """Group records into batches that share a coordinator. A record that exceeds the batch size is
+    yielded alone.
+    """
     batches, sizes = defaultdict[int, list[SavedRecord]](list), Counter[int]()
     for key in keys:
         if len(key.versions) > _BYTES:
@@ -300,7 +312,9 @@ def requests_of(
 
 
 def within_limit(batch: list[SavedRecord]) -> list[list[SavedRecord]]:
-    """Return the requests for a batch: one, or one for each sibling of a large key."""
+    """Split a batch into requests that fit the size limit: normally one, but one per sibling for an
+    oversized key.
+    """
     key = batch[0]
     if len(key.versions) <= _BYTES or len(versions := saved_versions(key.versions)) == 1:
         return [batch]

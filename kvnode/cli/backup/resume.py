@@ -33,10 +33,10 @@ _MISSING = "NOT is_present AND (expires_s IS NULL OR expires_s > ?)"
 
 
 def rounds_of(segments: int) -> list[range]:
-    """Return the positions of the segments that each round restores.
+    """Divide a backup's data files (segments) into rounds, and return the indexes for each round.
 
-    Neighbouring segments belong to the same few nodes. A round takes segments from distant parts
-    of the ring, so that all nodes work at once.
+    Neighbouring segments belong to the same few nodes. Each round therefore takes segments from
+    distant parts of the ring, so that all nodes work at once.
     """
     rounds = -(-segments // _SEGMENTS_A_ROUND)
     return [range(first, segments, rounds) for first in range(rounds)]
@@ -55,9 +55,13 @@ class ResumePoint(NamedTuple):
     """How much of a backup's keyspace the target keyspace already holds."""
 
     segments: dict[int, int]
-    """The segments that need not be restored: their positions and their numbers of keys."""
+    """The data files (segments) that are already fully restored: the number of keys in each, by
+    index.
+    """
     has_all_values: bool
-    """Whether every value that has not expired can be read, if only from one replica."""
+    """Whether the target already has every unexpired value of the backup, on at least one
+    replica.
+    """
 
 
 async def find_resume_point(
@@ -116,14 +120,17 @@ class _VersionIndex:
         self._keys.append(count_keys(keys))
 
     def mark_present(self, key: SavedRecord) -> None:
-        """Record a key of the cluster. Raises: ForeignData."""
+        """Mark a record found in the target keyspace as already restored. Raises ForeignData if it
+        is not from the backup.
+        """
         for identity, one in _versions(key):
             marked = self._database.execute(
                 "UPDATE versions SET is_present = 1"
                 " WHERE id = ? AND (content = ? OR expires_s <= ?)",
-                (identity, _content(one), time.time()),  # Nodes discard an expired value.
+                (identity, _content(one), time.time()),  # An expired value's bytes may be gone.
             ).rowcount
-            # Nodes themselves write the cards of large values, and remove the expiry of parts.
+            # Tolerate differences in the internal records of large values: nodes write their
+            # ownership records (cards) themselves, and remove the expiry from their chunks.
             if not marked and (one.is_deleted or not is_part_key(key.key)):
                 raise ForeignData(key.key, is_tombstone=one.is_deleted)
 
@@ -135,7 +142,7 @@ class _VersionIndex:
         return {at: self._keys[at] for each in rounds[:last] for at in each if at not in incomplete}
 
     def has_all_values(self) -> bool:
-        # A restored tombstone may have been reaped since.
+        # Ignore missing tombstones: the nodes may have purged them since they were restored.
         return not self._segments_with(f"{_MISSING} AND NOT is_deleted", time.time())
 
     def _segments_with(self, condition: str, *values: float) -> set[int]:
@@ -151,7 +158,9 @@ def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:
 
 
 def _content(one: SavedVersion) -> bytes:
-    """Return a digest of the fields that increments and touches can change."""
+    """Return a digest of a version's value, expiry and deletion flag, which increments and TTL
+    updates can change under the same write id.
+    """
     return _digest(b"%d %d %b" % (stored_expiry(one.expires_ms), one.is_deleted, one.value))
 
 

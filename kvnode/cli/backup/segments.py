@@ -23,9 +23,13 @@ from kvproto.parts import is_part_key
 
 SEGMENT_LEAST = 1 << 20
 SEGMENT_MOST = 16 << 20
-"""A segment ends with the record that takes it to this many bytes, at the latest."""
+"""The maximum size of a backup data file (segment) in bytes. The record that reaches this size is
+the segment's last.
+"""
 _ENDS_ONE_OF = 64
-"""Once a segment has its minimum size, one key in this many ends it, on average."""
+"""Once a segment has its minimum size, each further key ends it with a probability of one in this
+number, decided by the key's hash.
+"""
 _SIZE = struct.Struct("<I")
 
 
@@ -90,7 +94,9 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def count_keys(records: Iterable[SavedRecord]) -> int:
-    """Count the records that users know as keys: not tombstones, nor the parts of large values."""
+    """Count the records that are user-visible keys, which excludes tombstones and the chunks of
+    large values.
+    """
     return sum(
         (bool(record.collection) or not is_part_key(record.key))
         and not all(one.is_deleted for one in saved_versions(record.versions))

@@ -1,7 +1,7 @@
-"""Gives a restored keyspace the settings that it had, and reports those that it does not get.
+"""Applies a backup's keyspace settings during a restore, and reports those that are not applied.
 
-The replication numbers n, r and w of an existing keyspace stay, because they were chosen for the
-cluster that it is in. Every setting that ends up different from the backup's is printed.
+An existing keyspace keeps its replication factor and quorums (n, r and w), because they were chosen
+for the target cluster. Every setting that ends up different from the backup's is printed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,9 @@ async def restore(
 
 
 async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str) -> None:
-    """Create a keyspace as it was, as far as there are nodes for it."""
+    """Create a keyspace with the backup's settings, with n, r and w capped at the number of
+    nodes.
+    """
     n = min(space.n, len(client.topology.members))
     try:
         await client.create_keyspace(
@@ -69,7 +71,8 @@ async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str)
             durability=space.durability,
         )
     except kvclient.InvalidRequest:
-        # The request of a restore that was just killed may have created it meanwhile.
+        # Ignore the error if the keyspace now exists: a request from a restore that was just killed
+        # may have created it.
         if await client.keyspace(name).stored().settings() is None:
             raise
 

@@ -24,7 +24,9 @@ from kvnode.cli.repair import hints
 from kvproto.tls import usual
 
 _CHANGE_S = 10.0
-"""The time that nodes get to agree on a change, even if --timeout is longer."""
+"""The maximum time, in seconds, to wait for the nodes to agree on a change, even if --timeout is
+longer.
+"""
 _POLL_S = 0.25
 _NUMBERS = ("n", "r", "w")
 _SETTINGS = (*_NUMBERS, "sloppy", "resolve", "ttl", "durability")
@@ -171,7 +173,7 @@ def _describe_size(client: kvclient.Client) -> str:
 
 
 def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
-    """Return the settings as cluster.toml has them."""
+    """Return a keyspace's settings with the names and units of cluster.toml."""
     ttl_s = one.ttl_ms // 1000 or None
     return dict(
         zip(

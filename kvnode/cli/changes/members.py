@@ -104,7 +104,9 @@ def _plan_and_apply(
     if not arguments.yes:
         confirmation.require(client.topology.name if parts[0][0] == "recover" else "")
     transfers.expect_change(arguments, "transfers")
-    made.may_have_joined = True  # Set first: after an interrupt they may be members.
+    # Set this before the request, because the new nodes may have joined even if the command is
+    # interrupted.
+    made.may_have_joined = True
     try:
         client.change(found)
     except kvclient.KVError as error:
@@ -125,7 +127,7 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
             raise UsageError(f"{error}. {advice}") from error
         raise
     show(found)
-    sys.stdout.flush()  # The warning belongs below the plan.
+    sys.stdout.flush()  # Flush the plan first, so that the warning on stderr appears below it.
     for node in _unresponsive(_handing_over(changes), client.topology):
         print(
             f"kvnode: {node} is not responding, and this change cannot finish "
@@ -136,7 +138,9 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
 
 
 def _advice_after_refusal(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> str:
-    """Return what to do about the dead nodes in a refused change, or "" if there are none."""
+    """Return advice on using --lost for the unresponsive nodes in a rejected change, or "" if there
+    are none.
+    """
     removed = {change.remove_node.node for change in changes}
     sentences = []
     for node in _unresponsive(_handing_over(changes), known):
@@ -169,7 +173,9 @@ def _unresponsive(nodes: set[str], known: kvclient.Topology) -> list[str]:
 def _name_new_nodes(
     parts: list[list[str]], made: NewNodes, arguments: Arguments
 ) -> list[list[str]]:
-    """Give each `add` or `replace` that names no new node the next node of a local cluster."""
+    """Insert a generated id and address into each `add` or `replace` that names no new node. This
+    works only for a local cluster.
+    """
     for part in parts:
         names = [place for place, word in enumerate(part) if not word.startswith("--")]
         if part[:1] == ["add"] and (len(part) == 1 or part[1].startswith("--")):

@@ -53,12 +53,16 @@ def transfers(arguments: Arguments) -> int:
         return 0
     _show(found)
     if found.is_over:
-        config_file.update(arguments)  # The command that changed the members may have detached.
+        # Update cluster.toml now, in case the command that changed the members used --detach and
+        # did not wait.
+        config_file.update(arguments)
     return 0
 
 
 def expect_change(arguments: Arguments, check: str) -> None:
-    """Note that a change is about to be requested, whose result the command `check` shows."""
+    """Set the message to print if the command is interrupted from now on: the change may have been
+    made, and `check` is the command to find out.
+    """
     shows = command_line(check, arguments.data)
     interrupts.set_outcome(f"the change may or may not have been made; check with `{shows}`")
 

@@ -1,8 +1,8 @@
 """Prints a cluster's current configuration as a cluster.toml, or updates that file.
 
-After the first change, nodes use the topology that they agreed on. cluster.toml then serves people,
-`kvnode up` and the `[limits]` table. The file is replaced only with text that parses, and its
-`[limits]` table is preserved verbatim.
+After the first topology change, the nodes use the topology that they agreed on, not the file.
+cluster.toml is then needed only by human readers, by `kvnode up`, and for its `[limits]` table. The
+file is replaced only with text that parses, and its `[limits]` table is preserved verbatim.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ def update(arguments: Arguments) -> None:
     cluster = LocalCluster.open(arguments.data)
     file = cluster.directory / CONFIG_FILE
     try:
-        with cluster.lock():  # With the lock, the last writer has the newest topology.
+        # Fetch under the lock, so that the last command to write has the newest topology.
+        with cluster.lock():
             known = admin_rpc.topology(cluster.addresses)
             if known is not None:
                 now = render_topology(

@@ -40,7 +40,9 @@ def prepare(arguments: Arguments) -> Path:
         )
     now = replace(config.settings_now(decode_topology(known), before), certs=certs)
     if before is None and (limits := admin_rpc.limits(arguments.join, tls=tls)):
-        now = replace(now, limits=limits[0])  # With the defaults it might refuse the others' data.
+        # Copy the cluster's limits. With the default limits, the new node might reject data that
+        # the others accept.
+        now = replace(now, limits=limits[0])
     if all(node.id != arguments.node for node in now.nodes):
         if arguments.address is None:
             raise UsageError(

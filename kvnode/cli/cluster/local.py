@@ -53,13 +53,19 @@ CONFIG_FILE = "cluster.toml"
 SERVE = (sys.executable, "-m", "kvnode.cli.main", "serve")
 
 READY_TIMEOUT_S = 60.0
-"""How long to wait for readiness. Replaying a large log or catching up with peers takes time."""
+"""Seconds to wait for a node to become ready. Replaying a large write-ahead log or catching up with
+peers takes time.
+"""
 STOP_MARGIN_S = 10.0
-"""The time that a stopping node gets in addition to `drain_ms`, before it is killed."""
+"""Seconds that a stopping node gets beyond its graceful shutdown timeout (`drain_ms`) before it is
+killed.
+"""
 KILL_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 90.0
 _REFUSES_S = 1.5
-"""The interval between status checks of unready nodes. Two refusals in a row end the wait."""
+"""Seconds between status checks of nodes that are not ready yet. If all of them reject requests in
+two consecutive checks, the CLI stops waiting.
+"""
 _READY_POLL_S = 0.02
 
 
@@ -121,7 +127,8 @@ class LocalCluster:
         if directory.exists() and not directory.is_dir():
             raise ClusterError(f"{directory} is a file, not a cluster directory")
         cluster = cls(directory, program=program)
-        # Running nodes can be stopped without the file.
+        # A missing cluster.toml is tolerated if nodes are running, so that they can still be
+        # stopped.
         if not path.is_file() and not cluster.living():
             up = command_line("up", directory)
             raise ClusterError(f"no cluster in {directory}: `{up}` starts one there")
@@ -220,7 +227,8 @@ class LocalCluster:
             for node in missing:
                 check_ports(node)
             for node in missing:
-                with interrupts.deferred():  # A node without a pid file could not be stopped.
+                # Do not stop between starting a node and writing its pid file.
+                with interrupts.deferred():
                     self._spawn(node)
         return tuple(node.id for node in missing)
 
@@ -317,7 +325,9 @@ class LocalCluster:
         if tls is not None:
             try:
                 tls.context()
-            except (OSError, ValueError):  # Starting nodes does not need the administrator's files.
+            # Skip this check if the admin certificate is unusable, since starting nodes does not
+            # need it.
+            except (OSError, ValueError):
                 return {}
         responses = admin_rpc.statuses([node.address for node in nodes], tls=tls)
         statuses = {node.id: responses[node.address] for node in nodes}
@@ -333,7 +343,7 @@ class LocalCluster:
             child = self._run(node)
             try:
                 started = process.observed(child.pid)
-                # None means that it died at once, which wait_ready reports.
+                # None means that the node exited immediately, which `wait_ready` reports.
                 if started is not None:
                     process.write(node.pid_file, started)
             except BaseException:

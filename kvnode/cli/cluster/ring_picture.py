@@ -23,7 +23,7 @@ _COLOURS = (
     "bright_blue", "white", "cyan", "yellow", "magenta", "green", "red", "blue",
 )  # fmt: skip
 _OUTER = 10
-"""The radius of the outer circle, in rows. A column is half as wide as a row is high."""
+"""The radius of the outer circle, in text rows. A character cell is half as wide as it is high."""
 _AROUND = 2
 """The distance in rows from the outer circle to the stars that mark moving partitions."""
 _MOVES = "*"

@@ -20,13 +20,15 @@ from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
 
 STARTING_S = 10.0
-"""An unresponsive process is "starting" up to this age, and "suspect" after it."""
+"""A node that does not respond is shown as "starting" until its process is this many seconds old,
+and as "suspect" afterwards.
+"""
 _COLUMNS = (
     "node", "address", "pid", "state", "epoch", "records", "disk", "conflicts", "hints", "unproven",
     "version",
 )  # fmt: skip
-""""hints" counts hints stored for other nodes; "unproven" counts partitions that may lack
-writes.
+"""The columns of the status table. "hints" counts hints stored for other nodes, and "unproven"
+counts partitions that may lack acknowledged writes.
 """
 _STATES = {
     "down": "the node is not running; if it is on this machine, `kvnode start ID` starts it",
@@ -36,7 +38,9 @@ _STATES = {
 }
 """The explanation that is printed for each state other than "up"."""
 _REPORTED_STATES = {"up", "starting", "refusing", "unproven"}
-"""The states that are accepted as a node reports them. Any other is shown as "suspect"."""
+"""The self-reported node states that are displayed unchanged. Any other state is shown as
+"suspect".
+"""
 _RIGHT = "pid,epoch,records,disk,conflicts,hints,unproven"
 
 
@@ -48,7 +52,9 @@ class Node:
     address: str
     pid: int | None
     state: str
-    """up | starting | refusing | suspect | down | unproven."""
+    """The node's state: one of up, starting, refusing, suspect, down and unproven (still catching
+    up).
+    """
     status: kv_pb2.Status | None
     """The node's own status report, or None if it did not respond."""
     why: str = ""
@@ -102,7 +108,7 @@ def _job_as_json(failed: kv_pb2.FailedJob) -> dict[str, object]:
 
 
 def status(arguments: Arguments) -> int:
-    """Show every node."""
+    """Print the status of every node."""
     name, nodes = _by_seeds(arguments) if arguments.seeds else _by_directory(arguments)
     nodes = mark_isolated(nodes)
     epoch = max((node.status.epoch for node in nodes if node.status), default=None)
@@ -182,7 +188,8 @@ def _by_directory(arguments: Arguments) -> tuple[str, list[Node]]:
         state = "down" if pid is None else state_of(response, running.age_s() if running else 0.0)
         why = status.why if status else ""
         if running and response == admin_rpc.REFUSED and (why := node.why_not_ready() or ""):
-            state = "starting"  # This can last long, because the node opens its request port last.
+            # A node opens its request port last, so it can be in this state for a long time.
+            state = "starting"
         nodes.append(
             Node(id=node.id, address=node.address, pid=pid, state=state, status=status, why=why)
         )

@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 
 _FIND_S = 5.0
 _PROBE_S = 1.0
-"""The connect timeout for remote seeds. A local connection succeeds or fails immediately."""
+"""The connect timeout in seconds. It matters only for remote seeds, since a local connection
+succeeds or fails immediately.
+"""
 
 
 def addresses_of(arguments: Arguments) -> tuple[str, ...]:

@@ -54,7 +54,8 @@ def up(arguments: Arguments) -> int:
             interrupts.report()
         return 0 if interrupts.is_termination() else INTERRUPTED
     except Exception as error:
-        # An OSError means that the output was closed. Detached nodes should keep running then.
+        # Stop the nodes that were just started, unless they are detached and the error is only a
+        # closed output (OSError).
         if not (arguments.detach and isinstance(error, OSError)):
             _stop(cluster, missing)
         raise
@@ -132,7 +133,7 @@ def _known(cluster: LocalCluster, name: str) -> str:
     return name
 
 
-# ---- which cluster ---------------------------------------------------------------------------
+# ---- opening or creating the cluster ----
 
 
 def _open_or_create(arguments: Arguments) -> LocalCluster:
@@ -158,7 +159,8 @@ def _create_cluster(arguments: Arguments) -> LocalCluster:
         for warning in settings.warnings:
             print(f"kvnode: {file}: {warning}", file=sys.stderr)
     try:
-        # Check before creating the directory, which would record these ports.
+        # Check the ports before creating the cluster directory, whose cluster.toml would make them
+        # permanent.
         refuse_taken_ports(arguments.data, settings)
     except ClusterError as error:
         raise CommandError(f"{error}; choose other ports with --base-port PORT") from error
@@ -369,7 +371,8 @@ def _watch(cluster: LocalCluster, known: dict[str, int | None]) -> int:
     clean: dict[str, bool] = {}
     while any(known.values()):
         time.sleep(_WATCH_S)
-        # Not only the nodes that cluster.toml named at the start: `kvnode add` starts others.
+        # Watch all running nodes, including those that `kvnode add` has started since this command
+        # began.
         now = dict.fromkeys(known) | {name: one.pid for name, one in cluster.living().items()}
         if any(pid and not now[name] and process.observed(pid) for name, pid in known.items()):
             # The process is running, but its pid file is gone.

@@ -58,14 +58,18 @@ def incr(arguments: Arguments) -> int:
 
 
 def _ttl_ms(ttl: float | None) -> int:
-    """Return --ttl as a request has it. A TTL below 1 ms must not become 0, the default TTL."""
+    """Convert --ttl to the request's milliseconds. Round up to at least 1, because 0 means the
+    default TTL.
+    """
     if ttl is None:
         return 0
     return max(1, round(min(1_000 * ttl, NEVER)))
 
 
 def _refusal(ended: StreamEnded) -> str:
-    """Return why a node was unavailable. Raises: CommandError, if a retry is unsafe or futile."""
+    """Return the error text of an unavailable node, so that the next node can be tried. Raises
+    CommandError if a retry is unsafe or pointless.
+    """
     code, details = ended.status
     if isinstance(ended, Unanswered) or code is Code.DEADLINE_EXCEEDED:
         raise CommandError(

@@ -25,7 +25,8 @@ def touch(arguments: Arguments) -> int:
         try:
             left = (keys.ttl(arguments.key, timeout=arguments.timeout) or 0.0) if is_found else None
         except kvclient.KVError as error:
-            # The touch has succeeded. Reading the result needs a right that touching does not.
+            # The TTL update succeeded, and only reading it back failed, for example because the
+            # user may write but not read.
             if (left := arguments.ttl) is None:
                 print(f"kvnode: the TTL was renewed, but cannot be read: {error}", file=sys.stderr)
                 return 0

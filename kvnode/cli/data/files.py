@@ -113,7 +113,7 @@ async def _process_files(
     async with kvclient.AsyncClient(
         addresses,
         timeout=arguments.timeout,
-        session=False,  # no key is asked for twice
+        session=False,  # Each key is accessed only once, so no session is needed.
     ) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
@@ -150,7 +150,9 @@ class FileProcessor(ABC):
     def __init__(
         self, store: Store, *, jobs: int, shown: Progress, value_bytes: int = PART_BYTES
     ) -> None:
-        """Work on `store` with at most `jobs` requests in flight, and within its `value_bytes`."""
+        """Use at most `jobs` concurrent requests to `store`, and values of at most `value_bytes`
+        bytes.
+        """
         self.store = store
         self._value_bytes = value_bytes
         self._part_bytes = min(PART_BYTES, value_bytes)
@@ -205,7 +207,9 @@ class FileProcessor(ABC):
         """Process one file and record the result."""
 
     async def in_slot(self, work: Callable[[], Awaitable[_Answer]]) -> _Answer:
-        """Run `work`, which holds at most one part in memory, when a job slot is free."""
+        """Run `work` once a job slot is free. Each job holds at most one chunk of a file in
+        memory.
+        """
         async with self._slots:
             return await work()
 
@@ -215,7 +219,9 @@ class FileProcessor(ABC):
         key: bytes,
         work: Callable[[int, bytes], Coroutine[Any, Any, None]],
     ) -> None:
-        """Call `work(offset, part_key)` for every part, and stop at the first failure."""
+        """Call `work(offset, part_key)` for every chunk of a large value, and stop at the first
+        failure.
+        """
         numbered = enumerate(manifest.keys(key))
         while window := [pair for _, pair in zip(range(self._jobs), numbered, strict=False)]:
             try:
@@ -284,7 +290,7 @@ class Loader(FileProcessor):
         return True
 
     async def put(self, key: bytes, value: bytes, ttl: TTL = None) -> None:
-        """Store a value that is in memory, in parts if it is too large for one record."""
+        """Store an in-memory value, split into chunks if it is too large for one record."""
         if self._fits(value):
             await self.store.put(key, whole(value), ttl=ttl)
         else:
@@ -294,14 +300,16 @@ class Loader(FileProcessor):
         return len(value) <= self._part_bytes and len(whole(value)) <= self._value_bytes
 
     async def in_parts(self, key: bytes, source: Source, ttl: TTL = None) -> None:
-        """Store a value in parts. `ttl` is as in a put; the parts themselves never expire."""
+        """Store a large value as chunks plus a manifest. `ttl` applies to the manifest; the chunks
+        never expire.
+        """
         manifest = await asyncio.to_thread(_compute_manifest, source, self._part_bytes)
 
         async def part(offset: int, name: bytes) -> None:
             await self.in_slot(lambda: self._part(source, offset, name))
 
-        # Write the card (the list of parts) first, so that nodes can find and clean up the parts if
-        # this write is never completed.
+        # Write the value's ownership record (card) before its chunks, so that nodes can find and
+        # clean up the chunks if this write is never completed.
         card = Card(count=manifest.count, key=key).encoded()
         await self.in_slot(lambda: self.store.put(manifest.card(key), card, ttl=math.inf))
         await self.each_part(manifest, key, part)
@@ -387,7 +395,7 @@ def _read(file: File) -> bytes:
 
 
 def _compute_manifest(reader: Source, part_bytes: int) -> Manifest:
-    """Read a value once to compute its manifest."""
+    """Read a large value once to compute its manifest, which records its size and checksum."""
     running = digest()
     for offset in range(0, reader.size, PART_BYTES):
         running.update(reader.read(offset, min(PART_BYTES, reader.size - offset)))

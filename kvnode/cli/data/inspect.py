@@ -76,7 +76,9 @@ def _stored(folder: Path, keyspace: str, name: bytes) -> tuple[StorageKey, bytes
 
 
 def _generation(store: Reader, name: str) -> int | None:
-    """Return the keyspace's generation on this node, or None if the keyspace does not exist."""
+    """Return the keyspace's generation, which is part of its storage keys, or None if this node
+    does not know the keyspace.
+    """
     (found,) = store.multi_get(Family.META, [TOPOLOGY])
     if not isinstance(found, bytes):
         return 0

@@ -21,7 +21,9 @@ from kvnode.cli.errors import INTERRUPTED, CommandError
 from kvnode.cli.progress import progress
 
 _FLUSH_S = 0.2
-"""The flush interval, so that the reader of a pipe sees keys promptly during a slow scan."""
+"""Seconds between flushes of the output, so that the reader of a pipe sees keys promptly during a
+slow scan.
+"""
 _AT_ONCE = 256
 
 

@@ -1,8 +1,9 @@
-"""Notes on standard error that explain a result which is correct but easy to misread.
+"""Prints notes on standard error when a result is correct but easy to misread.
 
-Collections and plain keys have separate names, so `get`, `keys`, `count` and `delete` do not see
-collections. These commands look for one afterwards. The search is limited in time and its errors
-are ignored, so it never changes a command's output or exit status.
+Collections and plain keys have separate namespaces, so `get`, `keys`, `count` and `delete` do not
+see collections. After running, these commands search for a collection with a matching name, and
+mention it. The search is limited in time and its errors are ignored, so it never changes a
+command's output or exit status.
 """
 
 from __future__ import annotations
@@ -19,16 +20,24 @@ from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments, command_line
 
 SEARCH_S = 0.3
-"""The time limit of the search for a collection, unless one of the next two allows more."""
+"""The default time limit, in seconds, for searching for a collection that the user may have
+meant.
+"""
 SEARCH_IF_EMPTY_S = 1.0
-"""The limit after a scan or get that found nothing, where the note matters most."""
+"""The time limit, in seconds, for that collection search after a scan or get that found nothing,
+when a note is most useful.
+"""
 _SEARCH_SHARE = 0.2
-"""The limit as a share of the scan's time. Finding that no collection exists takes a whole scan."""
+"""The collection search may also take this fraction of the preceding scan's duration, if that is
+longer. Proving that no collection exists would take a full scan.
+"""
 _WILDCARD = re.compile(rb"[*?\[]")
 
 
 def explain_wildcard(prefix: bytes) -> bool:
-    """Explain that a prefix which matched nothing is no pattern; return whether it looks so."""
+    """If a prefix that matched nothing contains wildcards, tell the user that prefixes are literal.
+    Return whether it does.
+    """
     if (wildcard := _WILDCARD.search(prefix)) is None:
         return False
     literal = prefix[: wildcard.start()]
@@ -40,7 +49,9 @@ def explain_wildcard(prefix: bytes) -> bool:
 def after_scan(
     keyspace: kvclient.Keyspace, arguments: Arguments, *, found: int, took_s: float
 ) -> None:
-    """Point out collections with the prefix of a scan that found `found` keys in `took_s`."""
+    """After a key scan that found `found` keys in `took_s` seconds, mention any collection with the
+    same prefix.
+    """
     limit_s = max(SEARCH_S if found else SEARCH_IF_EMPTY_S, _SEARCH_SHARE * took_s)
     lists = f"`{_command('collections', arguments)}` lists them"
     try:
@@ -71,7 +82,7 @@ def after_missing_key(keyspace: kvclient.Keyspace, arguments: Arguments) -> None
 
 
 def _is_collection(keyspace: kvclient.Keyspace, name: bytes, limit_s: float) -> bool:
-    """Return whether an entry of a collection with this name is found within `limit_s`."""
+    """Return whether a non-empty collection with this name is found within `limit_s` seconds."""
     try:
         return _first(lambda: keyspace.collection(name).keys(limit=1), limit_s) is not None
     except TimeoutError:

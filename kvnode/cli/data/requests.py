@@ -21,7 +21,9 @@ from kvnode.cli.data import notes
 from kvnode.cli.errors import FAILED, CommandError
 
 _INPUT_MAX = 64 * 1024 * 1024
-"""The most input that is read, so that a source such as @/dev/zero cannot exhaust memory."""
+"""The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
+memory.
+"""
 
 
 def get(arguments: Arguments) -> int:
@@ -73,7 +75,9 @@ def delete(arguments: Arguments) -> int:
 
 
 def expect_write(subject: str) -> None:
-    """Note that a write is about to be sent, so that an interrupt leaves its result uncertain."""
+    """Set the message to print if the command is interrupted from now on: the write may or may not
+    have been applied.
+    """
     interrupts.set_outcome(f"{subject} may or may not have been written")
 
 

@@ -21,7 +21,9 @@ _POLL_S = 0.1
 
 
 async def read_in_background(rows: Iterator[Row]) -> AsyncIterator[Row]:
-    """Yield the rows of a blocking iterator. Raises: BadLine, after the rows above that line."""
+    """Yield the rows of a blocking iterator. A BadLine error is raised only after the rows before
+    that line have been yielded.
+    """
     while True:
         batch, error = await asyncio.to_thread(_next_batch, rows)
         for row in batch:
@@ -48,7 +50,9 @@ def _next_batch(rows: Iterator[Row]) -> tuple[list[Row], BadLine | None]:
 
 @contextmanager
 def abandonable(file: BinaryIO) -> Iterator[BinaryIO]:
-    """Wrap an unread file so that a thread which waits for its data stops when the block ends."""
+    """Wrap an input file so that a thread that is blocked reading it stops when the `with` block
+    ends.
+    """
     if file.seekable():
         yield file
         return

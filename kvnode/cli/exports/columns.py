@@ -19,11 +19,13 @@ from kvnode.core.constants import KEY_BYTES_MAX
 
 Record = Mapping[str, Any]
 _LISTED_MAX = 40
-"""The number of column names in one message."""
+"""The maximum number of column names listed in one message."""
 
 
 def normalized(name: str) -> str:
-    """Return a column name without the differences in case and spacing that people make."""
+    """Normalize a column name for comparison: ignore case, and treat spaces, hyphens and
+    underscores alike.
+    """
     return "_".join(name.replace("-", " ").replace("\ufeff", "").casefold().split())
 
 
@@ -51,10 +53,12 @@ def _listed(names: Sequence[str]) -> str:
 
 
 class Columns:
-    """The meaning of each column in records that have the same column names."""
+    """Maps the columns of an import file to their roles: key, value, collection and expiry."""
 
     def __init__(self, names: Sequence[str], options: Options, notes: Notes) -> None:
-        """Raises: BadRow, if a required column is missing or ambiguous."""
+        """Find the column for each role. Raises BadRow if a required column is missing or
+        ambiguous.
+        """
         if problem := missing_column(names, options):
             raise BadRow(problem)
         self._options = options
@@ -153,7 +157,9 @@ class Columns:
 
 
 def _find(wanted: str, names: Sequence[str]) -> str | None:
-    """Return the column with this name; another spelling will do if there is only one."""
+    """Return the column named `wanted`. A name that differs only in case or spacing also matches,
+    if it is unique.
+    """
     if wanted in names:
         return wanted
     similar = [name for name in names if normalized(name) == normalized(wanted)]

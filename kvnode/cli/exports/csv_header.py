@@ -17,13 +17,13 @@ from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine
 
 TITLE_LINES = 20
-"""The number of lines in which the header is looked for."""
+"""The number of lines at the start of a file that are searched for the header."""
 _SEPARATORS = ",;\t|"
 _RULE = re.compile(r"[-+|: ─-╿]*(---|───)[-+|: ─-╿]*")
-"""The line under the header of a table that a database shell has drawn for people to read."""
+"""Matches the rule (such as `----+----`) that a database shell draws under a table's header."""
 _JSON_LINE = re.compile(r'\[?\{\s*("[^"]*"\s*:|$)|\[\s*$')
 _SEPARATOR_LINE = re.compile(r'"?sep=.', re.IGNORECASE)
-"""Excel's way to name the separator."""
+"""Matches the `sep=;` line with which an Excel CSV file declares its separator."""
 
 
 class Header(NamedTuple):
@@ -31,13 +31,15 @@ class Header(NamedTuple):
 
     first_line: int
     last_line: int
-    """Differs from `first_line` if a quoted name contains a line end."""
+    """The header's last line, which differs from `first_line` if a quoted name contains a line
+    break.
+    """
     separator: str
     cells: list[str]
 
     @property
     def names(self) -> list[str]:
-        """The column names up to the last one. A column without one is named by its position."""
+        """The column names, without trailing empty ones. An unnamed column is called "column N"."""
         names = [cell.strip() for cell in self.cells]
         while names and not names[-1]:
             names.pop()
@@ -67,7 +69,8 @@ def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
         for number, line in enumerate(head[1:], 2):
             if _JSON_LINE.match(line):
                 raise BadLine(1, f"JSON begins on line {number}; remove the text above it")
-    # A title can equal the name of the key column, so a line with one cell is the last resort.
+    # Prefer lines with several cells: a single cell may be a title that happens to equal the key
+    # column's name.
     header = min(
         fitting,
         key=lambda one: (len(one.names) == 1, one.first_line, -len(one.names)),
@@ -105,7 +108,9 @@ def _candidates(head: Sequence[str], options: Options) -> Iterator[Header]:
 
 
 def _likely_header(candidates: Sequence[Header]) -> Header:
-    """Return the first line with the separator and the width that most lines have."""
+    """Guess the header: the first line that has the file's most common separator and number of
+    cells.
+    """
     split = [one for one in candidates if len(one.names) > 1]
     shapes = Counter((one.separator, len(one.cells)) for one in split)
     return max(

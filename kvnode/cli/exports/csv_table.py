@@ -23,12 +23,12 @@ from kvnode.cli.exports.spreadsheet import guarded, hides_formula, unguarded
 _CELL_MAX = 32_767
 """Spreadsheets silently truncate a cell to this many characters."""
 _HEAD_CHARACTERS = 1 << 20
-"""The search for the header reads no further line after this much text."""
+"""The maximum number of characters that are read in search of the header."""
 _LOST = "\ufffd"
 _NOT_KEPT = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ufeff\ufffd-\uffff]|[ \t]\n")
 """Matches text that editors and spreadsheets may drop or change when they save a file."""
 _ROW_COUNT = re.compile(r"\(([0-9]+) rows?\)")
-"""The footer that psql prints."""
+"""Matches the `(3 rows)` footer that psql prints."""
 
 
 class Writer:
@@ -125,7 +125,9 @@ class _Table:
             raise BadLine(line, f"a quoted cell is malformed ({error}); {advice}") from None
 
     def _note_swallowed_rows(self, cells: list[str]) -> None:
-        """Note a quoted cell with lines that look like rows, which a stray quote can cause."""
+        """Warn if a quoted multi-line cell contains lines that look like rows, which suggests a
+        stray quote.
+        """
         separators = len(self._names) - 1
         inner = (line for cell in cells for line in cell.splitlines()[1:])
         looks_like_row = any(line.count(self._header.separator) == separators for line in inner)
@@ -148,7 +150,7 @@ class _Table:
             return True
         if self._options.is_export and not self._has_export_header:
             self._notes.add("a row that equals the header was imported like any other")
-            return True  # `key,value` is also a valid row.
+            return True  # The line may be real data: the key "key" with the value "value".
         self._notes.add("rows that repeat the header were not imported")
         return False
 
@@ -169,7 +171,9 @@ class _Table:
         return record
 
     def _text(self, cell: str, name: str) -> str:
-        """Return the text of a cell. Raises: BadRow, if an export was damaged by saving it."""
+        """Return a cell's text. Raises BadRow if the file is an export that a spreadsheet has
+        damaged.
+        """
         if cell == r"\N":
             self._notes.add(r"\N and other backslash escapes were not decoded; use COPY … CSV")
         if damage := _damage(cell):

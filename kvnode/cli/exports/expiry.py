@@ -17,15 +17,19 @@ from kvnode.core.constants import EXPIRES_MS_MAX
 NEVER = "never"
 
 _NEVER = frozenset((NEVER, "inf", "infinity", "-1"))
-"""PostgreSQL writes `infinity`, and Redis reports the TTL of a permanent key as -1."""
+"""The cell values that mean "no expiry". PostgreSQL writes `infinity`, and Redis reports -1."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NUMBER = re.compile(r"[0-9]{1,30}(\.[0-9]{1,30})?")
 _SECONDS = re.compile(_NUMBER.pattern + "([eE][-+]?[0-9]{1,3})?")
-"""Only a TTL may have an exponent. A spreadsheet that gives one to a Unix time has rounded it."""
+"""Matches a TTL, which may use scientific notation. A Unix time may not, because that notation
+means that a spreadsheet has rounded it.
+"""
 _THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
-"""In many locales, 3.600 is three thousand six hundred."""
+"""Matches an ambiguous number such as 3.600, which means 3600 in many locales."""
 _UNIX_SECONDS = range(10**9, 10**11)
-"""As seconds these are the years 2001 to 5138; as milliseconds they would end in 1973."""
+"""The numbers that are read as Unix seconds (the years 2001 to 5138). Read as milliseconds, they
+would be no later than 1973.
+"""
 _YEAR_10000_MS = 253_402_300_800_000
 
 

@@ -29,7 +29,7 @@ from kvnode.cli.progress import Progress, progress
 from kvnode.storage.durable import is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
-"""The table formats, each named as the ending of its files."""
+"""The separator of each table format, by file extension."""
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
 _FINISHED = "the export had finished"
@@ -49,7 +49,8 @@ def export(arguments: Arguments) -> int:
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
         settings = client.topology.keyspaces.get(arguments.keyspace)
-        # A row without an expiry would get the default TTL when it is imported here again.
+        # If the keyspace has a default TTL, write "never" for values without an expiry. Otherwise a
+        # re-import would give them that TTL.
         says_never = settings is not None and settings.ttl_ms > 0
         sheet = RowWriter(file, _SEPARATORS.get(kind))
         with progress("exported", noun="keys") as shown, ExitStack() as stack:
@@ -77,7 +78,8 @@ def rows_of(
     keyspace: kvclient.Keyspace, prefix: bytes, timeout_s: float
 ) -> Iterator[Row | Missing]:
     """Yield the rows to export. `timeout_s` applies to each page."""
-    # Unlike a generator, `zip` continues after the listing has raised MultipleValues.
+    # Use `zip` rather than a generator, because a generator would end when the scan raises
+    # MultipleValues for one key.
     yield from _listed(zip(repeat(b""), keyspace.rows(prefix, timeout=timeout_s)))
     yield from _listed(keyspace.collection_rows(prefix, timeout=timeout_s))
 

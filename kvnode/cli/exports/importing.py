@@ -31,9 +31,9 @@ from kvnode.cli.progress import Progress, progress
 
 _ROWS = 1_024
 _BYTES = 32 << 20
-"""The limits on the rows and bytes in flight."""
+"""The maximum number of rows (`_ROWS`) and of bytes (`_BYTES`) that an import has in flight."""
 _PARTS = 16
-"""The maximum number of parts of large values in flight."""
+"""The maximum number of chunks of large values that are written concurrently."""
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 1.0
 _FAILED = "failed"
 
@@ -43,9 +43,11 @@ class ImportTally(Tally):
     """The results of an import so far."""
 
     expired: int = 0
-    """Rows whose expiry time had passed."""
+    """The number of rows whose expiry time had already passed."""
     repeated: int = 0
-    """Rows with the key of an earlier row. The key is counted only once."""
+    """The number of rows that repeat the key of an earlier row. Each key is counted as imported
+    only once.
+    """
     notes: Notes = field(default_factory=Notes)
 
 
@@ -76,7 +78,8 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
     count = 0
     if file.seekable():
         start = file.tell()
-        # Raises BadLine before anything is stored.
+        # Validate the whole file first, so that an invalid line raises BadLine before anything is
+        # stored.
         count = sum(1 for _ in _rows(file, arguments, Notes()))
         file.seek(start)
     addresses = target.reachable(arguments)
@@ -87,7 +90,8 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
             asyncio.run(_store_rows(arguments, addresses, file, tally, shown))
     except BaseException as error:
         _print_problems(tally)
-        # An interrupt has its own last line, and a summary of nothing would read like a success.
+        # Print no summary after an interrupt, which has its own message, or if nothing was
+        # processed, when it would look like a success.
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
@@ -132,7 +136,8 @@ async def _store_rows(
         value_bytes = await value_limit(addresses)
         loading = Loader(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
         settings = client.topology.keyspaces.get(arguments.keyspace)
-        default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
+        # An unknown keyspace is reported by the first write.
+        default_ms = settings.ttl_ms if settings else 0
         importing = Importer(keyspace, loading, tally, shown, timeout_s=arguments.timeout)
         interrupts.set_outcome(lambda: _describe_progress(tally))
         with abandonable(file) as source:
@@ -143,7 +148,9 @@ async def _store_rows(
 def with_ttl(
     rows: Iterator[Row], ttl_s: float | None, default_ms: int, notes: Notes
 ) -> Iterator[Row]:
-    """Give rows without an expiry the TTL of --ttl, or note that they get the keyspace's."""
+    """Apply --ttl to rows that have no expiry. Without --ttl, warn that they get the keyspace's
+    default TTL.
+    """
     note = (
         f"rows without an expiry got the keyspace's default TTL of {default_ms // 1000:,} s;"
         " --ttl never stores them without one"
@@ -188,7 +195,9 @@ class Importer:
         self._capacity = asyncio.Event()
         self._seen = SeenKeys()
         self._next: dict[tuple[bytes, bytes], Row | None] = {}
-        """For each key that is being written, the latest row that waits for that write."""
+        """For each key with a write in flight, the latest row for that key that is queued behind
+        the write, if any.
+        """
 
     async def run(self, rows: Iterator[Row]) -> None:
         """Store all rows. Raises: BadLine, after the rows above that line are stored."""
@@ -210,7 +219,8 @@ class Importer:
         name = (row.collection, row.key)
         if 0 < row.expires_ms <= time.time() * 1000:
             self._tally.expired += 1
-            # An expired row replaces an earlier row of the file, but not what the keyspace had.
+            # Skip an expired row, leaving the stored value alone, unless it has to overwrite an
+            # earlier row of this file.
             if not self._seen.contains(*name):
                 self._shown.file_done()
                 return

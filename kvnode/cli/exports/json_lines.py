@@ -21,9 +21,13 @@ from kvnode.cli.exports.source import LINE_MAX
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
 """Control characters that indicate binary data. JSON would need six bytes for each."""
 _TOKEN = re.compile("[^ \t\r\n\ufeff]")
-"""Concatenated files have byte order marks between their objects."""
+"""Matches the next character that is not white space or a byte order mark. Concatenated files have
+such marks between their objects.
+"""
 _LONGEST_TOKEN = len(r"\ud83d\ude00")
-"""A syntax error this close to the end of the buffer may only mean that a token is cut in two."""
+"""The length of the longest JSON escape (a surrogate pair). A syntax error this close to the end of
+the buffer may only mean that more input is needed.
+"""
 
 
 def encode_row(row: Row) -> str:
@@ -134,10 +138,11 @@ class _Scanner:
         return found[0]
 
     def _read_more(self) -> bool:
-        """Drop the text before the index and add to the rest; return False at the end.
+        """Discard the consumed text, and append more input to the buffer. Return False at the end
+        of the input.
 
-        The rest is at least doubled, so that the attempts to decode one large object take linear
-        time in total.
+        The unconsumed text is at least doubled, so that repeated attempts to decode one large
+        object take linear time in total.
         """
         pieces = [self._text[self._index :]]
         kept, added = len(pieces[0]), 0
@@ -149,7 +154,8 @@ class _Scanner:
                 added += len(chunk)
                 if added > kept or kept + added > LINE_MAX:
                     break
-        except BadLine as error:  # The objects before the unreadable byte come first.
+        # Delay the error until the objects before the unreadable byte are returned.
+        except BadLine as error:
             self._unreadable = error
         if not added:
             if self._unreadable is not None:

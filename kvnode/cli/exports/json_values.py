@@ -12,11 +12,11 @@ from typing import Any
 from kvnode.cli.exports.rows import BadRow
 
 quoted = json.JSONEncoder(ensure_ascii=False).encode
-"""Returns a string, a boolean or None as JSON."""
+"""Encodes a string, a boolean or None as JSON."""
 
 
 class Number(str):
-    """A JSON number as it was written."""
+    """A JSON number, kept as its original text."""
 
     __slots__ = ()
 
@@ -48,4 +48,6 @@ def _refuse_constant(name: str) -> None:
 decode_at = json.JSONDecoder(
     parse_float=Number, parse_int=Number, parse_constant=_refuse_constant, object_pairs_hook=_object
 ).raw_decode
-"""Returns the value that begins at an index of a text, and the index after it."""
+"""Decodes the JSON value that starts at a given index of a string. Returns the value and the index
+after it.
+"""

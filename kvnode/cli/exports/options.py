@@ -1,4 +1,4 @@
-"""The user's instructions for reading an import file, and the notes that report back on it."""
+"""The options for reading an import file, and the warnings that an import collects for the user."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class Options:
 
 @dataclass(slots=True)
 class Notes:
-    """The decisions that an import made about its file, so that none of them is silent."""
+    """Collects warnings about how an import interpreted its file, such as ignored columns, to show
+    to the user.
+    """
 
     texts: list[str] = field(default_factory=list)
 

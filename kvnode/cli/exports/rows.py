@@ -34,7 +34,9 @@ class BadLine(CommandError):
 
 
 class Row(NamedTuple):
-    """One key. With neither `expires_ms` nor `ttl_s`, an import gives it the default TTL."""
+    """One exported or imported key-value pair. If it has neither `expires_ms` nor `ttl_s`, an
+    import applies the default TTL.
+    """
 
     key: bytes
     value: bytes
@@ -43,7 +45,9 @@ class Row(NamedTuple):
     collection: bytes = b""
     """The collection that contains the key, or empty for a plain key."""
     ttl_s: float = 0.0
-    """Seconds from the write, infinity for "never", or 0. `expires_ms` overrides it."""
+    """The TTL in seconds, infinity for "never", or 0 if the row has none. `expires_ms` takes
+    precedence.
+    """
 
 
 def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:

@@ -56,7 +56,8 @@ def save(arguments: Arguments) -> int:
             asyncio.run(_save_files(arguments, addresses, tally, shown))
     except BaseException as error:
         report(tally, (_FAILED,))
-        # An interrupt has its own last line, and a summary of nothing would read like a success.
+        # Print no summary after an interrupt, which has its own message, or if nothing was
+        # processed, when it would look like a success.
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
@@ -121,7 +122,7 @@ class Saver:
         self._shown.file_done()
 
     def _place(self, name: bytes) -> bytes:
-        """Return a file's path, and create its directory. Raises: Unfit, OSError."""
+        """Return a file's path, and create its directory. Raises InvalidPath or OSError."""
         parts = name.split(b"/")
         if b"\0" in name or any(part in (b"", b".", b"..") for part in parts):
             raise InvalidPath("the key is not a valid file name")
@@ -141,5 +142,6 @@ class Saver:
                 await asyncio.to_thread(file.write, piece)
                 self._shown.bytes_done(len(piece))
                 size += len(piece)
-            await asyncio.to_thread(stack.pop_all().close)  # The syncs must not block other files.
+            # Close in a thread, so that the fsync does not block the other files.
+            await asyncio.to_thread(stack.pop_all().close)
         return size

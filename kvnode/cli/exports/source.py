@@ -22,7 +22,7 @@ LINE_MAX = 2 * VALUE_MAX + (1 << 20)
 
 _MARKS = {
     codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # Before UTF-16, whose mark is a prefix of this one.
+    codecs.BOM_UTF32_LE: "utf-32-le",  # Must precede UTF-16, whose BOM is a prefix of this one.
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
@@ -39,7 +39,9 @@ _BINARY_FORMATS = {
 _HEAD_BYTES = 4_096
 _CHUNK_CHARACTERS = 1 << 16
 _JSON = re.compile(r'\s*(\{|\[\s*([]["{0-9-]|\Z))')
-"""A table can begin with a bracket too, as in `[id],[name]`."""
+"""Matches the start of a JSON file. A leading bracket is not enough, because a CSV header can look
+like `[id],[name]`.
+"""
 _FOREIGN = re.compile("[\udc80-\udcff]")
 """Matches the surrogates to which "surrogateescape" decodes invalid bytes."""
 
@@ -48,7 +50,7 @@ class Source:
     """The text of a file or a pipe, from its current position. The file stays open."""
 
     def __init__(self, file: BinaryIO, encoding: str | None = None) -> None:
-        """Raises: CommandError, if the file is not text."""
+        """Detect the file's encoding and format. Raises CommandError if the file is not text."""
         head = file.read(_HEAD_BYTES)
         mark = next((mark for mark in _MARKS if head.startswith(mark)), b"")
         self._encoding = _MARKS[mark] if mark else _unmarked_encoding(head, encoding)
@@ -107,7 +109,8 @@ def _unmarked_encoding(head: bytes, named: str | None) -> str:
             raise CommandError(f"the file is not text; it is {what}")
     if named not in (None, "utf-16"):
         return named
-    # A header or a JSON text begins with ASCII, in which every other byte of UTF-16 is zero.
+    # Detect UTF-16: a CSV header or JSON text starts with ASCII characters, and in UTF-16 one of
+    # the two bytes of each is zero.
     if re.match(rb"([^\0]\0){2}", head):
         return "utf-16-le"
     if re.match(rb"(\0[^\0]){2}", head):

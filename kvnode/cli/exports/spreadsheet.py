@@ -23,14 +23,17 @@ _TRUTH = re.compile("true|false|wahr|falsch|vrai|faux|vero|falso|verdadero", re.
 _PLAIN = frozenset('_{}[]<>/"!&*\\|;:~`^?')
 """Characters other than letters that cannot start a number, a date or a formula."""
 _FORMULA_AFTER = re.compile(r"""([,;\t\n])[ "]*[-=+@\uff0d\uff1d\uff0b\uff20]""")
-"""A possible end of a cell, and then a sign that begins a formula, also in its full-width form."""
+"""Matches a possible cell separator followed by a character that starts a spreadsheet formula,
+including the full-width forms.
+"""
 
 
 def hides_formula(text: str, separator: str) -> bool:
-    """Return whether a formula appears when the file is split at another character than its own.
+    """Return whether part of `text` would become a formula if a spreadsheet split the file at a
+    character other than `separator`.
 
-    Quotes do not prevent that: a program that expects another separator does not see them at the
-    start of a cell. It also takes a line end within them for the end of the row.
+    Quoting does not prevent this, because a program that expects another separator does not see the
+    quotes at the start of a cell. It also treats a line break inside them as the end of the row.
     """
     return any(found[1] != separator for found in _FORMULA_AFTER.finditer(text))
 

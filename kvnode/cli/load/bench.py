@@ -56,7 +56,7 @@ def bench(arguments: Arguments) -> int:
         write_file(arguments.json, summary.text(document(arguments, done)))
     if len(done) < len(jobs) or not done[-1].is_whole:
         interrupts.report()
-        return INTERRUPTED  # A missing run was interrupted during its warm-up.
+        return INTERRUPTED  # A run without results was interrupted during its warm-up.
     return FAILED if any(one.tally.faults for one in done) else 0
 
 

@@ -62,7 +62,9 @@ class Plan:
     """Whether the faults come from a --schedule file rather than being random."""
 
     def is_tried(self, outcome: Outcome) -> bool:
-        """Return whether enough faults were injected: all scheduled ones, or any random one."""
+        """Return whether enough faults were injected for a verdict: all faults of a --schedule
+        file, or at least one of a random schedule.
+        """
         return not outcome.missed or (not self.is_exact and bool(outcome.faults))
 
 

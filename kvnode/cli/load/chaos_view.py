@@ -173,7 +173,7 @@ class Picture:
         return "red" if kinds - {*CHANGES} else "yellow" if kinds else "green"
 
     def drawn(self) -> RenderableType:
-        """Return the picture as it is now."""
+        """Render the current state of the run for the terminal."""
         from rich.console import Group  # noqa: PLC0415
         from rich.table import Table  # noqa: PLC0415
         from rich.text import Text  # noqa: PLC0415
@@ -275,7 +275,7 @@ def _show(rows: Sequence[tuple[str, str]], verdict: Verdict, *, is_tried: bool =
 
 
 def line_of(finding: Finding) -> str:
-    """Return a finding as a line."""
+    """Format a consistency violation as one line."""
     where = f"{finding.keyspace}/{finding.key}"
     text = f"{finding.kind}: {where}, operation {finding.op}: {finding.text}"
     return terminal.printable(text.encode())

@@ -99,7 +99,7 @@ def _ledger_json(each: kvclient.HintLedger) -> dict[str, object]:
 
 
 def wait(arguments: Arguments) -> int:
-    """Wait until no hints are pending, no partition is unproven and all replicas agree."""
+    """Wait until no hints are pending, every replica has caught up, and all replicas agree."""
     began = time.monotonic()
     with (
         target.client(arguments) as client,

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 POLL_S = 0.25
 LINE_EVERY_S = 5.0
 RECONNECT_WAIT_S = 5.0
-"""How long to wait for two disconnected nodes, since a broken connection often recovers at once."""
+"""Seconds to wait for two nodes that cannot reach each other, since a broken connection often
+recovers quickly.
+"""
 _ROWS_MAX = 20
 
 Answers = Mapping[str, "kv_pb2.Repair | None"]
@@ -44,7 +46,9 @@ class RepairProgress:
     """The combined repair progress of all nodes."""
 
     lines: tuple[tuple[str, kv_pb2.RepairLine], ...]
-    """Each comparison, with the node that performs it."""
+    """Each comparison of a partition between two replicas, with the id of the node that performs
+    it.
+    """
     silent: tuple[str, ...]
     states: Mapping[str, str]
 

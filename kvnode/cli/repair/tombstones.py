@@ -22,7 +22,9 @@ _STATES = {
     "ready": "goes with the next walk",
     "unreadable": "its record here cannot be read, and is being mended",
 }
-"""The text of each state in a pipe. Programs may compare it, so it must not change."""
+"""The text of each tombstone state when the output is a pipe. Programs may compare it, so it must
+not change.
+"""
 _STATES_ON_TERMINAL = {
     "none": "no record",
     "value": "has a value",
