@@ -20,42 +20,49 @@ from kvnode.core.versions.record import Encoded
 
 
 class RootComparison(IntEnum):
-    """The result of comparing a partition's summaries. The numbers are part of the wire format."""
+    """The result of comparing a partition's Merkle root and node clock digest on two nodes.
+
+    The numbers are part of the wire format.
+    """
 
     SAME = 0
-    """The root hashes and the node clocks are equal."""
+    """Both nodes have the same Merkle root hash and the same node clock (summary of seen
+    writes).
+    """
     FLOORS = 1
-    """The root hashes are equal, but the node clocks differ."""
+    """The Merkle root hashes are equal, but the node clocks (summaries of seen writes) differ."""
     DIFFER = 2
     NOT_NOW = 3
     """The responder is not an owner, or it is rebuilding its hash trees."""
 
 
 class PartitionRoot(NamedTuple):
-    """The summary of one partition on the requesting node."""
+    """The Merkle root hash and node clock digest of one partition on the requesting node."""
 
     partition: Partition
     root: int
     digest: int
-    """The digest of the requester's node clock."""
+    """A hash of the requester's node clock (its summary of the writes it has seen)."""
     is_proven: bool
 
 
 class RootsRequest(NamedTuple):
-    """Requests a comparison of these partition summaries with the responder's."""
+    """Requests that the responder compare these partitions' Merkle roots with its own."""
 
     id: int
     lines: tuple[PartitionRoot, ...]
 
 
 class RootResult(NamedTuple):
-    """The result of comparing one partition's summaries."""
+    """The result of comparing one partition's Merkle root and node clock digest on two nodes."""
 
     partition: Partition
     verdict: RootComparison
     is_proven: bool
     report: bytes
-    """The responder's node clock, if the result is FLOORS or DIFFER."""
+    """The responder's encoded node clock (the writes it has seen), if `verdict` is FLOORS or
+    DIFFER.
+    """
 
 
 class RootsResponse(NamedTuple):
@@ -64,15 +71,19 @@ class RootsResponse(NamedTuple):
     id: int
     answers: tuple[RootResult, ...]
     keeps_nothing: bool = False
-    """Whether the responder holds no hints for the requester and no former replica of its
-    partitions.
+    """True if the responder holds no data that the requester may lack: neither hints for it, nor a
+    leftover copy of one of its partitions.
     """
     epoch: int = 0
     """The epoch of the responder's topology. Release 0.1.0, whose topology is fixed, sends 0."""
 
 
 class HashesRequest(NamedTuple):
-    """Requests a partition's 32 group hashes if `groups` is empty, or else those groups' leaves."""
+    """Requests hashes from one level of a partition's Merkle tree.
+
+    If `groups` is empty, it requests the hashes of the 32 groups of leaves. Otherwise it requests
+    the leaf hashes of the listed groups.
+    """
 
     id: int
     partition: Partition
@@ -80,7 +91,7 @@ class HashesRequest(NamedTuple):
 
 
 class HashesResponse(NamedTuple):
-    """The requested group or leaf hashes, in order."""
+    """The response to HashesRequest: the requested Merkle tree hashes, in order."""
 
     id: int
     is_known: bool
@@ -88,11 +99,13 @@ class HashesResponse(NamedTuple):
 
 
 class KeysRequest(NamedTuple):
-    """Requests the keys and fingerprints in [start, end). An empty end is the partition's end.
+    """Requests the keys in [start, end) with their record hashes.
 
-    A limit of 0 requests the chunk digests of the collection that is stored under `start`. An empty
-    response with nothing covered means that they are not computed yet. Release 0.1.0 has no digests
-    and returns the first key instead.
+    An empty `end` means the end of the partition.
+
+    A `limit` of 0 instead requests the chunk digests (hashes of key ranges) of the collection that
+    is stored under `start`. If the response has no keys and an empty `covered`, the digests have
+    not been computed yet. Release 0.1.0 has no digests and returns the first key instead.
     """
 
     id: int
@@ -101,13 +114,17 @@ class KeysRequest(NamedTuple):
     end: bytes
     limit: int
     wants_records: bool = False
-    """Requests whole records instead of fingerprints, because the requester has almost none."""
+    """Whether to send whole records instead of their hashes, because the requester has almost no
+    data in the partition.
+    """
     is_legacy: bool = False
     """The sender runs release 0.2.0 or older: see kvnode.core.antientropy.legacy_guard."""
 
 
 class KeysResponse(NamedTuple):
-    """One page of keys, in order."""
+    """The response to KeysRequest: one page of keys in order, with their record hashes or
+    records.
+    """
 
     id: int
     is_known: bool
@@ -118,16 +135,16 @@ class KeysResponse(NamedTuple):
     covered: bytes
     """The last key that was scanned, unless this is the last page."""
     records: tuple[Encoded, ...] = ()
-    """The records, including votes, if they were requested. Release 0.1.0 sends fingerprints
-    instead.
+    """The whole encoded records, if the request set `wants_records`. They include the replicas'
+    votes on conflicts. Release 0.1.0 sends record hashes instead.
     """
     is_busy: bool = False
     """Whether the sender is serving clients, so that the requester should throttle the stream."""
 
 
 class TakeOver(NamedTuple):
-    """Reports that an exchange is complete, with the node clock that its initiator had at the
-    start.
+    """Notifies the peer that an exchange is complete, so that the peer can merge the node clock
+    (summary of seen writes) that the initiator had when the exchange began.
     """
 
     question: int
@@ -144,28 +161,34 @@ class TakeOver(NamedTuple):
         return 0
 
 
-# ---- settling -------------------------------------------------------------------------------
+# ---- settling conflicts: logging and removing the losing siblings ---------------------------
 
 
 class Fence(NamedTuple):
-    """The state that an owner reported earlier. The owner acts only if it is unchanged."""
+    """A precondition on a request to log or remove losing siblings.
+
+    It repeats the state that the owner reported earlier. The owner carries out the request only if
+    that state is unchanged.
+    """
 
     epoch: int
     """The epoch of the StateRequest. The key must have had the same owners since then."""
     actor: int
-    """The owner's incarnation."""
+    """The actor id that the owner reported. It changes when the owner restarts."""
     digest: bytes
     """The hash of the whole record, including its votes (kvnode.core.conflicts.pruning.digest)."""
 
 
 class StateRequest(NamedTuple):
-    """Requests an owner's record of a key, including its votes."""
+    """Requests an owner's record of a key, including the replicas' votes on which sibling wins."""
 
     id: int
     key: StorageKey
     epoch: int
     digest: bytes
-    """The digest of the requester's record. An equal record is not sent, unless this is empty."""
+    """The hash of the requester's record. The responder omits its own record if that has the same
+    hash. If this field is empty, the record is always sent.
+    """
 
 
 class StateResponse(NamedTuple):
@@ -173,8 +196,9 @@ class StateResponse(NamedTuple):
 
     id: int
     is_known: bool
-    """False if the responder is unproven or not an owner, the record is unreadable, or the key's
-    owners have changed or are changing.
+    """Whether the responder's record is authoritative. False if the responder may be missing writes
+    (is unproven) or is not an owner, if the record is unreadable, or if the key's owners have
+    changed or are changing.
     """
     actor: int
     is_same: bool
@@ -183,14 +207,14 @@ class StateResponse(NamedTuple):
 
 
 class LogLosers(NamedTuple):
-    """Requests that an owner copy these versions of a record to its conflict log."""
+    """Requests that an owner copy the losing siblings of a conflict to its conflict log."""
 
     id: int
     key: StorageKey
     fence: Fence
     time_ms: int
-    """The time of the settlement in ms since 1970. It is part of the entries' keys on all
-    owners.
+    """When the conflict was settled, in ms since 1970. Every owner uses this same time in the keys
+    of its conflict log entries.
     """
     winner: Dot
     losers: tuple[Dot, ...]
@@ -213,7 +237,9 @@ class LoggedResponse(NamedTuple):
 
 
 class Prune(NamedTuple):
-    """Requests that an owner remove these versions, which w owners have logged, from a record."""
+    """Requests that an owner remove a conflict's losing siblings from its record. It is sent once w
+    owners have copied them to their conflict logs.
+    """
 
     id: int
     key: StorageKey

@@ -27,17 +27,20 @@ from kvnode.core.turns.prefetch import PrefetchKeys
 
 _FIRST_KEYS = 4
 _GROWTH = 4
-"""The size of a record is unknown until it is read. A turn therefore starts with a few keys, and
-reads four times as many in each step while the records are small.
+"""The factor by which the number of keys grows from one read to the next within a turn, as long as
+the records are small. A turn starts with few keys, because a record's size is unknown until it is
+read.
 """
 
 Plan = Callable[[Sequence[Event]], PrefetchKeys]
 Read = Callable[[Family, Sequence[Any]], dict[Any, bytes | None]]
-"""Reads the stored value of each key."""
+"""A function that reads the stored value of each given key from a column family."""
 
 
 class Portion(NamedTuple):
-    """The events that one turn handles, and the stored data that they need."""
+    """The events that one turn (iteration of the node's loop) handles, with the stored data that
+    they need.
+    """
 
     events: list[Event]
     records: dict[StorageKey, bytes | None]
@@ -46,7 +49,7 @@ class Portion(NamedTuple):
 
 
 class Backlog:
-    """The queue of events that did not fit into an earlier turn."""
+    """The queue of events that were deferred because an earlier turn reached its read limit."""
 
     __slots__ = ("_plan", "_read", "_waiting")
 
@@ -66,7 +69,9 @@ class Backlog:
 
     @property
     def since(self) -> Instant | None:
-        """When the first queued event was queued."""
+        """The time at which the event at the head of the queue was queued, or None if it is
+        empty.
+        """
         return self._waiting[0][0] if self._waiting else None
 
     def put(self, events: Iterable[Event], now: Instant) -> None:
@@ -83,8 +88,8 @@ class Backlog:
         """
         is_more = self._waiting or needs.hints or needs.tombstones
         if len(needs.records) <= _FIRST_KEYS and not is_more:
-            # So few records are always read, whatever their size, so there is no need to count
-            # bytes.
+            # Fast path: a turn always reads this small number of records, whatever their size, so
+            # there is no need to count bytes.
             read = self._read(Family.RECORDS, needs.records) if needs.records else {}
             return Portion(fresh, read, {}, {})
         load = _Load(self._read)
@@ -133,7 +138,7 @@ class _Load:
     def add(self, needs: PrefetchKeys) -> bool:
         """Read keys in order until the turn's limit is reached. Return whether all were read."""
         is_whole = self._add(Family.RECORDS, needs.records, self.records)
-        if needs.hints:  # This is rare.
+        if needs.hints:  # Few turns need to read hints.
             is_whole = self._add(Family.HINTS, needs.hints, self.hints) and is_whole
         return is_whole
 

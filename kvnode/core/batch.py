@@ -26,23 +26,28 @@ class Family(IntEnum):
     RECORDS = 0
     """Encoded records by storage key, which orders them by partition (kvnode.core.keys)."""
     FLOORS = 1
-    """Node clocks by partition and actor (kvnode.core.replica.node_clock)."""
+    """Node clocks, which summarize the writes that this node has seen, by partition and actor
+    (kvnode.core.replica.node_clock).
+    """
     META = 2
-    """Metadata of this node: its topology, its own and its peers' start numbers, its Paxos
-    promises, its unproven partitions, its record count and the progress of cleanup.
+    """This node's metadata: the topology, the start numbers (incarnations) of this node and its
+    peers, Paxos promises, the partitions that are still catching up, the record count, and the
+    progress of cleanup.
     """
     CONFLICTS = 3
     """The storage keys of open conflicts: records whose siblings differ in value."""
     HINTS = 4
     """Hints for unreachable owners, by owner and storage key (kvnode.core.handoff.hints)."""
     TOMBSTONES = 5
-    """The index of records that can be reaped later, and traces of reaped ones
-    (kvnode.core.replica.tombstones).
+    """The index of tombstones and other records that can be purged (reaped) later, and traces of
+    those already purged (kvnode.core.replica.tombstones).
     """
     TREES = 6
     """The stored form of the hash trees (kvnode.core.replica.hash_trees)."""
     CONFLICT_LOG = 7
-    """Versions that lost a settled conflict, ordered by time (kvnode.core.conflicts.settler)."""
+    """The conflict log: losing siblings that were removed from their records when a conflict was
+    settled, ordered by time (kvnode.core.conflicts.settler).
+    """
 
 
 def is_end(pairs: Sequence[tuple[bytes, bytes]], limit: int) -> bool:

@@ -9,14 +9,18 @@ class WriteKind(IntEnum):
     """The origin of a write to a replica, which determines how the replica applies it."""
 
     WRITE = 0
-    """A write directly from its coordinator. The replica casts a vote for it."""
+    """A client's write, sent directly by its coordinator. The replica stores it and casts a vote,
+    which reads use to choose among siblings.
+    """
     REPAIR = 1
     """A write from read repair or anti-entropy. The replica merges it and casts no vote."""
     HANDOFF = 2
-    """A hint from a fallback node. A plain put supersedes older versions. No vote is cast."""
+    """A hint delivered by a fallback node. If it is a put without a context, it supersedes older
+    versions. The replica casts no vote.
+    """
     OVERRULE = 3
-    """The majority's payload for a dot that has several. The replica merges it and casts no
-    vote.
+    """A correction after replicas stored different payloads for the same version id (dot). It
+    carries the majority's payload. The replica merges it and casts no vote.
     """
 
 

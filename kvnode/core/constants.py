@@ -7,110 +7,149 @@ bounded by a constant or a setting.
 from __future__ import annotations
 
 KEY_BYTES_MAX = 4_096
-"""The maximum length of a key. For an entry of a collection, it includes the collection's name."""
+"""The maximum length of a key in bytes. For an entry of a collection, the collection's name counts
+too.
+"""
 
 KEYSPACE_NAME_BYTES_MAX = 64
 WRITE_ID_BYTES = 16
 
 USERS_MAX, RIGHTS_MAX = 1_000, 64
-"""The most users in a cluster, and rights for one user. Every node stores them in the topology."""
+"""The maximum number of users in a cluster, and of access rights per user. Both are limited because
+every node stores them in the topology.
+"""
 
 CONTEXT_ENTRIES_MAX = 512
-"""The most (actor, counter) pairs in a context. There is one per incarnation; the newest are
-kept.
+"""The maximum number of (actor, counter) pairs in a causal context. Each start of a node creates a
+new actor, and a full context keeps the newest actors.
 """
 
 WRITER_DOTS_MAX = 16
-"""The most single dots of one actor in the context returned for a write that leaves siblings."""
+"""When a write leaves siblings in place, the returned context lists version ids (dots) one by one.
+This is the maximum number of such dots for one actor.
+"""
 
 SIBLINGS_MAX = 128
-"""The most siblings of one key. Only explicit contexts that never cover anything come near it."""
+"""The maximum number of siblings of one key. Only clients that keep writing with a context that
+supersedes nothing come near it.
+"""
 
 RECORD_BYTES_MAX = 32 << 20
-"""The most bytes of all siblings' values together, because a record is sent in one message."""
+"""The maximum total size in bytes of a key's sibling values. A record must fit into one message."""
 
 SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES = 8, 16 << 20
-"""How many siblings an owner keeps when it accepts a write (kvnode.core.replica.sibling_limit)."""
+"""The number of siblings, and their total bytes, that an owner keeps when it accepts a write. Older
+siblings move to the conflict log (kvnode.core.replica.sibling_limit).
+"""
 
 COUNTER_WRITERS_MAX = 4_096
-"""The most individual writers of a counter, at 24 bytes each. A further writer is refused."""
+"""The maximum number of writers (incrementing clients) that one counter tracks separately, at 24
+bytes each. Increments from further writers are refused.
+"""
 COUNTER_WRITERS_KEPT = 256
-"""When a counter has more writers than this, the expired ones are folded into one sum."""
+"""When a counter tracks more writers (incrementing clients) than this, the totals of expired
+writers are merged into one sum.
+"""
 COUNTER_WRITER_MS = 24 * 3_600_000
-"""The lifetime of a counter writer id. Clients switch to a new id well before it expires."""
+"""The lifetime in ms of the writer id under which a client increments counters. Clients switch to a
+new id well before it expires.
+"""
 COUNTER_GONE_MS = 3 * COUNTER_WRITER_MS
-"""The age at which a writer may be folded. Its increments on a node that was down for all that time
-are then no longer counted.
+"""The age in ms after which a counter writer's total may be merged into the counter's base sum. If
+a node was down for all that time, increments of that writer which only that node holds are no
+longer counted.
 """
 
 VOTES_MAX = 1_024
 WATERMARK_ENTRIES_MAX = 512
 
 SEEN_INTERVALS_MAX = 64
-"""The most intervals of counters above a floor. Dropping one is safe: anti-entropy restores it."""
+"""The maximum number of intervals of out-of-order write counters that a node clock keeps for one
+actor. Dropping an interval is safe, because anti-entropy restores it.
+"""
 
 TREE_RING = 8_192
-"""Entries in the ring buffer of hash tree changes, one per turn. Each tree's snapshot (at most 8
-KiB) is written once per half ring, so a longer ring writes less but loads more slowly.
+"""The number of entries in the on-disk ring buffer of hash tree changes; a turn writes one entry.
+
+Each tree's snapshot (at most 8 KiB) is rewritten once per half ring. A longer ring therefore causes
+fewer writes, but takes longer to load at startup.
 """
 TREE_STEP = 64
-"""A turn takes one more ring entry for every so many changes, which bounds the ring's size."""
+"""For every this many hash tree changes in one turn, the ring buffer that stores them advances by
+one extra position. This bounds the buffer's size in bytes.
+"""
 
 DAMAGED_KEYS_MAX = 4_096
-"""The most damaged keys that await recovery. The next scrub finds any others again."""
+"""The maximum number of damaged keys queued for recovery. Further damaged keys are not queued, and
+the next scrub finds them again.
+"""
 
 DISPUTED_KEYS_MAX = 1_024
-"""The most disputed keys that await resolution. The next exchange or read finds any others
-again.
+"""The maximum number of keys queued because replicas hold different payloads for one version (a
+dispute). Further keys are not queued, and the next exchange or read finds them again.
 """
 
 OWN_WRITES_MAX = 65_536
-"""The most keys for which a fallback node remembers its own writes. Beyond it, contexts get
-longer.
+"""The maximum number of keys for which a fallback node remembers the last write that it
+coordinated. Beyond this limit, its writes need longer causal contexts.
 """
 
 SETTLING_KEYS_MAX = 4_096
-"""The most conflicts that a node tracks while it waits to settle them. Others are handled later."""
+"""The maximum number of conflicts that a node tracks during the waiting period before it removes
+their losing siblings. Further conflicts are handled in a later pass.
+"""
 
 LOGGED_NAMES_MAX = 4_096
-"""The number of recent conflict log keys that a node remembers, to count a repeated entry once."""
+"""The number of recent conflict log keys that a node remembers, so that an entry which is logged
+twice is counted only once.
+"""
 
 LOGGED_MS_LEAST = 3_600_000
-"""The minimum time for which a conflict log entry is kept, even if the log is full."""
+"""The minimum time in ms for which a conflict log entry is kept, even if the log is full."""
 
 LOG_HANDOFF_ENTRIES = 128
 """The number of conflict log entries that a departing member sends at a time."""
 
 CALLS_PENDING_MAX = 16_384
-"""The most unary calls that gRPC queues for the node, at 13 kB each. It cancels further calls."""
+"""The maximum number of unary calls that gRPC queues for the node, at 13 kB of memory each. gRPC
+cancels further calls.
+"""
 
 CORE_WILL_DO_BYTES = 4_096
-"""For a larger record, a coordinator that holds a replica requests only the other owners' metadata,
-which shows whether they agree. For a smaller one, the risk of a second request costs more.
+"""The record size in bytes above which a read fetches only metadata from the other owners.
+
+This applies if the coordinator holds a replica itself, and works like a digest read: the metadata
+shows whether the owners agree. For smaller records, the saving is not worth the risk of a second
+request.
 """
 
 FRAME_OPERATIONS_MAX = 4_096
-"""The most operations in a frame that a node accepts. Its own hold at most `frame_operations`."""
+"""The maximum number of operations in an incoming frame (batch of messages). The frames that a node
+sends hold at most `frame_operations`.
+"""
 
 FLUSH_SHARE = 0.5
 FLUSH_MS_MOST = 25.0
-"""A message waits to be batched for this share of the current response time, and at most this long.
-Slow responses mean a busy machine, on which frames cost more than the operations in them.
+"""An outgoing message waits to be batched with others for `FLUSH_SHARE` of the current response
+time, but for at most `FLUSH_MS_MOST` ms. Slow responses indicate a busy machine, on which sending a
+frame costs more than the operations in it.
 """
 
 TURN_OPERATIONS = 512
-"""A turn takes no further event after this many operations. A node is unresponsive during a turn,
-its peers suspect it after 200 ms, and larger turns would save little per operation.
+"""The number of operations after which a turn (one iteration of the node's loop) accepts no more
+events. A node is unresponsive during a turn and its peers suspect it after 200 ms. Larger turns
+would also save little per operation.
 """
 
 STARVED_SHARE = 0.4
 TURN_GAP_MS_MOST = 40.0
-"""If a node waits for a CPU for more than this share of its time, it spaces its turns up to this
-far apart. A lower share would reduce the throughput of a few unpipelined callers.
+"""If a node spends more than `STARVED_SHARE` of its time waiting for a CPU, it pauses for up to
+`TURN_GAP_MS_MOST` ms between turns. A lower threshold would reduce the throughput of clients that
+send one request at a time.
 """
 TURN_GAP_SHARE = 0.2
-"""The largest gap between turns as a share of `failover_ms`, so that peers do not suspect the
-node.
+"""The longest pause between two turns, as a fraction of `failover_ms`. It is short enough that
+peers do not suspect the node.
 """
 
 SCAN_BYTES = 1 << 20
@@ -119,29 +158,36 @@ large values would take seconds and a lot of memory.
 """
 
 SLICE_KEYS, SLICE_BUSY, SLICE_STEP = 2_048, 256, 512
-"""The most records that an owner examines for one request of a client's scan: normally, while it
-serves other clients, and in one turn (which takes a millisecond or two).
+"""Limits on the records that an owner examines for a client's scan: per request, per request while
+it also serves other clients, and per turn (which then takes a millisecond or two).
 """
 SLICE_BYTES = 1 << 18
-"""The most bytes of records that a page requests at a time, unless a single record is larger."""
+"""The maximum bytes of records that a scan's coordinator requests from owners at a time. A single
+larger record is still returned.
+"""
 SLICES_MAX = 256
-"""The most slices that a node reads concurrently. It refuses more, and another owner is tried."""
+"""The maximum number of scan requests (slices) that an owner reads concurrently. It refuses further
+requests, and their coordinator tries another owner.
+"""
 SLICES_AT_ONCE = 64
-"""The most partitions that a scan requests at once when its range turns out to be sparse."""
+"""The maximum number of partitions that a scan reads at once when each holds few matching keys."""
 
 PAGES_MAX = 64
 """The most scan pages that a node coordinates at once. Further clients are told to retry."""
 PAGE_KEYS, PAGE_KEYS_BUSY = 2_048, 128
-"""The most keys in a page, normally and while other clients are served. A large page also keeps its
-client's CPU busy for long.
+"""The maximum number of keys in one page of a scan: normally, and while the node also serves other
+clients. A large page also keeps the receiving client's CPU busy for long.
 """
 PAGE_BYTES = 1 << 20
-"""A page ends once it holds this many bytes."""
+"""A page of a scan's results ends once it holds this many bytes."""
 PAGE_US = 500_000
-"""A page ends after this time, even if it is not full, and returns a cursor."""
+"""After this many microseconds, a page of a scan is returned with a cursor, even if it is not
+full.
+"""
 PAGE_REST_TIMES, PAGE_REST_US = 2, 12_000
-"""While clients are served, a long scan pauses between steps for this multiple of a step's
-duration, up to this limit. A very slow step mostly reflects network delay.
+"""While the node serves other clients, a long scan pauses after each step for `PAGE_REST_TIMES`
+times the step's duration, but for at most `PAGE_REST_US` microseconds. The cap exists because a
+very slow step mostly reflects network delay, not load.
 """
 PAGE_READS = 16
 """The most concurrent quorum reads that scans issue for keys on which the owners disagree."""
@@ -150,71 +196,98 @@ COLD_READERS = 4
 """The number of threads that read records from disk. More threads would mostly contend."""
 
 AHEAD_MAX = 4 * COLD_READERS
-"""The most precomputed results for large values that can wait for their turn."""
+"""The maximum number of results that reader threads have computed in advance for large values and
+that the event loop has not used yet (kvnode.core.precompute).
+"""
 
 TURN_BYTES = 4 << 20
-"""The most bytes of records that a turn reads (about 20 ms), unless a single record is larger."""
+"""The maximum bytes of records that one turn (iteration of the node's loop) reads, which takes
+about 20 ms. A single larger record is still read.
+"""
 
 COLD_KEYS_MAX = 4_096
-"""A node stops reading from its peers while this many records are being read from disk."""
+"""A node stops receiving messages from its peers while this many records are being read from
+disk.
+"""
 
 WARM_KEYS = 32_768
-"""The number of recently used keys, including repeats, that a node remembers. It prefetches them at
-its next start, and each loads a block of 4 KiB.
+"""The number of recently used keys, including repeats, that a node remembers to warm its cache. It
+prefetches them at its next start, and each key loads a block of 4 KiB.
 """
 WARM_STEP = 8
-"""One in this many keys of a turn is sampled for that list."""
+"""Of the keys that a turn reads, one in this many is remembered for warming the cache after a
+restart.
+"""
 
 WARM_KEY_BYTES_MAX = 256
-"""Longer keys are not sampled, because they would take too much memory."""
+"""The length in bytes of the longest key that is remembered for warming the cache. Longer keys
+would take too much memory.
+"""
 
 INBOX_EVENTS_MAX = 256
-"""While more events are queued, a node reads nothing from its peers, not even heartbeats, so they
-route around it. This happens only if the store has stalled for a long time.
+"""While more than this many events are queued, a node reads nothing from its peers, not even
+heartbeats, so the peers route around it. This happens only if the store has stalled for long.
 """
 
 OVERLOADED_RETRY_MS = 20
-"""The retry delay that a client is given when it reaches a concurrency limit."""
+"""The delay in ms after which a client should retry a request that a concurrency limit refused."""
 
 SILENT_MS = 100
-"""How long an operation waits if only suspected nodes remain. Another coordinator may do better."""
+"""How many ms an operation waits if only suspected (unresponsive) nodes could complete its quorum.
+It then fails, because the client may succeed through another coordinator.
+"""
 
 SERVED_US = 1_000_000
-"""A node counts as idle this long after the last client request. Background work then speeds up."""
+"""A node counts as idle this many microseconds after its last client request. Background work is
+then no longer throttled.
+"""
 
 UPKEEP_US = 8_000
-"""The interval at which turns that carry client operations also run the background timers."""
+"""While a node handles client operations, it checks the timers of its background tasks at this
+interval, in microseconds.
+"""
 
 REST_TIMES = 3
 REST_US_MAX = 1_000_000
-"""While clients are served, background work pauses for this multiple of the time that it worked, up
-to this limit.
+"""While the node serves clients, a background task pauses after each step for `REST_TIMES` times
+the step's duration, but for at most `REST_US_MAX` microseconds.
 """
 
 CLIENT_TIMEOUT_MS_MAX = 600_000
-"""Timeouts above ten minutes are capped, not refused."""
+"""The longest timeout of a client request: ten minutes. A longer one is capped, not refused."""
 
 EXPIRES_MS_MAX = (1 << 64) - 1
-"""The latest expiry that the record format can hold. Later ones are reduced to it."""
+"""The latest expiry time, in ms since 1970, that the record format can hold. Later times are
+reduced to it.
+"""
 
 MIN_FREE_BYTES = 512 << 20
-"""The default free space reserve. A compaction can write hundreds of megabytes before it frees
-any.
+"""The default number of bytes that a node keeps free on its disk. A compaction can write hundreds
+of megabytes before it frees any space.
 """
 
 TRANSFER_WINDOW_BYTES = 256 << 20
-"""A node receives several partitions at once while they total at most this size. An empty cluster
-then grows within three epochs, and a large one has few partitions in transition.
+"""During rebalancing, a node receives several partitions at once as long as they total at most this
+many bytes. A cluster without data can then grow within three topology epochs, and a cluster with
+much data has few partitions in transition at a time.
 """
 TRANSFER_ROOM = 1.3
-"""A partition starts to move only if this multiple of its size is free, to allow for compaction."""
+"""A partition starts to move only if the receiving node has this multiple of the partition's size
+free on its disk, to allow for compaction.
+"""
 TRANSFER_BYTES_PER_S, TRANSFER_BUSY_BYTES_PER_S = 27_000_000, 5_000_000
-"""A node's streaming rate when idle and while serving clients, as estimated in plans."""
+"""The streaming rates, in bytes per second, that rebalancing plans assume to estimate durations:
+for an idle node, and for a node that serves clients.
+"""
 
 EPOCH_US = 500_000
-"""Rebalancing steps that become due within this time are combined into one epoch."""
+"""Rebalancing steps that become due within this many microseconds are combined into one topology
+change (epoch).
+"""
 STEP_LATE_US = 10_000_000
-"""If the first member in line has not taken a due step after this time, another member does."""
+"""If the member that should propose a due rebalancing step has not done so after this many
+microseconds, the next member proposes it.
+"""
 
 NODES_MAX = 1_000
 """The most members of a cluster. Every member keeps a connection to every other."""
@@ -223,14 +296,20 @@ KEYSPACES_MAX = 1_024
 """The most keyspaces of a cluster. Every node and client holds all of them in its topology."""
 
 DROPPED_MAX = 1_024
-"""The most dropped keyspaces that a topology lists. The data of earlier ones is long gone."""
+"""The maximum number of dropped keyspaces that a topology lists. Older drops are forgotten, because
+their data was removed long ago.
+"""
 
 CHANGES_KNOWN = 64
-"""The number of recent change ids that a topology lists, so that a retry is applied only once."""
+"""The number of recent topology changes whose ids the topology lists, so that a retried change is
+applied only once.
+"""
 
 SUMMED_MAX = 64
-"""The number of most recently compared collections whose chunk digests a node keeps."""
+"""The number of collections for which a node caches chunk digests (hashes of key ranges for
+anti-entropy). It keeps the most recently compared ones.
+"""
 RUNS_MAX = 65_536
-"""The most chunks of one collection. Beyond about 130 million records, the last chunk takes the
-rest.
+"""The maximum number of chunks into which anti-entropy divides one collection for hashing. If a
+collection has more than about 130 million records, the last chunk holds all the rest.
 """

@@ -18,7 +18,8 @@ _FIRST = bytes(8)
 def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -> KeyRange:
     """Return the range of a keyspace's keys that begin with `prefix`.
 
-    Unless `is_plain` is set, it includes entries of collections and parts of large values.
+    If `is_plain` is False, the range also includes the entries of collections and the internal keys
+    that hold the chunks of large values.
     """
     return KeyRange(_FIRST, b"", head_of(keyspace.stored, prefix), is_plain=is_plain)
 
@@ -39,7 +40,7 @@ def entries_of(
 ) -> KeyRange:
     """Return the range of a collection's entries in [start, end). An empty bound means no bound."""
     base = encode_key(keyspace.name, collection, life=keyspace.life)
-    # The plain key with the collection's name is not an entry.
+    # Start after `base` itself, which is an ordinary key with the same name as the collection.
     low = base + max(start, prefix, b"\x00")
     bounds = [behind_all(base + prefix)]
     if end:

@@ -28,11 +28,15 @@ Partition = NewType("Partition", int)
 
 _END = b"\x00\x01"
 LIFE_MARK = 0x1F
-"""The byte between a keyspace's name, which is printable, and its generation."""
+"""The separator byte between a keyspace's name and its generation (the epoch of its creation) in a
+storage key. It cannot occur in a name, because names are printable.
+"""
 _LIFE = chr(LIFE_MARK)
 _TOKEN_BYTES = 8
 _HIDDEN = b"\x00\xffkvnode.part\x00\xff"
-"""The escaped prefix of the keys that hold the parts of large values (kvproto.parts)."""
+"""The prefix, in escaped form, of the internal keys that hold the chunks (parts) of large values.
+See kvproto.parts.
+"""
 
 
 class KeyName(NamedTuple):
@@ -44,8 +48,10 @@ class KeyName(NamedTuple):
 
 
 def stored_name(keyspace: str, life: int) -> str:
-    """Return the name under which a generation of a keyspace is stored. Generation 0 has no
-    suffix.
+    """Return a keyspace's name in storage: its name plus its generation (the epoch of its
+    creation).
+
+    Generation 0, of keyspaces that were created with the cluster, adds no suffix.
     """
     return f"{keyspace}{_LIFE}{life}" if life else keyspace
 
@@ -59,7 +65,10 @@ def split_stored(stored: str) -> tuple[str, int]:
 def encode_key(
     keyspace: str, partition_part: bytes, sort_part: bytes = b"", *, life: int = 0
 ) -> StorageKey:
-    """Return the storage key. Its token is the same in every generation of the keyspace."""
+    """Return the storage key for a user's key.
+
+    `life` is the keyspace's generation (the epoch of its creation). It does not affect the token.
+    """
     part = partition_part
     if b"\x00" in part:
         part = part.replace(b"\x00", b"\x00\xff")
@@ -84,7 +93,8 @@ def decode_key(key: StorageKey) -> KeyName:
 
 
 def called(key: bytes) -> bytes:
-    """Return the user's key, or for an entry its key within the collection.
+    """Return the user's key from a storage key. For an entry of a collection, return the entry's
+    key.
 
     This is three times as fast as `decode_key`.
     """
@@ -109,18 +119,25 @@ def keyspace_of(key: StorageKey) -> str:
 
 
 def sort_part_at(key: bytes) -> int:
-    """Return the offset of a storage key's sort part, which is the key's length if it has none."""
+    """Return the offset in a storage key at which a collection entry's key (the sort part) begins.
+
+    For any other key, this is the length of the storage key.
+    """
     return key.index(_END, key.index(b"\x00", _TOKEN_BYTES) + 2) + 2
 
 
 def is_plain(key: bytes) -> bool:
-    """Return whether this is an ordinary key, not a collection's entry or a large value's part."""
+    """Return whether this is an ordinary key, and neither a collection entry nor a large value's
+    chunk.
+    """
     name = key.index(b"\x00", _TOKEN_BYTES) + 2
     return key.index(_END, name) + 2 == len(key) and not key.startswith(_HIDDEN, name)
 
 
 def is_part(key: bytes) -> bool:
-    """Return whether this is the key of a part of a large value, or of its card."""
+    """Return whether this key holds a chunk (part) of a large value, or the record (card) that
+    names the key to which those chunks belong.
+    """
     return key.startswith(_HIDDEN, key.index(b"\x00", _TOKEN_BYTES) + 2) and not is_entry(key)
 
 
@@ -135,7 +152,9 @@ def has_head(key: bytes, head: bytes) -> bool:
 
 
 def head_of(stored: str, prefix: bytes = b"") -> bytes:
-    """Return the bytes after the token that all keys with this prefix in a keyspace share."""
+    """Return the storage key prefix, without the token, of a keyspace's keys that begin with
+    `prefix`.
+    """
     return stored.encode() + _END + prefix.replace(b"\x00", b"\x00\xff")
 
 
@@ -168,7 +187,10 @@ def _is_text(data: bytes) -> bool:
 
 
 def _take(data: bytes) -> tuple[bytes, bytes]:
-    """Split at the first terminator; an escaped NUL is followed by FF, never by 01."""
+    """Split off and unescape the first field of a storage key, and return it with the remainder.
+
+    The field ends at the first 00 01. That is unambiguous, because a NUL in a field is 00 FF.
+    """
     end = data.find(_END)
     if end < 0:
         raise ValueError("invalid storage key: a terminator is missing")

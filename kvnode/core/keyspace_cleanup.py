@@ -35,7 +35,7 @@ from kvnode.core.replica.tombstones import key_in
 from kvnode.core.ring.topology import Topology
 
 CLEAN_ID = 0b0110 << 60
-"""The top four bits of the ids of the cleanup's scans."""
+"""The prefix (top four bits) that marks a scan id as belonging to the keyspace cleanup."""
 CLEANED = b"cleaned"
 _KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.RECORDS: StorageKey,
@@ -45,9 +45,11 @@ _KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
 """The families to scan, in order, each with the function that extracts an entry's storage key."""
 _FAMILIES = tuple(_KEY_IN)
 _SLICE, _SLICE_BUSY = 512, 128
-"""The number of entries in a slice, normally and while the node serves clients."""
+"""The number of entries that one cleanup scan reads: normally, and while the node serves
+clients.
+"""
 _RETRY_US = 60_000_000
-"""The delay after an unreadable slice, during which the store is rebuilt."""
+"""Microseconds to wait after a failed read before retrying, so that the store can be rebuilt."""
 _ROW = struct.Struct("<QQB")
 _LEFT = 0x80
 
@@ -56,9 +58,11 @@ class CleanupProgress(NamedTuple):
     """The stored progress of the cleanup."""
 
     cleaned: int = 0
-    """The latest epoch whose obsolete data has been removed completely."""
+    """The latest topology epoch up to which all obsolete data has been removed."""
     aim: int = 0
-    """The epoch that the current scan cleans up to, or 0 if no scan is in progress."""
+    """The topology epoch up to which the current pass removes obsolete data, or 0 between
+    passes.
+    """
     family: int = 0
     """The index of the current family in `_FAMILIES`."""
     place: bytes = b""
@@ -79,14 +83,15 @@ class CleanupProgress(NamedTuple):
 
 def _latest(topology: Topology, number: NodeNumber) -> int:
     """Return the latest epoch that may have left obsolete data on this node, or 0."""
-    # Every owner of a partition replicates the keyspace with the largest n. When that n grows, a
-    # node can regain a partition that still holds its old data of other keyspaces.
+    # Keyspaces with less than the largest n can leave obsolete data, because not every owner of a
+    # partition replicates them. When the largest n grows, a node can regain a partition in which it
+    # still holds old data of such keyspaces.
     settled = 0
     if any(each.n < topology.replicas for each in topology.keyspaces):
         settled = max((each.since for each in topology.keyspaces if each.other is None), default=0)
         if not (topology.transfers or topology.goals):
-            # The same holds for a node that returns at another position in the preference list
-            # before its old data was dropped.
+            # A node can also hold obsolete data if it regains a partition, at another position in
+            # the preference list, before its old data was dropped.
             began = (each.epoch for each in topology.terms if each.owner == number)
             settled = max([settled, *began])
     return max(settled, topology.dropped[-1].epoch if topology.dropped else 0)
@@ -104,16 +109,16 @@ class KeyspaceCleanup:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._progress: CleanupProgress | None = None
-        """None until the stored progress has been read."""
+        """The cleanup's position, or None until it has been read from the store."""
         self._topology: Topology | None = None
         self._latest = 0
-        """The cached result of `_latest` for that topology."""
+        """The latest epoch that may have left obsolete data here, cached for `_topology`."""
         self._scan = 0
         """The id of the outstanding scan, or 0."""
         self._limit = _SLICE
         self._state = (0, 0, 0, 0)
-        """The epoch and change counters when the slice was requested. If they differ, it may be
-        stale.
+        """The topology epoch and several change counters at the time of the outstanding scan. If
+        any has changed when the result arrives, the result may be stale and is discarded.
         """
         self._began = self._wakes_at = Instant(0)
         self._is_busy = False
@@ -129,7 +134,7 @@ class KeyspaceCleanup:
         return self._wakes_at if self._is_due and not self._scan else None
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
-        """Request the next slice if one is due."""
+        """Request the next batch of stored entries to examine, if a cleanup is due."""
         if not self._is_due or self._scan or now < self._wakes_at:
             return
         self._began, self._is_busy = now, is_busy
@@ -145,7 +150,9 @@ class KeyspaceCleanup:
         out.scans.append(Scan(self._scan, family, place, None, self._limit))
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """Process a slice that has been read."""
+        """Remove the obsolete entries in a batch that the store has read, or load the saved
+        progress.
+        """
         if event.id != self._scan:
             return
         self._scan = 0
@@ -153,12 +160,14 @@ class KeyspaceCleanup:
         if event.pairs is None:
             self._wakes_at = Instant(now + _RETRY_US)
         elif self._progress is None:
-            # If the store has lost a file, that file may have held the deletions.
+            # Trust the saved progress only if the store has lost no data. A lost file may have held
+            # the cleanup's deletions.
             is_known = bool(event.pairs) and self._replica.is_proven
             self._progress = (
                 CleanupProgress.decode(event.pairs[0][1]) if is_known else CleanupProgress()
             )
-        elif self._state == self._now():  # Otherwise the slice is read again.
+        # If the state has changed since the scan was requested, the same entries are read again.
+        elif self._state == self._now():
             is_last = not event.is_cut and is_end(event.pairs, self._limit)
             self._take(self._progress, event.pairs, is_last=is_last)
 
@@ -170,7 +179,7 @@ class KeyspaceCleanup:
     @property
     def _is_due(self) -> bool:
         topology = self._replica.topology
-        # This runs twice per turn, and the topology rarely changes.
+        # Cache `_latest` per topology: this runs twice per turn, and the topology rarely changes.
         if topology is not self._topology:
             self._topology = topology
             self._latest = _latest(topology, self._replica.number)
@@ -213,7 +222,9 @@ class KeyspaceCleanup:
         return replica.is_stray(key)
 
     def _may_go(self, key: StorageKey) -> bool:
-        """Return whether an obsolete key may be removed now: it is dropped or no longer moving."""
+        """Return whether an obsolete key may be removed now, which it may if its keyspace is
+        dropped or its partition is not moving.
+        """
         replica = self._replica
         partition = replica.trees.partition_of(key)
         return replica.is_dropped(key) or replica.topology.transfer(partition) is None

@@ -62,7 +62,7 @@ class ReplicaWrite(NamedTuple):
     deadline_us: Instant
     kind: WriteKind
     version: int
-    """For a WRITE, the index of the version that is being written."""
+    """If `kind` is WRITE, the index of the newly written version among the record's siblings."""
     stand_in_for: NodeNumber = 0
     """If the receiver is a fallback node, the owner to store a hint for; otherwise 0."""
 
@@ -75,7 +75,7 @@ class ReplicaWriteReply(NamedTuple):
     record: Encoded
     """The replica's merged record if it differs from the one that was sent; otherwise empty."""
     more: int = 0
-    """The number of consecutive ids after this one that the reply also acknowledges."""
+    """The reply also acknowledges this many further writes, whose ids directly follow `id`."""
 
 
 class ReplicaRead(NamedTuple):
@@ -88,7 +88,9 @@ class ReplicaRead(NamedTuple):
     is_stand_in: bool = False
     """Whether the receiver is a fallback node, which answers from its hints."""
     core_will_do: bool = False
-    """Whether the metadata alone is enough, because the sender holds a replica itself."""
+    """Whether the reply may omit the values and votes, like a digest read. The sender sets this if
+    it holds a replica itself.
+    """
 
 
 class ReplicaReadReply(NamedTuple):
@@ -99,7 +101,9 @@ class ReplicaReadReply(NamedTuple):
     record: Encoded
     """The record, or only its metadata if that was requested. It is empty if the key is absent."""
     covers: bool
-    """Whether the replica has seen every write up to the request's watermark."""
+    """Whether the replica has seen every write in the request's watermark, which summarizes the
+    writes that the client's session has seen.
+    """
 
 
 class ClientGet(NamedTuple):
@@ -114,13 +118,17 @@ class ClientGet(NamedTuple):
     watermark: bytes
     explain: bool
     epoch: int = 0
-    """For a direct read from this node alone, the client's epoch; 0 for a quorum read."""
+    """The client's topology epoch if the client contacts the replicas itself (a direct read), or 0
+    if this node must coordinate a quorum read.
+    """
     sealed: bytes = b""
-    """`seen` in the signed form that the client holds."""
+    """The causal context `seen`, encoded and signed as the client sent it."""
 
 
 class ClientDigest(NamedTuple):
-    """A client's request for the digest of this owner's record, as part of a direct read."""
+    """A client's request for the hash of this owner's record. Clients send it when they compare the
+    replicas themselves instead of using a coordinator (a direct read).
+    """
 
     id: int
     key: StorageKey
@@ -146,8 +154,11 @@ class ClientPut(NamedTuple):
     is_increment: bool = False
     is_touch: bool = False
     beside: RemoteCounterState | None = None
-    """The other owners' state of a counter, or None if it was not requested. It is never sent."""
-    found: Record | None = None  # The other owners' record for a touch.
+    """If the key is a counter, its state as read from the other owners before this write, or None
+    if it was not read. This field is never sent to another node.
+    """
+    # For a touch (a TTL update), the record as read from the other owners.
+    found: Record | None = None
 
 
 # ---- to clients -----------------------------------------------------------------------------
@@ -171,8 +182,8 @@ PeerMessage = (
     | Ballot
     | MemberStatus
 )
-"""A message between nodes. A ClientPut is a forwarded write, which PutResult or Failure answers.
-Only requests with id 0 get no response.
+"""Any message between nodes. A ClientPut here is a write forwarded to another coordinator, which
+replies with PutResult or Failure. Every request gets a response, unless its id is 0.
 """
 
 
@@ -180,9 +191,10 @@ Only requests with id 0 get no response.
 
 
 class Scan(NamedTuple):
-    """Requests a slice of the local store. A `Scanned` event delivers it in a later turn.
+    """A request to read up to `limit` entries of a key range from the local store.
 
-    The result shows the store at the time of the scan, and turns may have changed it since.
+    A `Scanned` event delivers the result in a later turn. The result shows the store at the time of
+    the scan, and later writes may have changed it since.
     """
 
     id: int
@@ -200,7 +212,7 @@ class Scan(NamedTuple):
 
 @dataclass(slots=True)
 class ClientOps:
-    """One frame of a client's operations."""
+    """An event: a batch of operations that one client sent together in one frame."""
 
     session: SessionId
     gets: Sequence[ClientGet]
@@ -217,7 +229,9 @@ class PeerRequests:
     reads: Sequence[ReplicaRead] = ()
     forwards: Sequence[ClientPut] = ()
     in_runs: bool = False
-    """Whether the sender accepts one reply for a range of write ids."""
+    """Whether the sender supports a single acknowledgement for a range of consecutive write
+    requests.
+    """
     epoch: int = 0
     """The epoch of the sender's topology, or 0 if the sender is this node."""
 
@@ -271,23 +285,24 @@ class PeerClock:
 
 @dataclass(slots=True)
 class SyncedUpTo:
-    """The write-ahead log is durable up to and including this turn."""
+    """An event: the write-ahead log is durable for all turns (write batches) up to this number."""
 
     turn: int
 
 
 @dataclass(slots=True)
 class Scanned:
-    """The result of a Scan. `pairs` is None if the slice could not be read.
+    """An event: the result of a Scan. `pairs` is None if the store could not be read.
 
-    Unless `is_cut` is set, `kvnode.core.batch.is_end` says whether the range has ended.
+    If `is_cut` is False, use `kvnode.core.batch.is_end` to find out whether the scan reached the
+    end of its range.
     """
 
     id: int
     pairs: list[tuple[bytes, bytes]] | None
     is_cut: bool = False
-    """Whether the slice was shortened to fit into one turn. The scan continues after its last
-    pair.
+    """Whether the result was truncated to limit the work of one turn. If so, the range has not
+    ended, and the next scan must start after the last pair.
     """
 
 
@@ -321,7 +336,7 @@ class ConflictsRestored:
     entries: Sequence[tuple[bytes, bytes]]
     """The entries' keys and values as they are stored."""
     id: int
-    """Identifies the request that waits until they are durable."""
+    """The id of the restore request, which is answered once the entries are durable."""
 
 
 Event = (
@@ -347,8 +362,9 @@ Event = (
 
 @dataclass(slots=True)
 class Outbox:
-    """The messages that one turn sends. The `held_` ones wait until all writes so far are
-    durable.
+    """The messages that one turn (iteration of the node's loop) sends.
+
+    Messages in the `held_` fields are sent only once all writes so far are durable.
     """
 
     peers: dict[NodeNumber, list[PeerMessage]] = field(default_factory=dict)

@@ -19,5 +19,8 @@ def rests_until(
 
 
 def page_rests_until(began: Instant, now: Instant) -> Instant:
-    """Return when the shorter pause ends after a step of a scan, for which a client is waiting."""
+    """Return when a client's scan may take its next step, after a step from `began` until `now`.
+
+    The pause is shorter than for background work, because a client is waiting.
+    """
     return rests_until(began, now, times=PAGE_REST_TIMES, most_us=PAGE_REST_US)

@@ -39,7 +39,10 @@ class _Done:
 
 
 class Precomputed:
-    """The cache of precomputed results. Any thread may call `work`; only the event loop `call`s."""
+    """The cache of precomputed results.
+
+    Any thread may add a result with `work`. Only the event loop may use `call`.
+    """
 
     __slots__ = ("_turn", "done")
 
@@ -51,7 +54,9 @@ class Precomputed:
         self._turn = 0
 
     def begin_turn(self) -> None:
-        """Drop the results that recent turns have not used."""
+        """Start a new turn, and evict the cached results that have gone unused for several
+        turns.
+        """
         self._turn += 1
         while self.done and self.done[0].turn < self._turn - AHEAD_MAX:
             self.done.popleft()
@@ -68,7 +73,8 @@ class Precomputed:
         """Return the cached result for these arguments, or call the function."""
         same = [each for each in [*self.done] if each.function is function and each.about == about]
         found = next((each for each in same if each.arguments == arguments), None)
-        # Without a match, all results for this key are outdated.
+        # Remove the matching result. If none matches, all results for this key are outdated, so
+        # remove them all.
         for each in same if found is None else (found,):
             with suppress(ValueError):  # Another thread may have evicted it.
                 self.done.remove(each)

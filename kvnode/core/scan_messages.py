@@ -26,7 +26,9 @@ class ScanDetail(IntEnum):
     COUNT = 2
     """Only the number of keys."""
     RECORDS = 3
-    """Whole stored records, including tombstones and the parts of large values."""
+    """Whole stored records, including tombstones and the internal chunks (parts) of large
+    values.
+    """
     COLLECTIONS = 4
     """The names of the collections that have at least one entry."""
 
@@ -39,11 +41,15 @@ class KeyRange(NamedTuple):
     head: bytes
     """The bytes that must follow a key's token: the stored keyspace name and an optional prefix."""
     is_plain: bool
-    """Whether to exclude the entries of collections and the parts of large values."""
+    """Whether to return only ordinary keys, without collection entries and chunks of large
+    values.
+    """
     is_reverse: bool = False
     """Whether to scan backwards. A reverse range lies within one partition."""
     is_entries_only: bool = False
-    """Only entries of collections. Replicas of 0.2.0 ignore this; the coordinator also filters."""
+    """Whether to return only entries of collections. Replicas of release 0.2.0 ignore this flag, so
+    the coordinator applies the filter too.
+    """
 
 
 class SliceRequest(NamedTuple):
@@ -55,37 +61,49 @@ class SliceRequest(NamedTuple):
     limit: int
     """The most records to examine."""
     room: int
-    """The most bytes of records to return. A larger record is returned only if this is
-    SLICE_BYTES.
+    """The maximum total bytes of records to return. A single record above this limit is returned
+    only if the limit is the full SLICE_BYTES.
     """
     with_records: bool
     is_alone: bool
-    """Whether no other owner is asked, so that this one must verify its checksums itself."""
+    """Whether this is the only owner queried (r = 1). It must then verify its records' checksums,
+    because they are not compared with another replica's.
+    """
     is_brief: bool = False
-    """Whether a digest is enough, because another owner has returned this slice."""
+    """Whether to return only a digest of the keys, because another owner has returned them in
+    full.
+    """
 
 
 class SliceResponse(NamedTuple):
-    """The response to SliceRequest, as parallel columns in scan order."""
+    """The response to SliceRequest. `keys`, `states`, `lasts` and `records` are parallel tuples in
+    scan order.
+    """
 
     id: int
     status: Status
-    """DONE means that the slice is durable and counts towards r."""
+    """The owner's status. DONE means that the returned data is durable and counts towards r."""
     keys: tuple[StorageKey, ...]
     states: tuple[int, ...]
-    """The records' fingerprints. Equal fingerprints mean equal records, apart from votes."""
+    """The hash (fingerprint) of each key's record. Equal hashes mean equal records, apart from
+    votes.
+    """
     lasts: tuple[int, ...]
-    """Until when each key has a value, in ms since 1970
-    (kvnode.core.versions.record.lasts_until).
+    """The expiry of each key's value in ms since 1970, or a special value for a tombstone, a key
+    without a TTL, or siblings. See kvnode.core.versions.record.lasts_until.
     """
     records: tuple[bytes, ...]
     """The encoded records, if they were requested."""
     place: bytes
-    """The position up to which the slice is complete; empty for the end of the requested range."""
+    """The storage key position up to which the owner has scanned. It is empty if the owner reached
+    the end of the requested range.
+    """
     looked: int = 0
     """The number of records examined, including those of other keyspaces."""
     digest: int = 0
-    """The digest that replaces the columns in a brief response (kvnode.core.scan.merging)."""
+    """If the request set `is_brief`, one hash over all the records, which is sent instead of the
+    per-key fields (kvnode.core.scan.merging).
+    """
 
 
 def refuse_slice(ask: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
@@ -105,7 +123,7 @@ class ClientList(NamedTuple):
     """The most keys to return."""
     deadline_us: int
     is_bare: bool = False
-    """Whether to return items without their contexts."""
+    """Whether to omit the causal context from each returned item."""
 
 
 class ListedKey(NamedTuple):
@@ -113,7 +131,7 @@ class ListedKey(NamedTuple):
 
     key: StorageKey
     value: bytes = b""
-    """The value, or for RECORDS the encoded record."""
+    """The key's value, or its whole encoded record if the scan requested ScanDetail.RECORDS."""
     context: bytes = b""
     timestamp: int = 0
     expires_ms: int = 0

@@ -426,7 +426,10 @@ class Limits:
 
     @classmethod
     def from_overrides(cls, overrides: Mapping[str, float]) -> Limits:
-        """Return the limits that another node reports. Names of newer releases are ignored."""
+        """Build the limits from the non-default values that another node reports.
+
+        Unknown names, which come from newer releases, are ignored.
+        """
         values: dict[str, Any] = {
             each.name: int(overrides[each.name]) if each.type == "int" else overrides[each.name]
             for each in fields(cls)

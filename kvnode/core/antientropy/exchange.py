@@ -51,27 +51,34 @@ from kvnode.core.ring.topology import Topology
 PAGE = 128
 """Records in one page of a key listing. A page is read in one scan, including its values."""
 _WIDE = 4
-"""A recheck lists up to this many pages at once, to allow for keys that were written meanwhile."""
+"""When differing keys are rechecked, one listing may hold this many pages of keys, to allow for
+keys that were written since the first listing.
+"""
 _LOOKS = 4
 _SUSPECTS = 512
-"""About this many differing keys share one pause before they are rechecked. With a pause for each
-run of leaves, a node that had been down for long would wait a second for every few keys.
+"""The exchange collects about this many differing keys, then pauses once and rechecks them all. If
+it paused for each differing key range, a node that had been down for long would wait a second for
+every few keys.
 """
 
 
 class SharedRanges(NamedTuple):
-    """The part of a partition that two nodes both replicate."""
+    """The keyspaces that two nodes both replicate in one partition, and can therefore compare."""
 
     partition: Partition
     least_n: int
     """Both nodes replicate the keyspaces whose n is at least this number."""
     may_take: bool
-    """Whether the peer's node clock covers all keyspaces that this node replicates here."""
+    """Whether this node may merge the peer's node clock (its summary of the writes it has seen).
+    That requires the peer to replicate every keyspace that this node replicates in the partition.
+    """
     may_give: bool
-    """Whether this node's clock covers all keyspaces that the peer replicates here."""
+    """Whether the peer may merge this node's clock (its summary of the writes it has seen). That
+    requires this node to replicate every keyspace that the peer replicates in the partition.
+    """
     guest: int = 0
-    """The node that no longer owns the partition and only hands its records over; 0 if both own
-    it.
+    """The number of the node that no longer owns the partition and only hands its records over, or
+    0 if both nodes own the partition.
     """
 
 
@@ -90,7 +97,7 @@ def shared(topology: Topology, here: int, there: int, partition: Partition) -> S
 
 
 def visited(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
-    """Return the data that a former owner compares with a current owner.
+    """Return the keyspaces of a partition that a former owner compares with a current owner.
 
     Returns None unless exactly one of the two nodes owns the partition.
     """
@@ -113,13 +120,19 @@ def _place(topology: Topology, node: int, partition: Partition) -> int | None:
 
 
 class FetchHashes(NamedTuple):
-    """Requests the peer's group hashes, or the leaf hashes of `groups`. Receives a list of ints."""
+    """A step that fetches part of the peer's Merkle tree and receives a list of hashes.
+
+    If `groups` is empty, the step fetches the hash of each group of leaves. Otherwise it fetches
+    the leaf hashes of those groups.
+    """
 
     groups: tuple[int, ...]
 
 
 class FetchKeys(NamedTuple):
-    """Requests both nodes' keys in a range. Receives two KeyPages: ours and the peer's."""
+    """A step that lists a key range on both nodes. Its result is two KeyPages: ours and the
+    peer's.
+    """
 
     start: bytes
     end: bytes | None
@@ -127,16 +140,16 @@ class FetchKeys(NamedTuple):
 
 
 class FetchDigests(NamedTuple):
-    """Requests the peer's chunk digests of one collection. Receives them as a KeyPage.
+    """A step that fetches the peer's hash of each chunk of one collection's keys, as a KeyPage.
 
-    Each side keeps its own digests in memory, so this step reads nothing from the local store.
+    Each node keeps these chunk digests in memory, so this step reads nothing from the local store.
     """
 
     collection: StorageKey
 
 
 class KeyPage(NamedTuple):
-    """One page of a node's keys, each with the fingerprint of its record."""
+    """One page of a node's keys, each with the fingerprint (hash) of its record."""
 
     hashes: Mapping[StorageKey, int]
     covered: bytes | None
@@ -144,9 +157,9 @@ class KeyPage(NamedTuple):
 
 
 class StreamRecords(NamedTuple):
-    """Requests one slice of the peer's records in a range, and stores them locally.
+    """A step that fetches one batch of the peer's records in a key range and stores them locally.
 
-    Receives the last key of the slice, or None if no more records follow.
+    Its result is the last key of the batch, or None if no more records follow.
     """
 
     start: bytes
@@ -158,10 +171,10 @@ class Pause(NamedTuple):
 
 
 class RepairKeys(NamedTuple):
-    """Requests the repair of these keys. Receives the number that were repaired."""
+    """A step that repairs these keys with the peer. Its result is the number of keys repaired."""
 
     keys: tuple[tuple[StorageKey, bool], ...]
-    """Each key, and whether this node has a record for it."""
+    """Pairs of a key to repair and whether this node has a record for that key."""
 
 
 Step = FetchHashes | FetchKeys | FetchDigests | StreamRecords | Pause | RepairKeys
@@ -173,12 +186,12 @@ class ExchangeStats:
     """Counters that show the progress of one exchange."""
 
     differing: int = 0
-    """Keys that differed for another reason than a write in flight."""
+    """The number of keys that differed between the nodes, excluding writes in flight."""
     mended: int = 0
     narrowed: int = 0
-    """Large collections that were compared by their chunk digests."""
+    """The number of large collections that were compared by chunk hashes instead of key by key."""
     copied: int = 0
-    """Records that were streamed to this node."""
+    """The number of records that the peer streamed to this node."""
     has_copied_all: bool = False
     """Whether the peer has streamed all its records, so that streaming again would not help."""
 
@@ -198,9 +211,10 @@ def exchange(
         view: The data that both nodes replicate.
         tally: Counters that the exchange updates.
         is_patient: Recheck a key after a pause before repairing it. This is unnecessary for an
-            unproven node, whose missing keys are really lost, and for a guest, which receives no
-            writes. A topology change cannot wait for hot keys to stop changing either.
-        is_in_doubt: This node is unproven and may lack most of the records.
+            unproven node, whose missing keys are really lost, and for a former owner, which
+            receives no writes. A topology change cannot wait for hot keys to stop changing either.
+        is_in_doubt: This node is unproven (it may be missing acknowledged writes) and may lack most
+            of the records.
 
     Returns:
         Whether the exchange is complete: every key was equal at some instant, or was repaired.
@@ -222,7 +236,8 @@ def exchange(
         ours, theirs = yield FetchKeys(at, end, PAGE)
         missing = _missing_collection(ours, theirs) if is_in_doubt else None
         if missing is not None and missing != streamed:
-            # Streaming was interrupted inside this collection. The page is compared afterwards.
+            # An earlier stream of records was interrupted inside this collection, so stream the
+            # rest. The same page of keys is compared afterwards.
             streamed = missing
             yield from _copy([(at, _least(end, end_of(missing)))])
             continue
@@ -247,12 +262,13 @@ def exchange(
 def _narrow(
     trees: HashTrees, way: RangeCursor, room: StorageKey, tally: ExchangeStats, *, is_patient: bool
 ) -> Generator[Step, Any, None]:
-    """Skip the chunks of a large collection whose digests are equal on both sides.
+    """Skip the chunks (key ranges) of a large collection whose digests are equal on both nodes.
 
-    The first request makes each side compute its digests in the background, and a patient exchange
-    waits for that once. If they are still missing, the exchange lists some more pages and requests
-    them again. It never leaves the collection to a later exchange: a node keeps the digests of only
-    a few collections, so they could be evicted before every later exchange, too.
+    The first request makes each node compute its digests in the background. If `is_patient` is set,
+    the exchange pauses once to wait for them. If the digests are still missing, the exchange lists
+    some more pages and requests them again. It never leaves the collection to a later exchange: a
+    node caches the digests of only a few collections, so they could be evicted before every later
+    exchange, too.
     """
     for may_wait in (is_patient, False):
         theirs: KeyPage = yield FetchDigests(room)
@@ -279,9 +295,9 @@ def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
 
 
 def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
-    """Return whether this node lacks most keys of the widest range.
+    """Return whether this node lacks most of the peer's keys in the widest of these key ranges.
 
-    One page is a fair sample, because keys are ordered by their hash.
+    One page of keys is a fair sample, because keys are ordered by their hash.
     """
     start, end = max(ranges, key=lambda each: _token(each[1]) - _token(each[0]))
     ours, theirs = yield FetchKeys(start, end, PAGE)
@@ -290,10 +306,12 @@ def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
 
 
 def _missing_collection(ours: KeyPage, theirs: KeyPage) -> StorageKey | None:
-    """Return the collection that fills the peer's page, if this side has no key of that page.
+    """Return the collection that the peer's whole page of keys belongs to, if this node has none of
+    those keys. Otherwise return None.
 
-    `_is_lacking` cannot find this case. It samples the start of a range, and all entries of a
-    collection share one leaf, so the entries that have arrived are still part of that range.
+    `_is_lacking` cannot detect this case, because it samples only the start of a range. All entries
+    of a collection share one Merkle leaf, so the range also contains the entries that have already
+    arrived.
     """
     if theirs.covered is None or not theirs.hashes:
         return None
@@ -328,9 +346,9 @@ def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[R
 
 
 def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the first and last index of each run of differing leaves.
+    """Return the first and last index of each sequence of adjacent Merkle leaves that differ.
 
-    A leaf that is empty on both nodes does not end a run, because listing it costs nothing.
+    A leaf that is empty on both nodes does not end a sequence, because listing it costs nothing.
     """
     runs: list[tuple[int, int]] = []
     is_open = False
@@ -344,7 +362,7 @@ def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
 
 
 _Differing = dict[StorageKey, tuple[int, int]]
-"""Our fingerprint and the peer's for each key. 0 means that the key is absent."""
+"""Maps each differing key to its record's hash on this node and on the peer; 0 means absent."""
 
 
 class _Spot(NamedTuple):
@@ -356,9 +374,9 @@ class _Spot(NamedTuple):
 
 
 def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
-    """Recheck keys after a pause, and repair those that still differ in the same way.
+    """Pause, list the differing keys again, and repair those whose hashes have not changed.
 
-    Returns whether every key is now equal or repaired.
+    Returns whether every key is now equal on both nodes or repaired.
     """
     is_mended = True
     for _ in range(_LOOKS):
@@ -369,7 +387,8 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
             steady = {key: pair for key, pair in spot.suspects.items() if now.get(key) == pair}
             if steady:
                 is_mended &= yield from _mend(steady, tally)
-            # A key that is equal now is done. A key beyond the listed page is still unknown.
+            # A key that is now equal on both nodes needs no repair. A key beyond the end of the
+            # listed page has not been rechecked, so it stays in the list.
             left = {
                 key: now.get(key, pair)
                 for key, pair in spot.suspects.items()

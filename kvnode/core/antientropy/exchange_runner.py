@@ -44,12 +44,12 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 
 EXCHANGE_ID = 0b1100 << 60
-"""The top four bits of the ids of an exchange's requests and scans."""
+"""The prefix (top four bits) that marks a request or scan id as belonging to an exchange."""
 ANSWER_US = 5_000_000
-"""The timeout for a response."""
+"""How long an exchange waits for a peer's response, in microseconds."""
 _RUNNING_MAX = 8
 _OPEN_MAX = 64
-"""The limit for running and paused exchanges together. A paused exchange costs nothing."""
+"""The maximum number of running and paused exchanges together. Paused ones cost nothing."""
 
 
 @dataclass(slots=True)
@@ -65,20 +65,20 @@ class _Run:
     """When the exchange started or last resumed after a pause."""
     is_pausing: bool = False
     answer: bytes | None = None
-    """The value that the generator receives after the pause."""
+    """The last key streamed before a pause. It is passed to the exchange when it resumes."""
     step: Step | None = None
     """The step that is being carried out, which determines what the next response means."""
     ours: KeyPage | None = None
     theirs: KeyPage | None = None
     limit: int = 0
     expected: int = 0
-    """The number of hashes that the response must contain."""
+    """The number of Merkle hashes that the peer's response must contain."""
     mending: int = 0
     mended: int = 0
 
 
 OnEnd = Callable[[ExchangeStart, ExchangeStats, bool, Instant, Outbox], None]
-"""Called when an exchange ends. The boolean says whether it was complete."""
+"""A callback for the end of an exchange. The boolean is True if the exchange completed."""
 
 
 class ExchangeRunner:
@@ -113,11 +113,13 @@ class ExchangeRunner:
         self._rests_until = Instant(0)
         """While the node serves clients, no exchange starts or resumes before this instant."""
         self._together = _RUNNING_MAX
-        """How many unproven partitions may be exchanged at once while the node serves clients."""
+        """How many exchanges for partitions that are catching up (unproven) may run at once while
+        the node serves clients.
+        """
         self.copies = StreamReceiver(limits.transfer_bytes_per_s)
         self.on_room: Callable[[Instant], None] = lambda _: None
-        """Called when a finished key repair may let another exchange run. No event would signal
-        that.
+        """Called when a key repair finishes, to wake the scheduler: another exchange may now be
+        able to run, and no other event would signal that.
         """
 
     @property
@@ -139,8 +141,8 @@ class ExchangeRunner:
         proving = self._holdings.proving
         if begun.drops != self._holdings.floors.drops_of(partition):
             return False
-        # Having become proven is fine. Becoming unproven again invalidates the clock and the
-        # records.
+        # A partition that has caught up (become proven) meanwhile is fine. If it has lost data
+        # (become unproven) again, the node clock and records compared so far are stale.
         same_doubt = begun.doubt == proving.doubt_of(partition) or proving.is_proven(partition)
         return same_doubt and self._holdings.compared(begun.peer, partition) == begun.view
 
@@ -225,7 +227,9 @@ class ExchangeRunner:
 
     @property
     def _room_at(self) -> Instant | None:
-        """When another exchange may run, or None if one must end or pause first."""
+        """The earliest time at which another exchange may run, or None if a running one must end or
+        pause first.
+        """
         running = sum(not run.is_pausing for run in self._runs.values())
         if running >= self._running_max:
             return None
@@ -242,10 +246,10 @@ class ExchangeRunner:
         return self._room_at == self._now
 
     def _rest(self, run: _Run) -> None:
-        """Throttle after an exchange has ended or paused.
+        """Delay the next exchange after one has ended or paused, to leave time for client requests.
 
-        An exchange that a topology change waits for is throttled only after a full slice of
-        records, because it otherwise spends most of its time waiting for the peer.
+        An exchange that a topology change waits for causes a delay only after a full batch of
+        streamed records, because it otherwise spends most of its time waiting for the peer.
         """
         if not run.begun.is_awaited or run.answer is not None:
             self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
@@ -294,7 +298,7 @@ class ExchangeRunner:
                 limit = self.copies.limit(is_busy=self._is_busy)
                 wanted = (partition, start, end or b"", limit)
                 ask = KeysRequest(self._id_for(run, peer), *wanted, wants_records=True)
-                # Send it only once the previous slice is durable.
+                # Request the next batch of records only once the previous batch is durable.
                 self._out.send(peer, ask, durable=True)
             case Pause():
                 run.is_pausing = True
@@ -317,7 +321,7 @@ class ExchangeRunner:
         self._out.scans.append(Scan(scan_id, Family.RECORDS, step.start, step.end, step.limit))
 
     def _take_copies(self, run: _Run, tell: KeysResponse) -> None:
-        """Store a slice of streamed records, and let other exchanges run before the next slice."""
+        """Store a batch of streamed records, and let other exchanges run before the next batch."""
         run.tally.copied += len(tell.records)
         free_at = self.copies.take(tell, self._now)
         if free_at is None:
@@ -335,7 +339,8 @@ class ExchangeRunner:
 
     def _mend(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
         run.mending, run.mended = len(keys), 0
-        # Allow for the time that the repairs take at the rate limit that all exchanges share.
+        # Extend the timeout by the time that these repairs can take under the rate limit, which all
+        # exchanges share.
         most = 1_000_000 * _RUNNING_MAX * len(keys) // self._limits.exchange_keys_per_s
         run.due_at = Instant(self._now + ANSWER_US + 2 * most)
 
@@ -371,7 +376,7 @@ class ExchangeRunner:
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)
 
     def _run_of(self, request: int, answerer: NodeNumber) -> _Run | None:
-        """Return the exchange that waits for this response. A duplicate response finds none."""
+        """Return the exchange that waits for this response, or None for a duplicate response."""
         name, awaited = self._by_id.get(request, (None, 0))
         if name is None or awaited != answerer:
             return None

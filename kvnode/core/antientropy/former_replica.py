@@ -20,7 +20,9 @@ from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.ring.topology import Topology
 
 _LOOK_US = 10_000_000
-"""The interval between checks for late writes from nodes that had an outdated topology."""
+"""Microseconds between checks for records in partitions that this node does not own. Nodes with an
+outdated topology can still write such records.
+"""
 
 
 class FormerReplica:
@@ -33,14 +35,16 @@ class FormerReplica:
         self.give_up: Callable[[Partition], None] = lambda _: None
         """Called to drop all local data of a partition."""
         self._copies: dict[Partition, dict[NodeNumber, int]] = {}
-        """For each partition, the owners that have received all its records, with the root hash at
-        that time.
+        """For each partition that this node no longer owns: the current owners that have received
+        all its records, each with this node's Merkle root hash at that time.
         """
         self._gone: dict[Partition, None] = {}
-        """Partitions that were dropped and have not been checked since."""
+        """Partitions whose local data was dropped and whose hash trees have not been checked
+        since.
+        """
         self._looks_at = Instant(0)
         self._topology: Topology | None = None
-        """The topology at the last check."""
+        """The topology that was current when `look` last checked the stored partitions."""
 
     @property
     def keeps_any(self) -> bool:
@@ -49,9 +53,10 @@ class FormerReplica:
 
     @property
     def holds_unread(self) -> bool:
-        """Whether this node may hold records that a read would not find.
+        """Whether this node may hold records that a quorum read would not find.
 
-        That is also the case during rebalancing, when reads use only one of two preference lists.
+        That is the case on a former owner. It is also the case during rebalancing, when reads use
+        only one of a partition's two preference lists.
         """
         topology = self._holdings.topology()
         return self.keeps_any or bool(topology.transfers or topology.altering)
@@ -59,7 +64,8 @@ class FormerReplica:
     def keeps_for(self, owner: NodeNumber) -> bool:
         """Return whether this node may hold records that `owner` lacks or has already superseded.
 
-        Former replicas and unproven partitions can both contain such records.
+        Such records can exist in partitions that this node no longer owns, and in partitions that
+        are still catching up (unproven).
         """
         topology = self._holdings.topology()
         doubtful = (*self._copies, *self._holdings.proving.unproven)
@@ -68,7 +74,9 @@ class FormerReplica:
         )
 
     def look_again(self, now: Instant) -> None:
-        """Call `look` if the check interval has passed."""
+        """Search again for stored partitions that this node does not own, if the interval has
+        passed.
+        """
         if now >= self._looks_at:
             self.look(now)
 
@@ -83,7 +91,8 @@ class FormerReplica:
         copies = [partition for partition in others if self._is_held(partition)]
         self._copies = {partition: self._copies.get(partition, {}) for partition in copies}
         for partition in [each for each in copies if self._is_empty(each)]:
-            self._end(partition)  # Only its node clock is left.
+            # The partition has no records left; only its node clock remains to be dropped.
+            self._end(partition)
 
     def wanted(self, owner: NodeNumber) -> list[Partition]:
         """Return the partitions that still need an exchange with this owner."""
@@ -101,8 +110,8 @@ class FormerReplica:
         return self._holdings.trees.root(partition, 0)
 
     def on_complete(self, partition: Partition, owner: NodeNumber, root: int) -> None:
-        """Record that an owner has all the records that this node held when its root hash was
-        `root`.
+        """Record that `owner` has received all the records of a partition that this node held when
+        its Merkle root hash was `root`.
         """
         heard = self._copies.get(partition)
         if heard is None:

@@ -32,13 +32,17 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
 
 MEND_ID = 0b1010 << 60
-"""The top four bits of the ids of key repair requests."""
+"""The prefix (top four bits) that marks a request id as belonging to a key repair."""
 _TURNS_MAX = 6
-"""The limit on merges for one key. Two nodes agree after three, unless writes keep arriving."""
+"""The maximum number of times that one key's record is sent back and forth and merged. Two nodes
+agree after three merges, unless writes keep arriving.
+"""
 _TIMEOUT_US = 5_000_000
 
 Done = Callable[[bool, Instant, Outbox], None]
-"""Called with True if both nodes now hold the same record, or a one-way repair was accepted."""
+"""A callback for the end of a key repair. It receives True if both nodes now hold the same record,
+or if the peer accepted a one-way repair.
+"""
 
 
 @dataclass(slots=True)
@@ -160,8 +164,8 @@ class KeyRepairer:
     def on_write_reply(
         self, sender: NodeNumber, reply: ReplicaWriteReply, now: Instant, out: Outbox
     ) -> None:
-        """Handle the result of a merge. If the node returned a different record, send it to the
-        other.
+        """Handle one node's reply to a repair write. If its merged record differs from the one it
+        was sent, forward the merged record to the other node.
         """
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:

@@ -17,7 +17,8 @@ from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.chunk_digests import room_of
 
-# These describe the released code, and must not follow changes to today's constants.
+# These constants describe the code of release 0.2.0, so they must stay as they are even if the
+# current page size changes.
 _PAGE_KEYS = 128
 _FATAL_PAGE = 16
 
@@ -29,7 +30,9 @@ class LegacyGuard:
 
     def __init__(self) -> None:
         self._pages: dict[tuple[NodeNumber, Partition], tuple[StorageKey, int]] = {}
-        """The collection that is being listed, and the number of the latest page."""
+        """For each peer and partition: the collection that the peer is listing, and how many pages
+        of it the peer has requested.
+        """
         self._reported: set[NodeNumber] = set()
 
     def must_refuse(self, peer: NodeNumber, ask: KeysRequest) -> bool:
@@ -38,16 +41,19 @@ class LegacyGuard:
             return False
         previous = self._pages.pop((peer, ask.partition), None)
         if not is_storage_key(ask.start):
-            return False  # The listing of a range starts at a token.
-        # A page starts right after the last key of the page before it. The first request that
-        # starts inside a collection is therefore for the second page that the peer counts.
+            # The request starts at a ring token, not at a key, so it is the first page of a range.
+            return False
+        # Each page starts right after the last key of the previous page. So when a request first
+        # starts inside a collection, the peer is already on its second page of that collection.
         collection = room_of(StorageKey(ask.start))
         page = previous[1] + 1 if previous is not None and previous[0] == collection else 2
         self._pages[peer, ask.partition] = (collection, page)
         return page >= _FATAL_PAGE
 
     def alarms_for(self, peer: NodeNumber) -> list[str]:
-        """Return the alarm for a refused request, the first time for each peer."""
+        """Return an alarm message the first time that a peer's request is refused, and none
+        later.
+        """
         if peer in self._reported:
             return []
         self._reported.add(peer)

@@ -15,7 +15,7 @@ from kvnode.core.messages import Instant, NodeNumber
 
 @dataclass(slots=True)
 class PairProgress:
-    """The statistics of one partition with one peer."""
+    """Anti-entropy statistics for one partition and one peer."""
 
     is_running: bool = False
     completed: int = 0
@@ -37,11 +37,13 @@ class AntiEntropyProgress:
     def __init__(self) -> None:
         self._lines: dict[tuple[NodeNumber, Partition], PairProgress] = {}
         self.exchanges = 0
-        """Exchanges that were started because root hashes differed."""
+        """The number of exchanges that were started because Merkle root hashes differed."""
         self.differing = 0
         self.mended = 0
         self.narrowed = 0
-        """Large collections that were compared by their chunk digests."""
+        """The number of large collections that were compared by chunk hashes instead of key by
+        key.
+        """
 
     def line(self, peer: NodeNumber, partition: Partition) -> PairProgress:
         """Return the statistics of a partition with a peer."""
@@ -64,7 +66,7 @@ class AntiEntropyProgress:
     def on_end(
         self, peer: NodeNumber, partition: Partition, tally: ExchangeStats, *, is_complete: bool
     ) -> None:
-        """Add the counters of an exchange that has ended."""
+        """Add the counters of a finished exchange to the statistics."""
         line = self.line(peer, partition)
         line.is_running = False
         line.broken_off += not is_complete

@@ -16,7 +16,9 @@ from kvnode.core.replica.chunk_digests import end_of, room_of
 Range = tuple[bytes, bytes | None]
 """A key range with an inclusive start and an exclusive end. An end of None means no bound."""
 FEW = 16
-"""The number of pages of one collection that are listed before its chunk digests are requested."""
+"""After listing this many pages of one collection's keys, an exchange requests the collection's
+chunk digests (hashes of key ranges) in order to skip the equal chunks.
+"""
 
 
 class RangeCursor:
@@ -29,7 +31,7 @@ class RangeCursor:
         self._room: StorageKey | None = None
         """The collection of the last key that was scanned."""
         self._pages = 0
-        """The number of consecutive pages of that collection."""
+        """The number of consecutive pages of keys that ended in the current collection."""
         self._narrowed: dict[StorageKey, None] = {}
 
     @property
@@ -54,14 +56,20 @@ class RangeCursor:
         return after
 
     def long_one(self) -> StorageKey | None:
-        """Return the current collection after each `FEW` pages of it, until it is narrowed."""
+        """Return the current collection if it is large enough to compare by chunk digests, or None.
+
+        The collection is returned once for every `FEW` pages of it, until `keep_to` is called for
+        it.
+        """
         if self._room is None or self._pages < FEW or self._room in self._narrowed:
             return None
         self._pages = 0
         return self._room
 
     def keep_to(self, room: StorageKey, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """Skip the rest of a collection, except for these ranges."""
+        """Restrict the rest of a collection's comparison to these key ranges, and skip its other
+        keys.
+        """
         self._narrowed[room] = None
         at, end = self._left.pop()
         behind = end_of(room)

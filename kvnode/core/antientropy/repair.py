@@ -24,7 +24,7 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 
 _HURRY_US = 1_000_000
-"""The interval between extra sweeps, which retry aborted exchanges."""
+"""Microseconds between the extra anti-entropy sweeps of a repair, which retry aborted exchanges."""
 
 
 class RepairState(StrEnum):
@@ -52,7 +52,7 @@ class RepairPair(NamedTuple):
     peer: NodeNumber
     state: RepairPairState
     differing: int
-    """Keys that were found to differ since the repair began."""
+    """The number of keys that were found to differ since the repair began."""
     mended: int
 
 
@@ -69,7 +69,7 @@ _Pair = tuple[Partition, NodeNumber]
 
 
 class Repair:
-    """The most recent repair on this node."""
+    """Tracks the most recent repair that an operator has started on this node."""
 
     __slots__ = (
         "_before", "_done", "_holdings", "_hurried_at", "_state", "_sweeps", "began_ms", "ended_ms",

@@ -51,34 +51,37 @@ from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 
 ANSWER_ID = 0b1001 << 60
-"""The top four bits of the ids of scans that serve a peer's request."""
+"""The prefix (top four bits) that marks a scan id as serving a peer's anti-entropy request."""
 _SCANS_MAX = 64
 _PAGE_MAX = 4 * PAGE
 
 
 class Holdings(NamedTuple):
-    """The parts of a node's state that exchanges read."""
+    """The local state that anti-entropy exchanges read: hash trees, node clock and topology."""
 
     number: NodeNumber
     last_own: Callable[[Partition], Dot]
-    """Returns the last dot that this incarnation has issued in a partition."""
+    """Returns the last dot (version id) that this node has issued in a partition since it
+    started.
+    """
     trees: HashTrees
     floors: NodeClock
     proving: UnprovenPartitions
     topology: Callable[[], Topology]
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
-        """Return the part of a partition that this node and a peer both own, if it can be
-        compared.
+        """Return the keyspaces of a partition that this node and a peer both own.
+
+        Returns None if they share none or the partition cannot be compared now.
         """
         view = self.compared(peer, partition)
         return None if view is None or view.guest else view
 
     def compared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
-        """Return the data of a partition that can be compared with a peer, or None if there is
-        none.
+        """Return the keyspaces of a partition that can be compared with a peer, or None if none
+        can.
 
-        One of the two nodes may be a guest.
+        One of the two nodes may be a former owner that is handing its records over.
         """
         topology = self.topology()
         if not (0 <= partition < topology.partitions and self.trees.is_known(Partition(partition))):
@@ -87,7 +90,9 @@ class Holdings(NamedTuple):
         return shared(*sides) or visited(*sides)
 
     def line(self, view: SharedRanges) -> PartitionRoot:
-        """Return the summary of a partition: its root hash and the digest of its node clock."""
+        """Return a partition's Merkle root hash and node clock digest, for comparison with a
+        peer.
+        """
         partition = view.partition
         return PartitionRoot(
             partition,
@@ -97,10 +102,11 @@ class Holdings(NamedTuple):
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
-        """Merge the peer's node clock into this node's, after a complete exchange.
+        """After a complete exchange, merge the peer's node clock (the writes it has seen) into
+        ours.
 
         Raises:
-            BadClockReport: The report is malformed.
+            BadClockReport: The encoded clock is malformed.
         """
         if view.may_take:
             own = self.last_own(view.partition)
@@ -108,7 +114,9 @@ class Holdings(NamedTuple):
 
 
 class PeerClocks(NamedTuple):
-    """The node clock that a peer has reported, and whether the peer was proven."""
+    """A peer's encoded node clock (the writes it has seen) for one partition, and whether the peer
+    had caught up on that partition (was proven).
+    """
 
     report: bytes
     is_proven: bool
@@ -120,22 +128,26 @@ class ExchangeStart(NamedTuple):
     peer: NodeNumber
     view: SharedRanges
     report: bytes
-    """This node's clock, encoded."""
+    """This node's encoded node clock (the writes it has seen) when the comparison began."""
     doubt: int
     peer_floors: PeerClocks
-    """The peer's node clock."""
+    """The node clock (summary of seen writes) that the peer reported for the partition."""
     drops: int = 0
-    """How many times this node had discarded the partition's clock."""
+    """How many times this node had discarded the partition's node clock when the comparison began.
+    If the count changes, the comparison is invalid.
+    """
     question: int = 0
     """The id of the RootsRequest that started the comparison."""
     root: int = 0
-    """For a guest, the root hash of all its records."""
+    """If this node is a former owner of the partition, the Merkle root hash of all its records
+    there.
+    """
     since: int = 0
-    """The epoch in which it began, as `Comparisons` counts it; 0 if no keyspace change waits for
-    it.
+    """If a change of a keyspace's n, r or w waits for this comparison, the value of the epoch
+    `Comparisons.since` when the comparison began; otherwise 0.
     """
     may_copy: bool = False
-    """Whether this node may request whole records if it lacks most of them."""
+    """Whether this node may have the peer stream whole records, in case it lacks most of them."""
 
     @property
     def is_awaited(self) -> bool:
@@ -168,8 +180,8 @@ class ExchangeResponder:
         self._next = 0
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
-        """For each peer and partition, the id of the last comparison and how many times the
-        partition's clock had been discarded before it.
+        """For each peer and partition: the request id of the last comparison, and how many times
+        this node had discarded the partition's node clock by then.
         """
         self.keeps_for: Callable[[NodeNumber], bool] = lambda _: False
         """Returns whether this node holds data, such as hints, that the given node may lack."""
@@ -234,7 +246,7 @@ class ExchangeResponder:
     def _copies(
         self, ask: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
     ) -> KeysResponse:
-        """Return a slice of records as they are stored. The receiver verifies their checksums."""
+        """Return a batch of records to stream, as stored. The receiver verifies their checksums."""
         is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(ask))
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
         return KeysResponse(
@@ -257,7 +269,8 @@ class ExchangeResponder:
             mine = holdings.line(view)
             verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
             return RootResult(view.partition, verdict, mine.is_proven, b"")
-        if line.digest:  # Without a digest, the peer only wants this node's clock.
+        # A digest of 0 means that the peer only wants our node clock and is not comparing.
+        if line.digest:
             drops = holdings.floors.drops_of(view.partition)
             self._compared[peer, view.partition] = (question, drops)
         mine = holdings.line(view)
@@ -304,7 +317,9 @@ class ExchangeResponder:
         out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(ask)))
 
     def _sums(self, ask: KeysRequest) -> KeysResponse:
-        """Return a collection's chunk digests, each with the first key of its chunk."""
+        """Return the hash of each chunk of a collection's keys, with the first key of each
+        chunk.
+        """
         runs = self._holdings.trees.sums.told(StorageKey(ask.start))
         told = () if runs is None else (*runs.values(),)
         return KeysResponse(ask.id, True, (*(runs or ()),), told, is_last=bool(told), covered=b"")
@@ -318,8 +333,8 @@ class ExchangeResponder:
         view = self._holdings.shared(peer, ask.partition)
         if view is None:
             return
-        # The message may be old. A comparison by an earlier incarnation, or from before this node
-        # lost records, says nothing about the current data.
+        # The message may have been delayed. Ignore it if this node has restarted or lost records
+        # since the comparison, because the comparison then says nothing about the current data.
         compared = (ask.question, self._holdings.floors.drops_of(view.partition))
         if self._compared.get((peer, view.partition)) != compared:
             return
@@ -334,7 +349,9 @@ class ExchangeResponder:
 def page_of(
     pairs: Sequence[tuple[bytes, bytes]], trees: HashTrees, view: SharedRanges, *, limit: int
 ) -> KeyPage:
-    """Return the fingerprints of the scanned records that both nodes replicate."""
+    """Return the keys and record hashes from a scan, for the keyspaces that both nodes
+    replicate.
+    """
     hashes = {}
     for name, data in pairs:
         key = StorageKey(name)
@@ -344,8 +361,8 @@ def page_of(
 
 
 def _is_visited(view: SharedRanges | None) -> bool:
-    """Return whether the requester is a former owner, which drops its copy based on the
-    response.
+    """Return whether the requester is a former owner, which may delete its copy of the partition
+    based on this node's response.
     """
     return view is not None and view.guest != 0
 

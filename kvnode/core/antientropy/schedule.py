@@ -51,27 +51,33 @@ from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 
 SWEEP_ID = EXCHANGE_ID
-"""The top four bits of a sweep's request ids. Exchanges share them, but get other response
-types.
+"""The prefix (top four bits) of the ids of root hash requests. Exchanges use the same prefix; their
+responses are distinguished by message type.
 """
 _BATCH = 32
 _RETRY_US = 1_000_000
-"""The interval between sweeps while a partition is unproven."""
+"""Microseconds between comparisons with a peer while a partition is catching up (unproven)."""
 _SOON_US = 100_000
-"""The delay before all owners are compared again after one has streamed or repaired a partition."""
+"""After a peer has streamed or repaired a partition here, this node compares with all peers again
+after this many microseconds.
+"""
 _SETTLE_US = 2_000_000
-"""The delay after a peer has returned, and between checks whether hints are still being
-delivered.
+"""Microseconds to wait before comparing partitions with a peer that has come back up. Also the
+interval between checks whether hints are still being delivered to a peer.
 """
 _NEVER = Instant(0)
 
 
 @dataclass(slots=True)
 class _Peer:
-    """The sweep state for one reachable peer."""
+    """The state of the periodic comparison of all partitions (the sweep) with one reachable
+    peer.
+    """
 
     next_at: Instant
-    """When the next sweep starts, either of the unproven partitions or of all."""
+    """When the next round of comparisons starts. It covers either all partitions or only the urgent
+    ones, such as those that are still catching up.
+    """
     all_at: Instant
     left: deque[Partition] = field(default_factory=deque)
     """The partitions that the current sweep has yet to compare."""
@@ -134,7 +140,10 @@ class ExchangeSchedule:
     # ---- events --------------------------------------------------------------------------
 
     def on_up(self, peer: NodeNumber, now: Instant) -> None:
-        """Schedule a sweep with a peer that has become reachable. It may have restarted."""
+        """Schedule a comparison of all partitions with a peer that has become reachable.
+
+        The peer may have restarted, so earlier exchanges with it are aborted.
+        """
         self.exchanges.on_down(peer)
         wait = _SETTLE_US if self._holdings.proving.is_whole else 0
         at = Instant(now + wait)
@@ -162,7 +171,7 @@ class ExchangeSchedule:
         self._wakes_at = now
 
     def kick(self, now: Instant) -> None:
-        """Start a sweep with every peer now."""
+        """Start a sweep (a comparison of the shared partitions) with every peer immediately."""
         for peer in self._peers.values():
             peer.next_at = peer.all_at = min(peer.all_at, now)
             peer.hints = 0
@@ -196,14 +205,14 @@ class ExchangeSchedule:
         self._wakes_at = now
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool = False) -> None:
-        """Run the sweeps and exchanges that are due. Returns at once if none is."""
+        """Run the partition comparisons and exchanges that are due, if there are any."""
         if self._wakes_at is None or now < self._wakes_at:
             return
         self._now, self._out = now, out
         for number, peer in self._peers.items():
             self._sweep(number, peer)
-        # Yield to clients of this node and of the peers that stream to it. A node that has lost
-        # data does not yield, because catching up helps clients more than it slows them down.
+        # Throttle exchanges while this node, or a peer that streams to it, serves clients. A node
+        # that has lost data is not throttled: catching up helps clients more than it slows them.
         is_busy |= now < self.exchanges.copies.yields_until
         self.exchanges.on_time(now, out, is_busy=is_busy and not self._holdings.proving.is_missed)
         self._wakes_at = self._earliest()
@@ -215,7 +224,7 @@ class ExchangeSchedule:
     def _wake(self, now: Instant) -> None:
         self._wakes_at = now
 
-    # ---- sweeps --------------------------------------------------------------------------
+    # ---- comparing root hashes with peers (sweeps) ---------------------------------------
 
     def _sweep(self, number: NodeNumber, peer: _Peer) -> None:
         if peer.ask and self._now >= peer.gives_up_at:
@@ -249,8 +258,9 @@ class ExchangeSchedule:
     def _wanting(self) -> Iterable[Partition]:
         """Return the partitions that this node compares urgently and on its own initiative.
 
-        These are the unproven partitions and, unless transfers are paused, those that must be
-        compared before a keyspace's new n, r or w takes effect.
+        These are the partitions that may be missing writes (unproven). Unless transfers are paused,
+        they also include those that must be compared before a keyspace's new n, r or w takes
+        effect.
         """
         holdings = self._holdings
         more = () if holdings.topology().is_paused else holdings.proving.comparisons.left
@@ -270,7 +280,9 @@ class ExchangeSchedule:
         while peer.left and len(lines) < _BATCH:
             partition = peer.left.popleft()
             if self._is_under_way(number, partition):
-                continue  # This is the usual case on a pending replica.
+                # An exchange is already running, as is usual on a replica that is receiving its
+                # data.
+                continue
             view = holdings.compared(number, partition)
             if view is None or view.guest == number:
                 continue
@@ -298,9 +310,11 @@ class ExchangeSchedule:
             return
         lines, peer.ask, peer.lines = peer.lines, 0, {}
         if tell.epoch > self._holdings.topology().epoch:
-            return  # The peer may have used another replication factor. Its topology arrives next.
-        # The same holds for a peer that is behind: data that only one node considers shared could
-        # wrongly appear equal.
+            # The peer has a newer topology, perhaps with another replication factor, so ignore its
+            # results. This node will receive that topology next.
+            return
+        # If the peer has an older topology, ignore the partitions whose owners have changed since.
+        # The nodes may disagree about which data they share, so it could wrongly appear equal.
         void = self.changed_after(tell.epoch) if tell.epoch else ()
         for answer in tell.answers:
             begun = lines.pop(answer.partition, None)
@@ -315,14 +329,15 @@ class ExchangeSchedule:
                 if self.exchanges.is_valid(begun):
                     self._complete(begun)
             case RootComparison.DIFFER if begun.view.guest:
-                # An unproven owner does not know yet which versions are superseded.
+                # Wait until the owner has caught up (is proven). Before that, it cannot know which
+                # of this former owner's versions are already superseded.
                 if answer.is_proven:
                     self.exchanges.add(begun)
             case RootComparison.DIFFER:
-                # The peer's clock is valid information, whether or not the exchange completes.
+                # Use the peer's node clock now: it is valid whether or not the exchange completes.
                 self._on_peer_floors(begun.peer, begun.view, begun.peer_floors)
-                # If only the peer is unproven, it starts the exchange itself and streams whole
-                # records.
+                # If only the peer is still catching up (unproven), the peer starts the exchange
+                # itself and has whole records streamed to it.
                 is_left_to_it = not answer.is_proven and not begun.doubt
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
@@ -349,8 +364,10 @@ class ExchangeSchedule:
         return any(self.exchanges.is_under_way(other, partition) for other in others)
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
-        """Return whether an exchange must wait, for a running one or for the node being
-        replaced.
+        """Return whether an exchange with this peer must be postponed.
+
+        It is postponed while another exchange of the partition is in progress, or while this node
+        waits to stream first from the owner that it replaces.
         """
         first = self._predecessor(partition)
         is_second = first != peer and first in self._peers
@@ -383,7 +400,9 @@ class ExchangeSchedule:
                 peer.next_at = min(peer.next_at, soon)
 
     def _complete(self, begun: ExchangeStart) -> None:
-        """Finish a comparison that left no differences: both nodes merge each other's clock."""
+        """Finish a comparison after which the records are equal. Each node then merges the other's
+        node clock (its summary of the writes it has seen).
+        """
         holdings, view, heard = self._holdings, begun.view, begun.peer_floors
         if view.guest:
             if heard.is_proven:

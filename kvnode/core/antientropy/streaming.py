@@ -18,20 +18,27 @@ from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.versions.record import Encoded
 
 SLICE = 512
-"""The most records in one slice, which is also limited to 1 MiB. Storing one takes up to 20 ms."""
+"""The maximum number of records in one streamed batch (slice). A slice is also limited to 1 MiB,
+and storing it takes up to 20 ms.
+"""
 SLICE_BUSY_BYTES = 1 << 18
-"""The size of a slice while the node serves clients, whose requests wait for it."""
+"""The size in bytes of a streamed batch while the node serves clients. It is smaller than usual,
+because client requests wait while a batch is stored.
+"""
 RECORD_S = 40e-6
-"""The receiver's CPU time for a record of 1,000 bytes: 30 µs to store it, the rest to compare
-it.
+"""The receiver's CPU time in seconds for one streamed record of 1,000 bytes: 30 µs to store it, and
+10 µs to compare it afterwards.
 """
 SOURCE_US = 5_000_000
-"""How long a pending replica waits for the owner that it replaces before it streams from others."""
+"""How many microseconds a new replica waits to stream from the owner that it replaces, before it
+streams from other owners.
+"""
 
 
 class StreamSources:
-    """Chooses the peer to stream from: first the node being replaced, and no peer twice in a
-    row.
+    """Chooses the peer from which a new replica streams a partition.
+
+    It prefers the node being replaced, and does not stream from the same peer twice in a row.
     """
 
     __slots__ = ("_drained", "_until")
@@ -57,13 +64,15 @@ class StreamSources:
             self._drained[partition].discard(peer)
 
     def waits(self, partition: Partition, now: Instant) -> bool:
-        """Return whether to keep waiting for the node being replaced. The first call starts the
-        timer.
+        """Return whether to keep waiting for a stream from the node being replaced, instead of
+        using another peer. The first call for a partition starts the timeout.
         """
         return now < self._until.setdefault(partition, Instant(now + SOURCE_US))
 
     def on_tried(self, partition: Partition) -> None:
-        """Allow other sources, now that an exchange with the node being replaced has ended."""
+        """Allow streaming from other peers, because an exchange with the node being replaced has
+        ended.
+        """
         self._until[partition] = Instant(0)
 
     def forget(self, partitions: Iterable[Partition]) -> None:
@@ -83,7 +92,9 @@ class StreamReceiver:
         self._per_s = per_s
         self._free_at = Instant(0)
         self._record_bytes = SLICE_BUSY_BYTES // 16
-        """The average record size in the last slice; a cautious guess before the first."""
+        """The average record size in bytes in the last streamed batch; initially a high
+        estimate.
+        """
         self.store: Callable[[StorageKey, Encoded], bool] = lambda *_: False
         """Stores a record, and returns False if the disk is full."""
         self.yields_until = Instant(0)
@@ -92,11 +103,14 @@ class StreamReceiver:
         """The number of records received since the process started."""
 
     def limit(self, *, is_busy: bool) -> int:
-        """Return how many records to request. Slices are smaller while the node serves clients."""
+        """Return how many records to request in one batch: fewer while the node serves clients."""
         return min(SLICE, max(1, SLICE_BUSY_BYTES // self._record_bytes)) if is_busy else SLICE
 
     def take(self, slice_: KeysResponse, now: Instant) -> Instant | None:
-        """Store a slice. Return when the next may be requested, or None if the disk is full."""
+        """Store a batch of streamed records.
+
+        Returns the time at which the next batch may be requested, or None if the disk is full.
+        """
         if slice_.is_busy:
             self.yields_until = Instant(now + SERVED_US)
         for key, record in zip(slice_.keys, slice_.records, strict=False):

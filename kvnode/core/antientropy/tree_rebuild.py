@@ -24,19 +24,20 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import note_tombstone
 
 REBUILD_ID = 0b1011 << 60
-"""The top four bits of the ids of the rebuild's scans."""
+"""The prefix (top four bits) that marks a scan id as belonging to a hash tree rebuild."""
 SLICE = 512
-"""Records in one slice, which takes about 2 ms of a turn."""
+"""The number of records read in one step (slice) of a rebuild. Processing them takes about 2 ms."""
 _GAP_US = 1_000
 _RETRY_US = 60_000_000
-"""The delay before an unreadable range is retried."""
+"""Microseconds to wait before the rebuild retries a key range that could not be read."""
 _BEHIND_ALL = b"\xff" * 9
 """Sorts after every storage key: the 8-byte token is followed by a keyspace name, which is text."""
 
 
 class TreeRebuild:
-    """The rebuild of one partition's hash trees. It observes writes through
-    `HashTrees.observer`.
+    """Rebuilds one partition's hash trees from its stored records.
+
+    Concurrent writes are reported to it through `HashTrees.observer`.
     """
 
     __slots__ = (
@@ -53,15 +54,15 @@ class TreeRebuild:
         self._is_void = False
         self._leaves: dict[int, array[int]] = {}
         self._changed: dict[StorageKey, int] = {}
-        """The new fingerprints of keys at or after the cursor that changed since the last slice was
-        requested.
+        """The new record hashes of keys that the rebuild has not reached yet and that were written
+        after the latest batch of records was requested.
         """
         self.is_waiting = False
-        """Whether a slice has been requested and has not arrived yet."""
+        """Whether a batch of records has been requested from the store and has not arrived yet."""
         trees.observer = self
 
     def ask(self) -> tuple[bytes, bytes | None]:
-        """Return the key range [start, end) from which the next slice must be read."""
+        """Return the key range [start, end) from which the next batch of records must be read."""
         self._changed = {}
         self._is_void = False
         self.is_waiting = True
@@ -75,7 +76,7 @@ class TreeRebuild:
             self._leaves = {}
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """Account for a change of a record's fingerprint."""
+        """Update the rebuild after a write has changed a record's hash from `before` to `after`."""
         if self._trees.partition_of(key) != self.partition:
             return
         if key < self._cursor:
@@ -86,11 +87,11 @@ class TreeRebuild:
     def on_slice(
         self, pairs: Sequence[tuple[bytes, bytes]], batch: WriteBatch, *, is_last: bool
     ) -> bool:
-        """Add the slice that `ask` requested, and return whether the partition is now complete.
+        """Hash a batch of records into the trees, and return whether the partition is now complete.
 
-        Tombstones are also added to the tombstone index through `batch`, because a store that is
-        older than that index lacks them. `is_last` means that the slice reaches the end of the
-        range.
+        Tombstones are also added to the tombstone index through `batch`, because a store that was
+        created before that index existed has no entries for them. `is_last` means that the records
+        reach the end of the partition.
         """
         self.is_waiting = False
         if self._is_void:
@@ -109,11 +110,13 @@ class TreeRebuild:
         return is_last
 
     def give_up(self) -> None:
-        """Abandon the rebuild because a slice is unreadable. The hash trees remain invalid."""
+        """Abandon the rebuild because some records are unreadable. The hash trees remain
+        invalid.
+        """
         self._trees.observer = None
 
     def finish(self, batch: WriteBatch) -> None:
-        """Install the rebuilt hash trees after the last slice."""
+        """Install the rebuilt hash trees once all records of the partition have been read."""
         self._trees.observer = None
         self._trees.know(self.partition, self._leaves, batch)
 
@@ -146,7 +149,7 @@ class TreeRebuilder:
         return self._at if is_wanted and not self._scan else None
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
-        """Request the next slice if anything needs rebuilding."""
+        """Request the next batch of records if a hash tree or chunk digest needs rebuilding."""
         self._is_busy = is_busy
         trees = self._replica.trees
         if self._scan or now < self._at or not (trees.is_incomplete or trees.sums.are_wanted):
@@ -163,7 +166,7 @@ class TreeRebuilder:
         out.scans.append(Scan(self._scan, Family.RECORDS, start, end, SLICE))
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """Process a slice that has been read."""
+        """Add a batch of records that the store has read to the rebuild in progress."""
         if event.id != self._scan:
             return
         self._scan = 0

@@ -23,29 +23,30 @@ class PutResult(NamedTuple):
     docs/internals/write-path.md.
     """
     latest: int = 0
-    """If a later plain put of the same client has replaced this one, the sequence number in that
-    put's write id; otherwise 0.
+    """Nonzero if a later put without a context from the same client has already replaced this
+    write. The value is the sequence number in that later put's write id.
     """
-    # For an increment, the counter's new value. For a touch, "0" if the key does not exist.
+    # For an increment, the counter's new value. For a touch (a TTL update), "0" if the key does not
+    # exist.
     number: bytes = b""
 
 
 class SiblingReport(NamedTuple):
-    """One sibling of a key, for explanations and for clients that merge siblings."""
+    """One sibling of a key, as returned by an explained read and to clients that merge siblings."""
 
     actor: int
     counter: int
     timestamp: int
     value: bytes
     is_tombstone: bool
-    """Whether the version is a delete or had expired when it was read. It then has no value."""
+    """Whether the version is a delete, or had expired when it was read. If so, it has no value."""
     expires_ms: int
     won: bool
     write_id: bytes
 
 
 class ReplicaReport(NamedTuple):
-    """One replica's response to a read, for explanations."""
+    """One replica's response to a read, as reported when the client asks to explain the read."""
 
     node: NodeNumber
     answer: str
@@ -62,14 +63,16 @@ class Detail(NamedTuple):
 
     siblings: tuple[SiblingReport, ...]
     votes: tuple[tuple[NodeNumber, int], ...]
-    """Each vote as (owner, index into `siblings`)."""
+    """The sibling that each replica voted for, as (node number, index into `siblings`)."""
     rule: str
     replicas: tuple[ReplicaReport, ...]
     repaired: tuple[NodeNumber, ...]
     repair_failed: bool
     is_explained: bool
     merged: bytes = b""
-    """A signed context that covers all siblings, if the result's own context does not."""
+    """A signed causal context that covers all siblings. It is set only if `GetResult.context` does
+    not cover them all.
+    """
 
 
 class GetResult(NamedTuple):
@@ -87,7 +90,10 @@ class GetResult(NamedTuple):
 
 
 class DigestResult(NamedTuple):
-    """The response to ClientDigest. A digest of 0 means that this node is not authoritative."""
+    """The response to ClientDigest: the hash of this node's record for a key.
+
+    A digest of 0 means that this node cannot answer authoritatively.
+    """
 
     id: int
     digest: int

@@ -31,9 +31,13 @@ from kvnode.core.replica.conflict_log import DamagedEntry, decode_entry, key_of
 from kvnode.core.replica.replica import Replica
 
 _ID = SETTLE_ID | 1 << 59
-"""The top five bits of the handover's request and scan ids, within the range of settlement ids."""
+"""The prefix (top five bits) of the request and scan ids of the conflict log handover. These ids
+are a subset of the ids that conflict settlement uses.
+"""
 ANSWER_US = 2_000_000
-"""The timeout for the owners' responses, and the delay before a failed slice is retried."""
+"""Microseconds to wait for the owners' responses, and before a failed batch of entries is
+retried.
+"""
 
 Pair = tuple[bytes, bytes]
 
@@ -45,15 +49,15 @@ def is_log_handoff(number: int) -> bool:
 
 @dataclass(slots=True)
 class _Slice:
-    """A slice of log entries that is being handed over."""
+    """One batch (slice) of conflict log entries that is being sent to the owners of their keys."""
 
     id: int
     began: Instant
     after: bytes | None = None
     """The key at which the next slice begins, or None if this is the last slice."""
     needs: dict[tuple[tuple[NodeNumber, ...], int], None] | None = None
-    """Each preference list with the number of its owners that must store the slice. None while the
-    slice is being read.
+    """The quorums that this batch of entries needs, as (preference list, number of its nodes that
+    must store the batch). None while the batch is still being read from the store.
     """
     awaited: dict[NodeNumber, None] = field(default_factory=dict)
     have: set[NodeNumber] = field(default_factory=set)
@@ -78,8 +82,8 @@ class LogHandoff:
         self._slice: _Slice | None = None
         self._due_at = Instant(0)
         self._offered: dict[NodeNumber, tuple[int, KeepLosers]] = {}
-        """For each sender, the id of the local scan for duplicates and the entries not yet
-        stored.
+        """For each departing sender: the id of the local scan that checks for duplicates, and the
+        received entries that have not been stored yet.
         """
         self.follow()
 
@@ -98,7 +102,7 @@ class LogHandoff:
             self._at = b"" if is_leaving and self._replica.conflicts.entries else None
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Time out the current slice, or request the next one, if either is due."""
+        """Time out the batch of entries in flight, or read the next batch, if either is due."""
         if self._at is None or now < self._due_at:
             return
         if self._slice is not None:
@@ -115,8 +119,10 @@ class LogHandoff:
         return None if self._at is None else self._due_at
 
     def on_scanned(self, event: Scanned, now: Instant, out: Outbox) -> None:
-        """Handle a scan of the local log, either to hand it over or to find duplicates of a
-        sender's.
+        """Handle the result of a scan of the local conflict log.
+
+        The scan has read either entries to hand over, or entries to check a sender's batch for
+        duplicates.
         """
         if self._slice is not None and self._slice.id == event.id and event.pairs is not None:
             self._send(self._slice, event.pairs, now, out)
@@ -170,8 +176,10 @@ class LogHandoff:
     # ---- the receiving nodes -------------------------------------------------------------
 
     def on_ask(self, sender: NodeNumber, ask: KeepLosers, out: Outbox) -> None:
-        """Handle entries from a departing member. Most are duplicates, so first scan the local
-        log.
+        """Handle conflict log entries from a departing member.
+
+        Most of them are usually stored here already, so the local log is first scanned for
+        duplicates.
         """
         if (earlier := self._offered.pop(sender, None)) is not None:
             out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
@@ -188,7 +196,10 @@ class LogHandoff:
     def _take(
         self, sender: NodeNumber, ask: KeepLosers, held: Sequence[Pair] | None, out: Outbox
     ) -> None:
-        """Store the new entries in the range that the scan covered, and then scan for the rest."""
+        """Store the received entries that the duplicate scan did not find in the local log.
+
+        If the scan covered only some of the entries, start another scan for the rest.
+        """
         replica = self._replica
         if held is None or self._is_leaving or replica.refuses is not None:
             out.send(sender, LoggedResponse(ask.id, is_done=False))

@@ -37,7 +37,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, Record, find
 from kvnode.core.versions.record import decode
 
-_SEED = 0x736C6F67  # "slog"
+_SEED = 0x736C6F67  # The hash seed: "slog" in ASCII.
 
 
 def digest(record: bytes) -> bytes:
@@ -46,7 +46,7 @@ def digest(record: bytes) -> bytes:
 
 
 class Pruner:
-    """Handles the requests of the nodes that settle conflicts on this node's keys."""
+    """Handles requests to report a conflicting record, log its losing siblings and remove them."""
 
     __slots__ = ("_limits", "_replica", "_rows")
 
@@ -58,8 +58,8 @@ class Pruner:
     def on_ask(
         self, sender: NodeNumber, ask: StateRequest | LogLosers | Prune, wall_ms: int, out: Outbox
     ) -> None:
-        """Handle a request. The requester acts on the response, so it is held until it is
-        durable.
+        """Handle a settlement request. The response is delayed until the state that it describes is
+        durable, because the requester acts on it.
         """
         match ask:
             case StateRequest():
@@ -102,8 +102,8 @@ class Pruner:
         return True
 
     def _fenced(self, key: StorageKey, fence: Fence, losers: tuple[Dot, ...]) -> Record | None:
-        """Return the record if it still matches the fence and contains all the losers, or else
-        None.
+        """Return the record if it is unchanged since this node reported it (it matches `fence`) and
+        contains all the losing siblings. Otherwise return None.
         """
         if fence.actor != self._replica.actor:
             return None
@@ -127,9 +127,9 @@ class Pruner:
             return None
         self._rows.follow(topology)
         if not self._rows.since(partition) <= epoch <= topology.epoch:
-            return None  # The requester may have contacted different owners.
+            return None  # The key's owners may have been different in the requester's epoch.
         if keyspace.resolve is Resolve.SIBLINGS:
-            return None  # The requester started before this setting was made.
+            return None  # The keyspace was switched to keeping siblings after the requester began.
         is_owner = replica.number in topology.row(partition, keyspace.n)
         if not is_owner or not replica.proving.is_proven(partition):
             return None
@@ -139,8 +139,10 @@ class Pruner:
             return None
 
     def _is_plausible(self, time_ms: int, wall_ms: int) -> bool:
-        """Check an entry's time: a future entry would never be purged, and a very old one at
-        once.
+        """Return whether a conflict log entry's time is close enough to this node's clock.
+
+        An entry from the future would never be purged, and a very old one would be purged
+        immediately.
         """
         oldest_ms = wall_ms - self._limits.conflict_log_ms // 2
         return oldest_ms <= time_ms <= wall_ms + self._limits.max_skew_ms

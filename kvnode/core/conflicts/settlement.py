@@ -56,7 +56,9 @@ class SettlementStage(IntEnum):
 
 
 class Settlement:
-    """The settlement of one conflict, led by one of the key's owners."""
+    """The state machine that settles one conflict: it has the key's owners log the losing siblings
+    and then remove them. It runs on one of those owners.
+    """
 
     __slots__ = (
         "_answered",
@@ -93,9 +95,9 @@ class Settlement:
         self.record = b""
         """This node's own record, encoded."""
         self.digest = b""
-        """The digest of that record; empty until the record has been read."""
+        """The hash of this node's own record; empty until the record has been read."""
         self.has_pruned = False
-        """Whether at least one owner has removed the losers."""
+        """Whether at least one owner has removed the losing siblings from its record."""
         self._here = here
         self._epoch = epoch
         self._states: dict[NodeNumber, StateResponse] = {}
@@ -115,7 +117,9 @@ class Settlement:
         self.stage = SettlementStage.OVER
 
     def log(self, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
-        """Request that all owners log the losers. They are pruned once w owners have done so."""
+        """Request that all owners copy the losing siblings to their conflict logs. The siblings are
+        removed once w owners have done so.
+        """
         assert self.stage is SettlementStage.AGREED
         self.stage = SettlementStage.LOGGING
         self._verdict = verdict
@@ -160,8 +164,9 @@ class Settlement:
                 assert_never(tell)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, out: Outbox) -> None:
-        """Handle an owner's reply to the merged record. The reply may supersede some of its
-        versions.
+        """Handle an owner's reply to the repair write of the merged record.
+
+        If the reply contains a record, merge it locally, because it may supersede some versions.
         """
         if self.stage is SettlementStage.MENDING:
             if reply.record:
@@ -198,7 +203,11 @@ class Settlement:
             self._mend(out)
 
     def _mend(self, out: Outbox) -> None:
-        """Send the merged record to the owners that differ. Anti-entropy would not repair votes."""
+        """Merge all owners' records, and send the result to the owners whose record differs from
+        it.
+
+        Anti-entropy is not enough here, because it does not repair differences in votes.
+        """
         held = {node: self._held_by(node) for node in self.owners}
         joined = EMPTY
         for data in held.values():

@@ -46,7 +46,9 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import settle
 
 SETTLE_ID = 0b0111 << 60
-"""The top four bits of the ids of settlement requests, repairs and scans."""
+"""The prefix (top four bits) that marks a request or scan id as belonging to conflict
+settlement.
+"""
 _PURGE = SETTLE_ID
 """The id of the scan for expired entries of the conflict log."""
 _SLICE = 64
@@ -55,11 +57,15 @@ _TIMEOUT_US = 10_000_000
 _BUSY_SHARE = 4
 _GAP_US = 20_000
 _WALK_PACE_US = 250_000
-"""The minimum interval between scans of the conflict index, whatever `settle_after_ms` is."""
+"""The minimum time in microseconds between two passes over the index of open conflicts, even if
+`settle_after_ms` is very short.
+"""
 _REST_US = 60_000_000
-"""The interval between checks for expired log entries."""
+"""Microseconds between checks for expired entries of the conflict log."""
 _OFF_US = 1_000_000
-"""The interval between checks whether the peers confirm this node's clock again."""
+"""Settlement stops while a majority of members do not confirm this node's wall clock. This is the
+interval, in microseconds, at which it checks whether it can resume.
+"""
 _NEVER = Instant(0)
 
 
@@ -71,12 +77,15 @@ class _Agreed(NamedTuple):
     walk: int
     """The number of the last index scan that found this conflict."""
     time_ms: int
-    """The time in its log entries, or 0 if logging has not been requested yet."""
+    """The time (ms since 1970) under which the losing siblings are stored in the conflict log, or 0
+    if the owners have not been asked to log them yet.
+    """
 
 
 class Settler:
-    """Settles the conflicts of the keys whose first owner is this node, and purges its conflict
-    log.
+    """Settles conflicts in the background by logging and removing their losing siblings.
+
+    It handles the keys whose first owner is this node, and also purges this node's conflict log.
     """
 
     __slots__ = (
@@ -107,21 +116,29 @@ class Settler:
         self._scan = 0
         """The id of the outstanding scan of the conflict index, or 0."""
         self._cursor = b""
-        """The position in the conflict index. It is empty between two passes."""
+        """The key at which the scan of the conflict index continues; empty between two passes."""
         self._counted = 0
-        """The number of conflicts that the current pass has seen."""
+        """The number of open conflicts that the current pass over the conflict index has found."""
         self._changes = 0
-        """The conflict index's change counter at the start of the pass."""
+        """The value of `ConflictLog.changes` when the current pass over the conflict index
+        began.
+        """
         self._walk = 0
         self._walks_at = _NEVER
         self._purges_at = _NEVER
         self._recounts_at = _NEVER
         self._removed = 0
-        """How many log entries had been removed when the scan for expired ones was requested."""
+        """The value of `ConflictLog.removed` when the scan for expired log entries was requested.
+        If it has changed since, the scan's result is outdated.
+        """
         self._is_resting = False
-        """Whether there are no open conflicts, so that only the periodic recount is scheduled."""
+        """True while there are no open conflicts. Only the periodic recount of the conflict index
+        is then scheduled.
+        """
         self.settled = 0
-        """The number of conflicts that this node has settled since the process started."""
+        """The number of conflicts whose losing siblings this node has had removed since it
+        started.
+        """
 
     @property
     def walks(self) -> int:
@@ -130,7 +147,7 @@ class Settler:
 
     @property
     def under_way(self) -> int:
-        """The number of settlements in progress."""
+        """The number of conflicts that this node is currently settling."""
         return len(self._jobs)
 
     # ---- events --------------------------------------------------------------------------
@@ -154,7 +171,7 @@ class Settler:
     def on_scanned(
         self, scan: int, pairs: Sequence[tuple[bytes, bytes]] | None, now: Instant
     ) -> None:
-        """Handle a slice of the conflict index or of the conflict log."""
+        """Handle a batch of entries that was read from the conflict index or the conflict log."""
         self._now = self._wakes_at = now
         if scan == _PURGE:
             self._purge(pairs or ())
@@ -180,7 +197,8 @@ class Settler:
             return
         self._now, self._wall_ms, self._out = now, wall_ms, out
         keyspace, _ = self._place(job.key)
-        # A new topology has removed or moved the key, and its event has not been handled yet.
+        # A new topology has dropped the key's keyspace or is moving the key, and `follow` has not
+        # been called for it yet. Abandon the settlement.
         if keyspace is None:
             del self._jobs[tell.id]
             return
@@ -246,8 +264,8 @@ class Settler:
         self._tokens_at = self._now
 
     def _walk_on(self) -> None:
-        """Request the next slice of the index once all keys of the previous slice have been
-        started.
+        """Request the next batch of keys from the conflict index, once the settlement of every key
+        in the previous batch has been started.
         """
         if self._scan or self._queue or self._tokens < 1:
             return
@@ -258,7 +276,8 @@ class Settler:
             self._walk += 1
             self._counted, self._changes = 0, log.changes
             self._recounts_at = Instant(self._now + _REST_US)
-            # Scan twice per `settle_after_ms`, so that a conflict is settled soon after that time.
+            # Scan the index twice per `settle_after_ms`, so that a conflict is settled soon after
+            # that waiting period ends.
             pace_us = max(_WALK_PACE_US, 500 * self._limits.settle_after_ms)
             self._walks_at = Instant(self._now + pace_us)
         self._tokens -= 1
@@ -269,13 +288,15 @@ class Settler:
         self._cursor = b""
         log = self._replica.conflicts
         if is_whole and log.changes == self._changes:
-            # Replacing a damaged record can leave the running count wrong.
+            # Correct the count of open conflicts, which replacing a damaged record can leave wrong.
             log.open = self._counted
         for key in [key for key, agreed in self._agreed.items() if agreed.walk < self._walk]:
             del self._agreed[key]
 
     def _is_due(self, key: StorageKey) -> bool:
-        """Return whether this node is the conflict's settler and should examine it now."""
+        """Return whether this node is responsible for settling this key's conflict, and should
+        examine it now.
+        """
         keyspace, owners = self._place(key)
         if keyspace is None or keyspace.resolve is Resolve.SIBLINGS:
             return False
@@ -288,7 +309,9 @@ class Settler:
         return self._has_lasted(agreed)
 
     def _is_settler(self, owners: tuple[NodeNumber, ...]) -> bool:
-        """Return whether this node is the first owner. No backup is needed, as all owners must be
+        """Return whether this node is the key's first owner, which settles its conflicts.
+
+        No other owner needs to take over, because a conflict is settled only while all owners are
         up.
         """
         return owners[0] == self._replica.number
@@ -297,8 +320,10 @@ class Settler:
         return self._now >= agreed.since + 1_000 * self._limits.settle_after_ms
 
     def _place(self, key: StorageKey) -> tuple[Keyspace | None, tuple[NodeNumber, ...]]:
-        """Return a key's keyspace and owners, or (None, ()) if it is dropped, moving or being
-        altered.
+        """Return a key's keyspace and owners.
+
+        Returns (None, ()) if the keyspace is dropped, its n, r or w is changing, or the key's
+        partition is moving.
         """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
@@ -324,10 +349,10 @@ class Settler:
         return min(instants)
 
     def _lacks_us(self) -> int:
-        """Return the shortest time until the rate limit allows the next step."""
+        """Return the microseconds until the rate limit allows the next settlement or scan."""
         return int(max(0.0, 1 - self._tokens) * 1e6 / self._limits.settle_keys_per_s)
 
-    # ---- purging -------------------------------------------------------------------------
+    # ---- purging old entries from the conflict log ---------------------------------------
 
     def _ask_for_old_entries(self) -> None:
         if self._replica.conflicts.entries and self._now >= self._purges_at:
@@ -341,7 +366,7 @@ class Settler:
 
     def _purge(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if self._replica.conflicts.removed != self._removed:
-            # Some of these entries may already be removed.
+            # Log entries were removed since the scan, so its result may be outdated. Scan again.
             self._purges_at = Instant(self._now + _GAP_US)
             return
         end = end_before(self._wall_ms - self._limits.conflict_log_ms)
@@ -349,7 +374,7 @@ class Settler:
         if count == len(pairs) and not is_end(pairs, _PURGE_SLICE):
             self._purges_at = Instant(self._now + _GAP_US)
 
-    # ---- one conflict --------------------------------------------------------------------
+    # ---- settling one conflict -----------------------------------------------------------
 
     def _begin(self, key: StorageKey) -> None:
         keyspace, owners = self._place(key)
@@ -368,8 +393,10 @@ class Settler:
         job.start(self._out)
 
     def _on_agreed(self, job: Settlement, keyspace: Keyspace) -> None:
-        """Handle a conflict on which all owners agree. Settle it if they have agreed for long
-        enough.
+        """Handle a conflict for which all owners hold the same record.
+
+        Start logging and removing the losing siblings if the record has been unchanged for
+        `settle_after_ms`.
         """
         verdict = settle(
             decode(job.key, job.record),
@@ -393,7 +420,7 @@ class Settler:
             job.log(verdict, time_ms, self._out)
 
     def _time_of(self, agreed: _Agreed) -> int:
-        """Return the time for the log entries' keys.
+        """Return the time under which the losing siblings are stored in the conflict log.
 
         A retry reuses the time of a recent first attempt, so that it does not log a version twice.
         """

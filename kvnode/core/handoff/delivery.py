@@ -43,19 +43,21 @@ from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
 
 HANDOFF_ID = 0b1000 << 60
-"""The top four bits of the ids of handoff requests and scans."""
+"""The prefix (top four bits) that marks a request or scan id as belonging to hinted handoff."""
 _SLICE = 32
 _REST_US = 1_000_000
-"""The interval between passes over an owner's hints when some could not be delivered."""
+"""Microseconds between passes over an owner's hints when some could not be delivered."""
 _LONG_REST_US = 60_000_000
-"""The interval between passes over the hints for an unreachable owner. Some may have expired, or
-may now belong to other owners.
+"""Microseconds between passes over the hints for an unreachable owner. Such passes find hints that
+have expired or whose keys now belong to other owners.
 """
 _TIMEOUT_US = 10_000_000
 _IDLE_FACTOR = 4
 _BUSY_SHARE = 4
 _SOON_US = 10_000
-"""The shortest wait for the rate limit, because a scan costs more than the hints in it."""
+"""The shortest pause, in microseconds, when the hint rate limit is reached. Shorter pauses would
+cause many small scans, which cost more than the hints in them.
+"""
 _NEVER_YET = Instant(0)
 
 OwnersOf = Callable[[StorageKey], Sequence[NodeNumber]]
@@ -71,11 +73,13 @@ class _Walk:
     """The state of a pass over one owner's hints."""
 
     reroutes: bool = True
-    """Whether some hints may now belong to other owners, so that all are checked even if this one
-    is down.
+    """Whether the keys of some hints may have moved to other owners. If so, the hints are scanned
+    even while their original owner is down.
     """
     has_strays: bool = False
-    """Whether this pass met such hints, or hints in flight, so that another pass is needed."""
+    """Whether this pass found hints whose keys have moved to other owners, or hints that were
+    already in flight. Either requires another pass.
+    """
     cursor: bytes = b""
     """The next key to scan; empty at the start of a pass."""
     rests_until: Instant = _NEVER_YET
@@ -97,7 +101,9 @@ class _Request:
     gives_up_at: Instant
     asked: Sequence[NodeNumber]
     record: Record | None = None
-    """For an expired hint, the record that w owners must have before the hint is dropped."""
+    """For an expired hint, the hint's record. The hint is dropped once w owners are known to have
+    it.
+    """
     w: int = 0
     covered_by: list[NodeNumber] = field(default_factory=list)
     waits_for: list[NodeNumber] = field(init=False)
@@ -148,12 +154,14 @@ class Handoff:
         self._tokens_at = Instant(0)
         self._wakes_at: Instant | None = None
         self.alarms: list[str] = []
-        """Alarms for the operator, which the node collects at the end of the turn."""
+        """Alarm messages for the operator. The node collects them after each batch of events
+        (turn).
+        """
         self.is_dropped: Callable[[StorageKey], bool] = lambda _: False
         """Returns whether a key's keyspace has been dropped."""
         self.is_moving: Callable[[StorageKey], bool] = lambda _: False
-        """Returns whether a key's replicas are moving. Its hints then do not expire, because w
-        replicas in total are not a quorum of each preference list.
+        """Returns whether a key's replicas are moving. Hints for such a key do not expire, because
+        w owners that have the write may not form a quorum of both the old and new replicas.
         """
 
     @property
@@ -165,7 +173,8 @@ class Handoff:
         """Start delivering hints to a node that has become reachable."""
         self._up[node] = None
         for owner, walk in self._walks.items():
-            if owner == node or walk.reroutes:  # A rerouted hint may be waiting for this node.
+            # A hint for another owner may now be addressed to this node.
+            if owner == node or walk.reroutes:
                 walk.rests_until, walk.cursor = Instant(0), b""
 
     def on_topology(self) -> None:
@@ -175,10 +184,10 @@ class Handoff:
             walk.reroutes, walk.cursor, walk.rests_until = True, b"", _NEVER_YET
 
     def on_down(self, node: NodeNumber) -> None:
-        """Abort the requests to a node that has gone down, and keep their hints.
+        """Abort the hint deliveries to a node that has gone down, and keep those hints.
 
-        This includes requests that it has already acknowledged while other recipients have not,
-        because it may return with an empty disk.
+        If a hint has several recipients and only this node has acknowledged it, that delivery is
+        aborted too, because the node may return with an empty disk.
         """
         self._up.pop(node, None)
         for request_id, request in list(self._requests.items()):
@@ -186,8 +195,10 @@ class Handoff:
                 self._end(request_id, request)
 
     def hurry(self) -> None:
-        """End the pauses of deliveries to reachable owners. The window and the rate limit still
-        apply.
+        """Resume hint delivery to all reachable owners without waiting for the current pause to
+        end.
+
+        The limits on hints in flight and on the delivery rate still apply.
         """
         for owner, walk in self._walks.items():
             if owner in self._up:
@@ -198,7 +209,7 @@ class Handoff:
         return self._wakes_at
 
     def on_time(self, now: Instant, wall_ms: int, out: Outbox, *, is_busy: bool) -> None:
-        """Continue the deliveries that the window and the rate limit allow."""
+        """Deliver more hints, as far as the limits on hints in flight and on the rate allow."""
         if not self._requests and not self._hints.ledgers:
             self._wakes_at = None
             return
@@ -218,7 +229,9 @@ class Handoff:
         self, scan: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant, wall_ms: int,
         out: Outbox,
     ) -> None:  # fmt: skip
-        """Send the hints of a scanned slice, using their contents as of this turn."""
+        """Send the hints that a scan has found. Their current contents are sent, because a hint may
+        have changed since the scan.
+        """
         found = [(n, walk) for n, walk in self._walks.items() if walk.scan == scan]
         if not found:
             return
@@ -254,7 +267,10 @@ class Handoff:
             self._end(reply.id, request)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply) -> None:
-        """Handle an owner's record for an expired hint, and drop the hint once w owners have it."""
+        """Handle an owner's reply to the check whether it already has the write in an expired hint.
+
+        The hint is dropped once w owners have the write.
+        """
         request = self._requests.get(reply.id)
         if request is None or request.record is None or sender not in request.waits_for:
             return
@@ -300,8 +316,9 @@ class Handoff:
         return min(_SLICE, max(1, window // _BUSY_SHARE) if is_busy else window)
 
     def _has_room(self, walk: _Walk, *, is_busy: bool) -> bool:
-        """Return whether another slice may be requested. If not, an outstanding response will wake
-        us.
+        """Return whether another batch of hints may be read for this owner.
+
+        If not, a scan or delivery is still outstanding, and its completion triggers the next check.
         """
         if walk.scan:
             return False
@@ -310,7 +327,7 @@ class Handoff:
         return walk.under_way + self._slice(is_busy=False) <= self._limits.hint_window
 
     def _rest(self, walk: _Walk, now: Instant, *, is_busy: bool) -> None:
-        """Start the pause after all hints in flight have completed, if the node is serving
+        """Start a pause after a batch of hints has been delivered, if the node is serving
         clients.
         """
         if is_busy:
@@ -342,7 +359,8 @@ class Handoff:
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
         """Return whether the owner is reachable or has expired hints."""
-        # The ledger has a resolution of one second, so use the end of that second.
+        # The oldest hint's creation time is rounded down to a second, so assume the end of that
+        # second.
         oldest_ms = self._hints.ledgers[owner].oldest_ms + 999
         return owner in self._up or self._is_aged(oldest_ms, wall_ms)
 
@@ -406,7 +424,7 @@ class Handoff:
 
 
 def _covers(key: StorageKey, reply: ReplicaReadReply, record: Record) -> bool:
-    """Return whether an owner's record covers every version in the hint."""
+    """Return whether an owner has already seen every version in a hint's record."""
     if not reply.record:
         return False
     try:

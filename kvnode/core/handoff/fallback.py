@@ -52,9 +52,9 @@ class Fallback:
         self._hints = hints
         self._unsynced = UnsyncedKeys()
         self._last_own: dict[StorageKey, tuple[Timestamp, int]] = {}
-        """The newest timestamp and last counter that this incarnation issued for each key. A
-        delivered hint is gone from here, and a later write by the same actor must not supersede it
-        by accident.
+        """For each key: the newest timestamp and the last counter of the writes that this process
+        has coordinated as a fallback node. Delivered hints are deleted, so without this memory a
+        later write could supersede such a write by accident.
         """
         self._forgot_own = False
 
@@ -81,7 +81,9 @@ class Fallback:
         return topology.transfer(partition_of_key(key, topology.partition_bits)) is not None
 
     def names_of(self, key: StorageKey) -> list[bytes]:
-        """Return the hint keys under which this node may hold data for a key."""
+        """Return the keys in the hint store under which this node may hold hints for a record's
+        key.
+        """
         return [hint_key(owner, key) for owner in self.owners_of(key)]
 
     def on_synced(self, turn: int) -> None:
@@ -93,12 +95,15 @@ class Fallback:
         return key in self._unsynced
 
     def can_coordinate(self, owner: NodeNumber, key: StorageKey) -> bool:
-        """Return whether this turn has fetched the hint for this owner and key."""
+        """Return whether the hint for this owner and key was read from the store for the current
+        turn, which `coordinate` requires.
+        """
         return self._hints.has_fetched(owner, key)
 
     def coordinate(self, request: ClientPut, owner: NodeNumber) -> LocalWrite:
-        """Apply a client's write to the hint for an owner, or find the version of an earlier
-        attempt.
+        """Coordinate a client's write by storing it in the hint for an unreachable owner.
+
+        If the write is a retry that is already stored, return the existing version.
 
         Raises:
             UnreadableRecord, RecordLimitExceeded, HintsFull: The write was not applied.
@@ -131,8 +136,10 @@ class Fallback:
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
     def on_read(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
-        """Return the merged hints for a key, for all of its owners. The record is empty if none
-        exists.
+        """Answer a read by merging the hints that this node holds for the key, for any of its
+        owners.
+
+        The record in the reply is empty if there are no such hints.
         """
         if now > request.deadline_us:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
@@ -148,7 +155,7 @@ class Fallback:
     def _take(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key, owner = request.key, request.stand_in_for
         if self._replica.is_dropped(key):
-            # Nobody can read it any more.
+            # The keyspace is dropped, so acknowledge the write without storing it.
             return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)
         if owner not in self.owners_of(key):
             # The sender has an older or a newer topology than this node.
@@ -174,10 +181,12 @@ class Fallback:
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _covers_own(self, mine: Record, request: ClientPut) -> bool:
-        """Return whether a write supersedes every write that this incarnation issued for the key.
+        """Return whether a write supersedes all writes of its key that this process has
+        coordinated.
 
-        It does if it has a later timestamp or its writer has seen them all. Otherwise its dot must
-        be listed singly in the context, and many single dots would fill the context.
+        It does if it has a later timestamp, or if its client has seen all those writes. Otherwise
+        the write's version id (dot) must be listed separately in the causal context, and many such
+        dots would fill the context.
         """
         last = self._last_own.get(request.key)
         if last is None:

@@ -39,7 +39,9 @@ from kvnode.core.versions.record_size import fits
 
 FORMAT, _WITH_GONE = 1, 2
 GONE_MAX = 64
-"""The most superseded dots that a hint lists. The lowest are kept, since a clock stops at a gap."""
+"""The maximum number of superseded version ids (dots) that a hint lists. The lowest are kept,
+because the owner's node clock cannot advance past the first missing dot.
+"""
 _OWNER = struct.Struct(">I")
 _HEAD = struct.Struct("<BQB")
 _DOT = struct.Struct("<QQ")
@@ -47,7 +49,7 @@ _SUM = struct.Struct("<Q")
 
 
 class UnreadableHint(Exception):
-    """A stored hint cannot be read, so the node must abstain."""
+    """Raised when a stored hint cannot be read. The node then does not answer for that key."""
 
 
 class HintsFull(Exception):
@@ -58,12 +60,12 @@ class Hint(NamedTuple):
     """The hint for one owner and key."""
 
     created_ms: int
-    """When its oldest write was accepted, by this node's clock."""
+    """When this node accepted the oldest write in the hint, in ms since 1970."""
     w: int
     """How many owners must have the record before the hint may be dropped as expired."""
     record: Encoded
     gone: tuple[Dot, ...] = ()
-    """The dots of writes that were superseded within this hint."""
+    """The version ids (dots) of writes that later writes to this same hint have superseded."""
 
 
 class _Sent(NamedTuple):
@@ -76,21 +78,23 @@ class _Sent(NamedTuple):
 
 @dataclass(slots=True)
 class HintLedger:
-    """The pending hints for one owner, and what has happened to others since the process
-    started.
+    """Hint statistics for one owner: the pending hints, and how many were delivered, dropped or
+    refused since the process started.
     """
 
     pending: int = 0
     bytes: int = 0
     delivered: int = 0
     aged: int = 0
-    """Hints that were dropped because they had expired and w owners had their records."""
+    """The number of hints that were dropped because they had expired and w owners had their
+    records.
+    """
     damaged: int = 0
-    """Hints that were dropped because their checksums failed."""
+    """The number of hints that were dropped because their checksums were wrong."""
     refused: int = 0
-    """Writes that were refused because the hint storage was full."""
+    """The number of writes that were refused because the hint storage was full."""
     by_second: dict[int, int] = field(default_factory=dict)
-    """The number of pending hints that were created in each second."""
+    """A histogram of the pending hints: their number by creation time, in seconds since 1970."""
 
     @property
     def oldest_ms(self) -> int:
@@ -141,7 +145,8 @@ def decode_hint(data: bytes) -> Hint:
         raise UnreadableHint
     record = Encoded(data[end + _SUM.size :])
     if _SUM.unpack_from(data, end)[0] != _checksum(data[first:end]):
-        # The dots are optional, and a wrong one could supersede an unrelated write.
+        # The list of superseded version ids (dots) is damaged, so ignore it. The list is optional,
+        # and a wrong dot could supersede an unrelated write.
         return Hint(created_ms, w, record)
     gone = tuple(Dot(*_DOT.unpack_from(data, at)) for at in range(first, end, _DOT.size))
     return Hint(created_ms, w, record, gone)
@@ -153,7 +158,9 @@ def _checksum(names: bytes) -> int:
 
 
 def hint_record(key: StorageKey, hint: Hint) -> Encoded:
-    """Return the record to deliver, with the hint's superseded dots added to its context."""
+    """Return the record to deliver for a hint. The ids (dots) of the writes that were superseded
+    within the hint are added to its causal context.
+    """
     if not hint.gone:
         return hint.record
     record = decode(key, hint.record)
@@ -163,7 +170,9 @@ def hint_record(key: StorageKey, hint: Hint) -> Encoded:
 
 
 def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
-    """Return the superseded dots to list once `record` replaces the hint's previous record."""
+    """Return the version ids (dots) that a hint lists as superseded after `record` has replaced its
+    previous record.
+    """
     try:
         dots = {version.dot for version in decode(key, before.record).versions}
     except DamagedRecord:
@@ -173,8 +182,10 @@ def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
 
 
 class Hints:
-    """The hints on one node. Each turn supplies the hints that it needs; the ledgers are
-    permanent.
+    """The hint store of one node.
+
+    It does no I/O: each turn passes in the stored hints that it needs. Only the per-owner
+    statistics (ledgers) stay in memory between turns.
     """
 
     __slots__ = (
@@ -199,7 +210,7 @@ class Hints:
         self._sent: dict[bytes, _Sent] = {}
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Build the ledgers from the stored hints at startup. This reads every hint."""
+        """Compute the per-owner hint statistics at startup, by reading every stored hint."""
         for key, value in entries:
             try:
                 hint = decode_hint(value)
@@ -231,12 +242,15 @@ class Hints:
         return 0 if ledger is None else ledger.pending
 
     def has_fetched(self, owner: NodeNumber, key: StorageKey) -> bool:
-        """Return whether this turn has fetched the hint, or has found it unreadable."""
+        """Return whether the current turn has read this hint from the store, or tried to and
+        failed.
+        """
         name = hint_key(owner, key)
         return name in self._found or name in self._unreadable
 
     def held(self, key: StorageKey, owners: Sequence[NodeNumber]) -> Record:
-        """Return the merge of the hints for a key and any of these owners.
+        """Merge the hints that are stored for a key on behalf of any of these owners into one
+        record.
 
         Raises:
             UnreadableHint: One of the hints is damaged.
@@ -263,7 +277,8 @@ class Hints:
         value = encode_hint(hint)
         growth = len(value) - len(old or b"")
         if hint.gone and growth > 0 and self._bytes + growth > self._bytes_max:
-            # Omit the optional dots rather than refuse the write.
+            # Space is short, so omit the optional list of superseded versions rather than refuse
+            # the write.
             value = encode_hint(hint._replace(gone=()))
             growth = len(value) - len(old or b"")
         if growth > 0 and self._bytes + growth > self._bytes_max:
@@ -286,11 +301,11 @@ class Hints:
             return None
 
     def is_sent(self, name: bytes) -> bool:
-        """Return whether the hint's current state is being delivered."""
+        """Return whether a delivery of the hint's current contents is in flight."""
         return name in self._sent
 
     def note_sent(self, name: bytes, request: int) -> None:
-        """Record that a request carries the hint's current state."""
+        """Record that the request with this id is delivering the hint's current contents."""
         value = self._found[name]
         assert value is not None
         self._sent[name] = _Sent(request, len(value), decode_hint(value).created_ms)
@@ -307,7 +322,9 @@ class Hints:
             self._ledger(split_hint_key(name)[0]).delivered += 1
 
     def give_up(self, name: bytes, request: int) -> None:
-        """Remove an expired hint that w owners have, unless it has received a newer write."""
+        """Remove an expired hint whose write w owners already have, unless the hint has since
+        received a newer write.
+        """
         if self._remove(name, request):
             self._ledger(split_hint_key(name)[0]).aged += 1
 
@@ -321,9 +338,10 @@ class Hints:
         self._ledger(split_hint_key(name)[0]).damaged += 1
 
     def check(self) -> None:
-        """Assert that the ledgers are consistent."""
+        """Assert that the per-owner hint counts and sizes are consistent with their totals."""
         assert self._bytes == sum(ledger.bytes for ledger in self.ledgers.values())
-        # The total can exceed the limit if an operator has lowered the limit.
+        # No upper bound is checked: the total size exceeds `hint_bytes` if an operator has lowered
+        # it.
         assert self._bytes >= 0
         for ledger in self.ledgers.values():
             assert ledger.pending == sum(ledger.by_second.values()) >= 0

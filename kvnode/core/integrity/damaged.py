@@ -1,7 +1,10 @@
 """Coordinates the scrub, the recovery of damaged records and the resolution of disputes.
 
-Damage is found by the scrub or by any read. The node then discards the partition's node clock at
-once. Otherwise it would treat the versions that were lost with the record as superseded.
+A dispute means that replicas hold different payloads for the same version.
+
+Damage is found by the scrub or by any read. The node then discards the partition's node clock (its
+summary of the writes it has seen) at once. Otherwise it would treat the versions that were lost
+with the record as superseded.
 
 The node abstains from reads of a damaged key until the record has been recovered. It never replaces
 a valid record.
@@ -22,12 +25,16 @@ from kvnode.core.versions.dvvset import Record
 
 
 def is_integrity(number: int) -> bool:
-    """Return whether a request id belongs to record recovery or to a dispute."""
+    """Return whether a request id belongs to the recovery of a damaged record, or to the resolution
+    of differing payloads for one version (a dispute).
+    """
     return is_recovery(number) or is_dispute(number)
 
 
 class Integrity:
-    """The scrub, record recovery and disputes of one node."""
+    """Runs one node's integrity tasks: the scrub, the recovery of damaged records, and the
+    resolution of differing payloads for one version (disputes).
+    """
 
     __slots__ = ("_now", "_out", "_replica", "disputes", "recovery", "scrub")
 
@@ -47,11 +54,13 @@ class Integrity:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether any record is being recovered, so that `key_of` may recognise a reply."""
+        """Whether any damaged record is being recovered. If not, callers need not call `key_of`."""
         return self.recovery.damaged > 0
 
     def key_of(self, number: int) -> StorageKey | None:
-        """Return the key that a turn must fetch to handle the reply with this id, if any."""
+        """Return the key whose record must be read before the reply with this id is handled, if
+        any.
+        """
         return self.recovery.key_of(number) if is_recovery(number) else None
 
     def on_scanned(self, number: int, pairs: list[tuple[bytes, bytes]] | None) -> None:
@@ -67,7 +76,7 @@ class Integrity:
             self.disputes.on_read_reply(sender, reply, self._now, self._out)
 
     def begin(self, now: Instant, out: Outbox) -> None:
-        """Start a turn."""
+        """Remember the time and the outbox of the turn (batch of events) that is starting."""
         self._now, self._out = now, out
 
     def end(self) -> None:
@@ -90,7 +99,7 @@ class Integrity:
     def _take_up(self, key: StorageKey) -> None:
         rule = self._rule_of(key)
         if rule is not None and not rule.others:
-            return  # No other replica has it. The next put replaces it.
+            return  # No other replica exists to recover from. The next put replaces the record.
         if self.recovery.on_damage(key, self._now):
             self._replica.note_lost(key)
 
@@ -104,8 +113,9 @@ class Integrity:
         return owners if self._replica.number in owners else ()
 
     def _rule_of(self, key: StorageKey) -> RecoveryRule | None:
-        """Return the nodes to recover a key from. A former owner recovers too, to hand the key
-        over.
+        """Return the nodes from which to recover a damaged key, and how many must respond.
+
+        A former owner also recovers the key, so that it can still hand the record over.
         """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))

@@ -35,9 +35,9 @@ from kvnode.core.versions.record import DamagedRecord, core_of, decode, encode
 from kvnode.core.versions.record_size import fits
 
 DISPUTE_ID = 0b1111 << 60
-"""The top four bits of the ids of dispute requests."""
+"""The prefix (top four bits) that marks a request id as belonging to a dispute's resolution."""
 _WINDOW = 8
-"""The most disputed keys that are queried at a time."""
+"""The maximum number of disputed keys whose owners are being queried at the same time."""
 
 
 def is_dispute(number: int) -> bool:
@@ -54,7 +54,7 @@ class _Job(Inquiry):
 
 
 class Disputes:
-    """The disputed keys that this node has noticed."""
+    """Resolves the keys for which this node has noticed differing payloads under one version id."""
 
     __slots__ = ("_inquiries", "_owners_of", "settled")
 
@@ -76,13 +76,13 @@ class Disputes:
         return self._inquiries.keys
 
     def on_dispute(self, key: StorageKey, now: Instant) -> None:
-        """Queue a key for which a peer sent a different payload under a dot that this node
-        holds.
+        """Queue a key for resolution, because a peer's copy of one of its versions has a different
+        payload than this node's copy.
         """
         self._inquiries.add(key, now)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Time out outstanding queries, and start as many new ones as the window allows."""
+        """Time out outstanding queries, and start new ones up to the concurrency limit."""
         self._inquiries.on_time(now, out)
 
     def next_wake(self) -> Instant | None:

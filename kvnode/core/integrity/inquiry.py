@@ -18,9 +18,9 @@ from kvnode.core.messages import Instant, Outbox
 from kvnode.core.request_ids import RequestIdAllocator
 
 REST_US = 5_000_000
-"""The pause between two attempts for one key."""
+"""Microseconds to wait before the owners are queried again for the same key."""
 TIMEOUT_US = 2_000_000
-"""The timeout for the owners' responses."""
+"""How long to wait for the owners' responses, in microseconds."""
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class Inquiry:
 
     key: StorageKey
     id: int
-    """The id of its requests."""
+    """The id shared by the read requests that this attempt sends to the owners."""
     ends_at: Instant
     attempt: int
     """The number of the attempt, starting at 1."""
@@ -38,11 +38,13 @@ class Inquiry:
 InquiryT = TypeVar("InquiryT", bound=Inquiry)
 
 Begin = Callable[[Inquiry, Outbox], InquiryT | None]
-"""Sends the requests for a key. Returns None if the key no longer matters."""
+"""A callback that sends the read requests for a key and returns the new inquiry, or None if the key
+no longer needs one.
+"""
 
 
 class Inquiries(Generic[InquiryT]):
-    """The open and queued inquiries of one kind."""
+    """A queue of keys for which the owners' records must be fetched, with timeouts and retries."""
 
     __slots__ = ("_begin", "_kind", "_most", "_open", "_questions", "_waiting", "_window")
 
@@ -67,7 +69,7 @@ class Inquiries(Generic[InquiryT]):
 
     @property
     def keys(self) -> int:
-        """The number of keys that are open or queued."""
+        """The number of keys that are being queried or are waiting in the queue."""
         return len(self._waiting) + len(self._open)
 
     def add(self, key: StorageKey, now: Instant) -> bool:
@@ -92,7 +94,7 @@ class Inquiries(Generic[InquiryT]):
         self._waiting[inquiry.key] = (Instant(now + REST_US), inquiry.attempt)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Time out open inquiries, and start as many new ones as the window allows."""
+        """Time out open inquiries, and start new ones up to the concurrency limit."""
         if not self._open and not self._waiting:
             return
         for inquiry in [*self._open.values()]:

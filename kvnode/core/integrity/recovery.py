@@ -26,7 +26,7 @@ from kvnode.core.versions.dvvset import EMPTY, Record, sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
 RECOVERY_ID = 0b1101 << 60
-"""The top four bits of the ids of recovery requests."""
+"""The prefix (top four bits) that marks a request id as belonging to a record's recovery."""
 _WINDOW = 16
 """The most damaged keys that are queried at a time."""
 
@@ -37,7 +37,9 @@ class RecoveryRule(NamedTuple):
     others: tuple[NodeNumber, ...]
     """The key's owners, except for this node."""
     enough: int
-    """The number of proven owners that together hold every acknowledged write."""
+    """How many caught-up (proven) owners must respond so that, together, they hold every
+    acknowledged write: n - w + 1.
+    """
 
 
 Overwrite = Callable[[StorageKey, Record], None]
@@ -95,12 +97,14 @@ class RecordRecovery:
         return self._inquiries.add(key, now)
 
     def key_of(self, number: int) -> StorageKey | None:
-        """Return the key of the reply with this id, which the turn must fetch."""
+        """Return the damaged key that the reply with this id is about, or None if the id is
+        unknown.
+        """
         job = self._inquiries.get(number)
         return None if job is None else job.key
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Time out outstanding queries, and start as many new ones as the window allows."""
+        """Time out outstanding queries, and start new ones up to the concurrency limit."""
         self._inquiries.on_time(now, out)
 
     def next_wake(self) -> Instant | None:

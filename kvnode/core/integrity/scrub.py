@@ -21,23 +21,27 @@ from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import DamagedRecord, verify
 
 SCRUB_ID = 0b1110 << 60
-"""The top four bits of the ids of the scrub's scans."""
+"""The prefix (top four bits) that marks a scan id as belonging to the scrub."""
 SLICE_BYTES = 128 << 10
-"""The target size of a slice. Verifying its checksums takes about 50 µs."""
+"""The target size in bytes of one batch (slice) that the scrub reads. Verifying its checksums takes
+about 50 µs.
+"""
 SLICE_KEYS_MAX = 128
-"""The most records in a slice. It is low because the next records may be far larger than the
-last.
+"""The maximum number of records in one batch of the scrub. It is low because the batch is sized
+from the previous records, and the next ones may be far larger.
 """
 FIRST_US = 10_000_000
-"""The delay between a node's start, when it is busy, and its first slice."""
+"""Microseconds between a node's start and the scrub's first read, since a starting node is busy."""
 PASS_US = 3_600_000_000
-"""The minimum time between the starts of two passes: one hour."""
+"""The minimum time between the starts of two full scrubs of the store: one hour, in
+microseconds.
+"""
 _FAMILIES = (Family.RECORDS, *(family for family in Family if family is not Family.RECORDS))
 _FIRST_SLICE = 16
 _NOT_YET = Instant(0)
-"""The value of an instant before the first call of `on_time`."""
+"""A placeholder for the scrub's timestamps until `on_time` is first called."""
 _PATIENCE_US = 10_000_000
-"""The timeout after which a slice is requested again."""
+"""Microseconds after which an unanswered scan of the store is requested again."""
 
 
 def is_scrub(number: int) -> bool:
@@ -77,15 +81,15 @@ class Scrub:
         self.on_sound: Callable[[StorageKey, bytes], object] = _ignore
         """Called with each valid record."""
         self.passes = 0
-        """The number of complete passes."""
+        """The number of times that the scrub has read the whole store."""
         self.verified = 0
         """The number of records verified in all passes."""
         self.found = 0
 
     @property
     def progress(self) -> float:
-        """The share of the records that this pass has seen, estimated from its position on the
-        ring.
+        """The fraction of the records that the current scrub has checked, estimated from its
+        position on the token ring.
         """
         if self._family:
             return 1.0
@@ -96,7 +100,7 @@ class Scrub:
         return self._due_at if self._per_s and self._due_at != _NOT_YET else None
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Request the next slice if it is due."""
+        """Request the next batch of stored data to verify, if the rate limit allows it."""
         if self._due_at == _NOT_YET:
             self._due_at = Instant(now + FIRST_US)
         if not self._per_s or now < self._due_at:
@@ -112,12 +116,14 @@ class Scrub:
     def on_scanned(
         self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant
     ) -> None:
-        """Verify a slice. `pairs` is None if the slice could not be read."""
+        """Verify a batch of stored data. `pairs` is None if the batch could not be read."""
         if number != self._under_way:
-            return  # The result belongs to an earlier attempt.
+            return  # This is the late result of a scan that has already timed out.
         self._under_way = 0
         if pairs is None:
-            return  # The slice is requested again, unless the node restarts to rebuild its store.
+            # The read failed. It is retried after the timeout, unless the node restarts to rebuild
+            # its store.
+            return
         size = sum(len(key) + len(data) for key, data in pairs)
         if not self._family:
             self._verify(pairs)

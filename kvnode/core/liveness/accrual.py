@@ -1,4 +1,4 @@
-"""Tracks the heartbeat round-trip times of one link, to judge silence by what is normal there.
+"""Tracks the heartbeat round-trip times of one link, so that its timeouts can adapt to them.
 
 A round trip runs from sending a heartbeat to the first echo of it or of a later one, so a lost
 frame appears as a longer round trip. This is a simplified phi accrual detector: it fits no
@@ -12,12 +12,16 @@ from __future__ import annotations
 from collections import deque
 
 WINDOW = 256
-"""The number of round trips in the window: 50 s of heartbeats, or 13 s of probes."""
+"""The number of round-trip samples kept. They span 50 s at the normal heartbeat rate, or 13 s at
+the faster rate used to probe a doubtful peer.
+"""
 _FEWEST = 4
-"""The fewest round trips that give an estimate."""
+"""The minimum number of round-trip samples needed for an estimate."""
 _DEVIATIONS = 10
-"""With lost frames, round trips are distributed geometrically, and exceed this many deviations once
-in 60,000 (a phi of 4.8). Normally distributed ones practically never do.
+"""The number of standard deviations above the mean at which a round trip counts as abnormal.
+
+On a link that loses frames, round-trip times are distributed geometrically and exceed this once in
+60,000 (a phi of 4.8). Normally distributed times practically never exceed it.
 """
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from kvnode.core.messages import Instant, NodeNumber, PeerClock
 
 NEWS_MS = 50
-"""A clock is re-evaluated when it has moved by more than this from its last known offset."""
+"""Clock skew is re-evaluated when a wall clock's offset changes by more than this many ms."""
 
 
 class PeerClockReport:
@@ -31,8 +31,9 @@ class PeerClockReport:
         self._told_ms: int | None = None
 
     def on_clock(self, wall_ms: int, now: Instant) -> PeerClock | None:
-        """Return an event for a peer's time (ms since 1970) if its offset has changed, or else
-        None.
+        """Handle a reading of the peer's wall clock, in ms since 1970.
+
+        Returns an event if the clock's offset has changed since the last event, and otherwise None.
         """
         at_zero_ms, told_ms = _at_zero(wall_ms, now), self._told_ms
         if told_ms is not None and abs(at_zero_ms - told_ms) <= NEWS_MS:
@@ -53,16 +54,16 @@ class ClockSkews:
     def __init__(self, *, max_skew_ms: int) -> None:
         self._max_skew_ms = max_skew_ms
         self._own_ms = 0
-        """This node's wall-clock time at monotonic instant 0."""
+        """This node's clock offset: its wall-clock time minus its monotonic time, in ms."""
         self._told_ms: dict[NodeNumber, int] = {}
-        """The same for each peer's clock."""
+        """Each peer's clock offset: its wall-clock time minus this node's monotonic time, in ms."""
         self._up: set[NodeNumber] = set()
         self._agreeing = 0
         self.is_off = False
         """Whether this node's clock is considered wrong."""
 
     def begin(self, now: Instant, wall_ms: int) -> None:
-        """Check this node's own clock at the start of a turn."""
+        """Check whether this node's wall clock has jumped, and if so re-evaluate the clock skew."""
         own_ms = _at_zero(wall_ms, now)
         if abs(own_ms - self._own_ms) > NEWS_MS:
             self._own_ms = own_ms
@@ -73,17 +74,19 @@ class ClockSkews:
         return 2 * (1 + self._agreeing) > members
 
     def on_clock(self, clock: PeerClock) -> None:
-        """Record a peer's time, which can arrive before the peer is up."""
+        """Record a reading of a peer's wall clock. It can arrive before the peer is marked as
+        up.
+        """
         self._told_ms[clock.node] = _at_zero(clock.wall_ms, clock.at)
         self._judge()
 
     def on_up(self, node: NodeNumber) -> None:
-        """Start counting a peer's clock."""
+        """Include a peer that has come up in the comparison of clocks."""
         self._up.add(node)
         self._judge()
 
     def on_down(self, node: NodeNumber) -> None:
-        """Stop counting a peer's clock."""
+        """Exclude a peer that has gone down from the comparison of clocks."""
         self._up.discard(node)
         self._told_ms.pop(node, None)
         self._judge()
@@ -96,5 +99,5 @@ class ClockSkews:
 
 
 def _at_zero(wall_ms: int, now: Instant) -> int:
-    """Return the time that a clock would have shown at monotonic instant 0."""
+    """Return a wall clock's offset from this node's monotonic time, in ms."""
     return wall_ms - now // 1_000

@@ -39,20 +39,28 @@ from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerResponsive, 
 from kvnode.core.settings import Limits
 
 _LONGEST = 1.75
-"""The longest timeout as a multiple of `silence_ms`. By default silence is noticed within 2 s."""
+"""The longest time before an unresponsive peer is marked down, as a multiple of `silence_ms`. With
+the default settings, that is within 2 s.
+"""
 _REDIAL = 3
 """A connection that is silent for this multiple of `silence_ms` is closed and dialled again."""
 _RETURNS = 16
-"""The cap on the counts of returns and false alarms."""
+"""The upper limit of a peer's two flapping counters, `PeerHealth.returns` and
+`PeerHealth.alarms`.
+"""
 _QUIET_US = 60_000_000
 _BRIEF_US = 3_000_000
 _LATE_US = 50_000
-"""A poll that is late by up to this much is normal under load, and does not count as a stall."""
+"""A poll of the detector may be this many microseconds late under normal load. Any further delay
+counts as a stall of this process.
+"""
 
 
 _COUNTED = {PeerState.UP: WINDOW, PeerState.SILENT: 1, PeerState.DOWN: 0}
-"""How many of the round trips that one echo completes are sampled, by the peer's state. An outage
-says nothing about the link's normal latency, and a short one counts only once.
+"""For each peer state, the maximum number of round-trip samples taken from one heartbeat echo.
+
+One echo acknowledges all earlier heartbeats too. Delays during an outage say nothing about the
+link's normal latency, so a peer that is down gives no samples and a suspected peer gives one.
 """
 
 
@@ -85,16 +93,18 @@ class FailureDetector:
         self._failover_us = 1_000 * limits.failover_ms
         self._beat_us = 1_000 * limits.heartbeat_ms
         self._patience_us = min(self._failover_us, self._silence_us)
-        """A peer that has responded within this time is never suspected."""
+        """A peer that has responded within this many microseconds is never suspected."""
         self._probe_us = min(self._failover_us // 4, self._beat_us)
         self._calm_us = min(self._beat_us + self._probe_us, self._patience_us)
-        """An idle peer that is up and has responded within this time needs only heartbeats."""
+        """If a peer is up, has no outstanding requests and has responded within this many
+        microseconds, a poll only sends it the regular heartbeat and skips all other checks.
+        """
         self._idle_us = max(1_000, self._beat_us // 4)
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
         self._peers: dict[NodeNumber, PeerHealth] = {}
         self._due_us: int = now
         self._away_us = 0
-        """The total time for which this node was stalled."""
+        """The total time in microseconds for which this process was stalled."""
 
     # ---- link events ---------------------------------------------------------------------
 
@@ -109,8 +119,9 @@ class FailureDetector:
         return changes
 
     def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[PeerStateChange]:
-        """Handle a completed handshake, which is a first round trip. `life` is the peer's
-        incarnation.
+        """Handle a completed handshake with a peer, which counts as its first response.
+
+        `life` is the peer's incarnation, which changes when the peer restarts.
         """
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
@@ -201,7 +212,7 @@ class FailureDetector:
                 continue
             if (
                 at - peer.heard_at < calm_us and peer.asked_at == UNASKED and peer.standing is up
-            ):  # This is the usual case.
+            ):  # The usual case: the peer is healthy and idle.
                 if at - peer.beat_at >= beat_us:
                     peer.beat_at = at
                     found.beats.append(node)
@@ -240,10 +251,11 @@ class FailureDetector:
         return now - self._away_us
 
     def _spare(self, at: int) -> None:
-        """Restart the peers' timeouts after a local stall, since their responses may be unread.
+        """Restart the peers' timeouts after this process has stalled, since their responses may be
+        waiting unread.
 
-        This happens only once per silence, or a node that stalls often would never notice a
-        failure.
+        A peer's timeout is restarted only once until it responds again. Otherwise a node that
+        stalls often would never notice a failure.
         """
         for peer in self._peers.values():
             if peer.standing is not PeerState.DOWN and not peer.is_spared:
@@ -251,13 +263,15 @@ class FailureDetector:
                 peer.heard_at = at
 
     def _is_cut_off(self, at: int) -> bool:
-        """Return whether no peer has responded for `failover_ms` although several have requests
-        pending.
+        """Return whether this node itself appears to be cut off from the network.
+
+        That is so if no peer has responded for `failover_ms`, although several have outstanding
+        requests.
         """
         since, owing = at - self._failover_us, 0
         for peer in self._peers.values():
             if peer.heard_at > since:
-                return False  # This is the usual case.
+                return False  # The usual case: some peer has responded recently.
             owing += peer.standing is not PeerState.DOWN and UNASKED < peer.asked_at <= since
         return owing > 1
 
@@ -280,13 +294,17 @@ class FailureDetector:
         return []
 
     def _usual_us(self, peer: PeerHealth) -> int:
-        """Return how long this peer can be silent in normal operation."""
+        """Return how many microseconds can pass between this peer's responses in normal
+        operation.
+        """
         learnt_us, least_us = 2 * self._probe_us + peer.waits.longest_us(), self._failover_us
         return max(least_us, min(learnt_us, 2 * least_us))
 
     def _pace_us(self, peer: PeerHealth, at: int) -> int:
-        """Return the heartbeat interval, which is shorter while a response would decide
-        something.
+        """Return the heartbeat interval for a peer, in microseconds.
+
+        It is shorter while the peer's state is in question, for example while it is suspected or
+        has outstanding requests.
         """
         silent_us = at - peer.heard_at
         if silent_us >= 2 * self._silence_us:
@@ -294,7 +312,7 @@ class FailureDetector:
         calm_us = self._beat_us if peer.asked_at == UNASKED else 0
         if peer.standing is PeerState.UP and silent_us < calm_us + self._probe_us:
             return self._beat_us
-        # After a false alarm, probe twice as often.
+        # If the peer was recently suspected by mistake, probe it twice as often.
         return self._probe_us // 2 if peer.alarms else self._probe_us
 
     def _hear(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:

@@ -23,8 +23,9 @@ class PeerState(Enum):
 
 
 class PeerHealth:
-    """The recent history of one peer. Its instants exclude the time for which this node was
-    stalled.
+    """The failure detector's recent history of one peer.
+
+    Its timestamps are monotonic microseconds minus the time for which this process was stalled.
     """
 
     __slots__ = (
@@ -55,19 +56,25 @@ class PeerHealth:
         """Whether a new connection has been opened since the peer was last up."""
         self.is_leaving = False
         self.is_spared = False
-        """Whether its timeout was restarted because of a local stall since its last response."""
+        """Whether the peer's timeout has been restarted, since its last response, because this
+        process stalled.
+        """
         self.life = 0
         self.returns = -1
-        """How often it has returned since the last quiet minute. A restart does not count."""
+        """How often the peer has come back up since it was last stable for a minute. A restart of
+        the peer does not count.
+        """
         self.alarms = 0
-        """False alarms since the last quiet minute: it was suspected and returned without going
-        down.
+        """How often the peer was suspected and then responded again without going down (false
+        alarms), since it was last stable for a minute.
         """
         self.heard_at = at
         self.hearing_since = UNHEARD
         self.changed_at = at
         self.asked_at = UNASKED
-        """Since when it has had outstanding requests."""
+        """The time since which requests to the peer have gone unanswered, or UNASKED if no request
+        is outstanding.
+        """
         self.beat_at = at
         self.said = 0
         self.echoed = 0
@@ -75,27 +82,28 @@ class PeerHealth:
         """The number and send time of each heartbeat that has not been echoed yet."""
         self.waits = RoundTripWindow()
         self.was_brief = False
-        """Whether it stayed up only briefly the last time."""
+        """Whether the peer failed again within a few seconds the last time that it was up."""
 
     @property
     def is_mended(self) -> bool:
-        """Whether the fault appears to be over: the connection is new and the peer is not
-        flapping.
+        """Whether the peer may count as up immediately: it has just started, or it has reconnected
+        and is not flapping.
         """
         return self.returns < 0 or (self.is_fresh and not self.was_brief)
 
     def hearing_needed_us(self) -> int:
-        """Return how long the peer must respond before it counts as up again.
+        """Return for how many microseconds the peer must keep responding before it counts as up
+        again.
 
-        The first false alarm is cleared at once. On an overloaded machine all nodes would otherwise
-        avoid each other for a long time.
+        A peer that was wrongly suspected for the first time counts as up at once. Otherwise, on an
+        overloaded machine, all nodes would avoid each other for a long time.
         """
         if self.is_mended or (self.standing is PeerState.SILENT and not self.alarms):
             return 0
         return min(_FIRST_HEARING_US << self.returns, _LONGEST_HEARING_US)
 
     def forget(self) -> None:
-        """Reset the flapping counters after a quiet minute."""
+        """Reset the flapping counters, because the peer's state has been stable for a minute."""
         self.returns = min(self.returns, 0)
         self.alarms = 0
 

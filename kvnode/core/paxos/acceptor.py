@@ -18,13 +18,21 @@ from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.topology import Topology
 
 BALLOT = b"ballot"
-"""The key in Family.META of: u64 epoch | promised and accepted rounds | accepted topology."""
+"""The key in Family.META under which the acceptor stores its state.
+
+The value is: u64 epoch | promised and accepted rounds | accepted topology.
+"""
 VOTER = b"voter"
-"""The key in Family.META of the u64 store id by which topologies name voters. Absent means 0."""
+"""The key in Family.META that holds this data directory's store id, a u64; absent means 0.
+
+A member may vote only while the topology lists this id for it.
+"""
 _HEAD = struct.Struct("<QQQQQ")
 _LIFE = struct.Struct("<Q")
 _MEETING_US = 2_000_000
-"""How long a member waits after startup to connect to all others before it votes anyway."""
+"""After startup, a member delays voting until it has connected to all other members, but for at
+most this many microseconds.
+"""
 
 
 class Acceptor:
@@ -43,16 +51,22 @@ class Acceptor:
     def __init__(self) -> None:
         """Start as a store that has never promised anything."""
         self.life = 0
-        """The store id that topologies use for this voter."""
+        """The id of this member's data directory (its store id). The member may vote only while the
+        topology lists this id for it.
+        """
         self._epoch = 0
         self._promised = self._accepted = NO_ROUND
         self._topology = b""
         self.is_meeting = True
-        """Whether the node is still waiting for peers that could report its store as outdated."""
+        """True shortly after startup, while the node delays voting so that its peers can report
+        whether its data directory is outdated, for example after a restore.
+        """
         self._meets_until: int | None = None
 
     def on_time(self, now: int) -> None:
-        """Update the startup wait. The first call marks the start of the process."""
+        """Update whether voting is still delayed after startup. The first call starts that
+        delay.
+        """
         if self._meets_until is None:
             self._meets_until = now + _MEETING_US
         self.is_meeting = now < self._meets_until
@@ -71,9 +85,10 @@ class Acceptor:
         return self._topology if self._epoch == epoch else b""
 
     def begin_anew(self, life: int, batch: WriteBatch) -> None:
-        """Adopt a new store id because promises may have been lost.
+        """Adopt a new store id (the identity of the data directory), because Paxos promises may be
+        lost.
 
-        The member does not vote until a topology names this id.
+        The member does not vote until the topology lists the new id for it.
         """
         self.life = life
         self._epoch = 0
@@ -93,7 +108,9 @@ class Acceptor:
         """
         member = topology.by_number(number)
         if member is None or member.voter != self.life or ballot.epoch != topology.epoch:
-            return None  # A sender that is behind receives the newer topology with any frame.
+            # Ignore the ballot. If the sender's topology is older, it receives the newer one with
+            # the next message from this node.
+            return None
         if self._epoch != topology.epoch:
             self._epoch, self._topology = topology.epoch, b""
             self._promised = self._accepted = NO_ROUND

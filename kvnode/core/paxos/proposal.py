@@ -50,9 +50,13 @@ class Proposal:
     epoch: int = 0
     """The epoch that the changes must apply to, or 0 for any."""
     following: Topology | None = None
-    """For a rebalancing step, the complete next topology, which is used instead of `changes`."""
+    """For a rebalancing step, the complete next topology. It is proposed instead of applying
+    `changes`.
+    """
     is_proposed: bool = False
-    """Whether ACCEPT has been sent, after which the change may be applied even without replies."""
+    """Whether a Paxos ACCEPT has been sent for this proposal. From then on the change may take
+    effect even if no replies arrive.
+    """
 
     @property
     def lost(self) -> frozenset[str]:

@@ -33,13 +33,21 @@ from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
 
 _AGAIN_US = 500_000
-"""The interval between checks whether all members are known to support voting."""
+"""While a proposal waits, microseconds between checks whether all members are known to run a
+release that supports Paxos voting.
+"""
 _YIELD_US = 20_000
-"""The base of the backoff after a round was preempted. It grows with each preemption."""
+"""The base backoff in microseconds after another proposer has preempted a round. The backoff grows
+with each preemption.
+"""
 _NAMING_US = 10_000_000
-"""The timeout for the proposal that names this member's new store id. It is then retried."""
+"""The timeout in microseconds for the proposal that registers this member's new store id (data
+directory identity) in the topology. After a timeout, the proposal is retried.
+"""
 _STEP_US = 5_000_000
-"""The timeout for a rebalancing step. The due steps are then computed again."""
+"""The timeout in microseconds for proposing a rebalancing step. After a timeout, the due steps are
+computed again.
+"""
 _ASKED = (BallotKind.PREPARE, BallotKind.ACCEPT)
 _NAMING_ID = struct.Struct("<QQ")
 
@@ -55,8 +63,8 @@ class _Attempt:
         self.accepted: set[NodeNumber] = set()
         self.best = NO_ROUND
         self.topology = b""
-        """The topology to accept. Before a majority has promised, the latest one that any has
-        accepted.
+        """The encoded topology to send in ACCEPT. While promises are being collected, it is the
+        topology that any acceptor has accepted in the highest round.
         """
         self.is_own = False
 
@@ -107,11 +115,11 @@ class Proposer:
         self._patience = ProposerBackoff()
         self._decided: bytes | None = None
         self._able: set[NodeNumber] = {number}
-        """The members that have announced support for voting."""
+        """The members that have announced that their release supports Paxos voting."""
         self._near: dict[NodeNumber, None] = {}
         """The reachable members."""
         self._lives: dict[NodeNumber, int] = {}
-        """The store id that each member last reported."""
+        """The store id (data directory identity) that each member last reported."""
         self._naming_at: Instant | None = None
         self._now = Instant(0)
         self._plan_naming()
@@ -134,7 +142,7 @@ class Proposer:
             self.wish(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
-        """Check the preconditions of a recovery, if these changes are one.
+        """If these changes request a recovery from a lost majority, check that it is allowed.
 
         Raises:
             InvalidChange: A recovery is not allowed in the current state.
@@ -150,19 +158,23 @@ class Proposer:
         return decided
 
     def on_able(self, node: NodeNumber, *, is_able: bool = True) -> None:
-        """Record whether a member supports voting. It stops doing so if it is downgraded."""
+        """Record whether a member's release supports Paxos voting. A downgrade can remove the
+        support.
+        """
         if is_able:
             self._able.add(node)
         else:
             self._able.discard(node)
 
     def on_life(self, node: NodeNumber, life: int) -> None:
-        """Record the store id that a member has reported."""
+        """Record the store id (data directory identity) that a member has reported."""
         self._lives[node] = life
 
     def begin_anew(self, life: int, batch: WriteBatch) -> None:
-        """Adopt a new store id because promises may be lost, and propose to have it named as a
-        voter.
+        """Adopt a new store id (data directory identity), because Paxos promises may have been
+        lost.
+
+        Also schedule a proposal that registers the new id, so that this member can vote again.
         """
         self.voter.begin_anew(life, batch)
         self._plan_naming()
@@ -186,7 +198,8 @@ class Proposer:
         self._overtaken = 0
         self._again_at = self._now
         for wish in self._wishes:
-            # That epoch is decided. If it contains the proposal, the topology lists its id.
+            # The earlier round's outcome is now known: if it chose this proposal, the new topology
+            # lists the proposal's id.
             wish.is_proposed = False
         self._plan_naming()
 
@@ -199,7 +212,7 @@ class Proposer:
                 self._on_recovery(sender, ballot, batch, out)
             elif ballot.kind in _ASKED:
                 if self.voter.is_meeting and any(m.number not in self._able for m in self._voters):
-                    continue  # The proposer will retry.
+                    continue  # Do not vote yet so soon after startup. The proposer will retry.
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
                 if answer is not None:
                     out.send(sender, answer, durable=True)
@@ -266,7 +279,8 @@ class Proposer:
                 "yet"
             )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
-        # Each rebalancing step creates an epoch, but only a requested change makes a plan stale.
+        # Rebalancing steps create epochs too, but an operator's plan becomes stale only when
+        # another requested change has been made since.
         changes = [topology.epoch] if wish.following else [made.epoch for made in topology.made]
         if wish.epoch and (latest := max(changes, default=0)) > wish.epoch:
             text = f"it is at epoch {latest}, the plan is for {wish.epoch}"
@@ -312,7 +326,9 @@ class Proposer:
         elif attempt is None or ballot.round != attempt.round or member is None:
             return
         elif ballot.voter != member.voter:
-            return  # This voter has lost its earlier promises.
+            # Ignore the vote: the member's store id has changed, so it may have lost earlier
+            # promises.
+            return
         elif ballot.kind is BallotKind.PROMISED:
             self._on_promise(sender, ballot, attempt, out)
         elif ballot.kind is BallotKind.ACCEPTED and attempt.topology:
@@ -396,12 +412,14 @@ class Proposer:
         return member.number == self._number or member.number in self._near
 
     def _obstacle(self, lost: Collection[str] = ()) -> str:
-        """Return a message if a voter may run a version without topology changes, or else "".
+        """Return an error message if a voter may run a release that does not support topology
+        changes.
 
-        Members in `lost` are ignored, because the change removes them.
+        Returns "" otherwise. Members in `lost` are ignored, because the change removes them.
         """
         if self._topology.made:
-            return ""  # All members supported changes when the first one was made.
+            # A change has been made before, which proves that all members support changes.
+            return ""
         heard = (member for member in self._voters if member.id not in lost)
         unheard = [member.id for member in heard if member.number not in self._able]
         if not unheard:
@@ -411,10 +429,12 @@ class Proposer:
             "every node must have been up once before the first change"
         )
 
-    # ---- regaining a lost vote -------------------------------------------------------------
+    # ---- regaining the right to vote after a store id has changed --------------------------
 
     def _plan_naming(self) -> None:
-        """Schedule a proposal to name this member's store id, if the topology names another one."""
+        """Schedule a proposal to register this member's store id (data directory identity), if the
+        topology lists a different id for it.
+        """
         member = self._topology.by_number(self._number)
         is_named = member is None or member.voter == self.voter.life
         self._naming_at = None if is_named else Instant(self._now + _AGAIN_US)

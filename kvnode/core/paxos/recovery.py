@@ -30,19 +30,24 @@ from kvnode.core.ring.membership import Recover, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 
 RECOVERY = b"recovery"
-"""The key in Family.META of: u64 generation | promised and accepted rounds | accepted topology."""
+"""The key in Family.META under which a member stores its Paxos state for a quorum recovery.
+
+The value is: u64 generation | promised and accepted rounds | accepted topology.
+"""
 _HEAD = struct.Struct("<QQQQQ")
 _HALF = 32
 _LOW = (1 << _HALF) - 1
 
 
 def generation_of(topology: Topology) -> int:
-    """Return the number of recoveries that preceded a topology."""
+    """Return how many recoveries from a lost majority the cluster had undergone at this
+    topology.
+    """
     return topology.epoch >> _HALF
 
 
 class QuorumRecovery:
-    """One member's proposer and acceptor for a recovery."""
+    """One member's Paxos proposer and acceptor for recovering from the loss of a majority."""
 
     __slots__ = (
         "_accepted", "_actor", "_again_at", "_answers", "_awaited", "_decode", "_encode",
@@ -59,7 +64,7 @@ class QuorumRecovery:
         encode: Callable[[Topology], bytes],
         decode: Callable[[bytes], Topology],
     ) -> None:
-        """Start without a recovery. The arguments are those of `Proposer`."""
+        """Create the state with no recovery in progress. `Proposer` documents the arguments."""
         self._number = number
         self._actor = actor
         self._voter = voter
@@ -111,8 +116,9 @@ class QuorumRecovery:
     # ---- proposing -----------------------------------------------------------------------
 
     def wish(self, wish: Proposal, topology: Topology, near: Collection[NodeNumber]) -> None:
-        """Start a recovery without the members that the proposal names. `near` are the reachable
-        ones.
+        """Start a recovery that removes the members which the proposal declares lost.
+
+        `near` holds the numbers of the reachable members.
         """
         self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was requested"))
         self._wish, self._again_at, self._patience = wish, Instant(0), ProposerBackoff()
@@ -172,7 +178,8 @@ class QuorumRecovery:
             return
         answers, self._answers = self._answers, {}
         if ballot.kind is BallotKind.ACCEPTED:
-            self.decided = self._value  # This member has accepted the same value.
+            # This member is one of the acceptors, so `_value` is the accepted topology.
+            self.decided = self._value
             return
         try:
             value = self._choose(answers, self._wish, topology)
@@ -201,8 +208,9 @@ class QuorumRecovery:
         known = (self._decode(each.base) for each in answers.values())
         base = max(known, key=lambda each: each.epoch)
         lives = {number: each.voter for number, each in answers.items()}
-        # Check against the current topology, which is as new as any member's because frames spread
-        # it. An accepted successor might restore lost votes, but cannot be decided without them.
+        # Check against the current topology, which is as new as any member's, because topologies
+        # spread with every message. A later topology that was only accepted might restore lost
+        # votes, but it cannot be decided without those votes.
         check_recovery(topology, lost_in(wish.changes), lives)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
@@ -242,10 +250,10 @@ def check_names(
     here: NodeNumber,
     near: Collection[NodeNumber],
 ) -> None:
-    """Check that a recovery stands alone and names only unreachable members.
+    """Check that a recovery is the only change, and that it declares only unreachable members lost.
 
     Raises:
-        InvalidChange: It does not.
+        InvalidChange: Either condition is not met.
     """
     if len(changes) > 1:
         raise InvalidChange(

@@ -47,20 +47,24 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.refusals import refuse_late, refused
 
 QUANTUM = 32
-"""The number of operations of one share that start before the next share is served."""
+"""How many of one client's queued operations start before the next client's queue is served."""
 
 _RATE_WINDOW_US = 100_000
 _RETRY_MS_UNKNOWN = 100
 _RETRY_MS_LEAST = 10
 _RETRY_MS_MOST = 5_000
 _CAUTION = 1.5
-"""A safety margin on the estimated run time. Without it, a slight slowdown makes everything
-late.
+"""The safety factor on an operation's estimated run time when checking whether it can still meet
+its deadline. Without it, a slight slowdown would make all admitted operations late.
 """
 _FEWEST = 4
-"""Concurrency never falls below the limit divided by this, because batching would suffer."""
+"""Adaptive concurrency is never reduced below the configured limit divided by this number, because
+batching would become inefficient.
+"""
 _DRAINED = 8
-"""A standing queue has drained once its backlog is the target divided by this."""
+"""A standing (persistently overloaded) queue counts as drained once its backlog falls to the target
+delay divided by this number.
+"""
 
 Refused = tuple[SessionId, Failure]
 
@@ -76,7 +80,9 @@ class AdmissionDecision:
 
 
 class _Part:
-    """The queued operations of one frame, starting at index `next`."""
+    """The queued operations from one client request frame. Those before index `next` have left the
+    queue.
+    """
 
     __slots__ = ("arrived", "next", "ops", "place", "session")
 
@@ -109,18 +115,23 @@ class _Pace:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the rate has been measured since then.
+        """Whether the completion rate has been measured since the node last reached its limit.
 
-        The first window does not count, because it starts before any operation can complete.
+        The first measurement window does not count, because it starts before any operation can
+        complete.
         """
         return self._windows > 1
 
     def begin(self, now: Instant) -> None:
-        """Start measuring, because the node has reached its concurrency limit."""
+        """Start measuring the completion rate, because the node has reached its concurrency
+        limit.
+        """
         self._began, self._count, self._windows = now, 0, 0
 
     def end(self) -> None:
-        """Stop measuring. Below the limit, the rate shows the demand and not the capacity."""
+        """Stop measuring the completion rate. Below the concurrency limit, that rate reflects the
+        clients' demand and not the node's capacity.
+        """
         self._began = None
 
     def count(self, ended: int, now: Instant) -> bool:
@@ -138,10 +149,10 @@ class _Pace:
         return is_over
 
     def rate(self, now: Instant, running: int) -> float:
-        """Return the operations per second, or 0 if unknown.
+        """Return the number of operations completed per second, or 0 if it is unknown.
 
-        If nothing has completed for long, the rate is lowered as if all running operations ended
-        now.
+        If no operation has completed for a long time, the estimate is lowered to the rate that
+        would result if all running operations completed now.
         """
         if self._began is None or now - self._began <= _RATE_WINDOW_US:
             return self._rate
@@ -163,11 +174,15 @@ class Admission:
         assert waiting >= 0
         self._running_most = running
         self._allowed = running
-        """The current concurrency limit, which is lower when operations exceed the target."""
+        """The current concurrency limit. It is below the configured limit while operations take
+        longer than the target delay.
+        """
         self._waiting_most = waiting
         self._target_us = 1_000 * target_ms
         self._queues: OrderedDict[Hashable, deque[_Part]] = OrderedDict()
-        """The non-empty queues by share. The first is served next."""
+        """The queue of each client (share) that has operations waiting. The first is served
+        next.
+        """
         self._lengths: dict[Hashable, int] = {}
         self._pace = _Pace()
         self._above_since: Instant | None = None
@@ -179,10 +194,10 @@ class Admission:
         """The number of operations refused so far, for metrics."""
 
     def arrive(self, share: Hashable, ops: ClientOps, now: Instant) -> AdmissionDecision:
-        """Start or queue as many operations as fit, and refuse those at the end of the frame.
+        """Start or queue as many of a client's operations as fit, and refuse the remaining ones.
 
         Args:
-            share: The client that they are charged to.
+            share: Identifies the client for fair queueing.
             ops: At least one validated operation.
             now: The time in monotonic microseconds.
         """
@@ -233,22 +248,23 @@ class Admission:
         return verdict
 
     def forget(self, share: Hashable, now: Instant) -> None:
-        """Drop the queued operations of a disconnected client. Its running ones still end with
-        `done`.
+        """Drop the queued operations of a disconnected client.
+
+        The caller must still call `done` for that client's running operations.
         """
         if self._queues.pop(share, None) is not None:
             self.waiting -= self._lengths.pop(share)
             self._judge(now)
 
     def room(self, share: Hashable, now: Instant) -> int:
-        """Return how many more operations of a share would be admitted now."""
+        """Return how many more operations of this client (share) would be admitted now."""
         free_to_run = max(0, self._allowed - self.running)
         held = self._lengths.get(share, 0)
         bound = self._waiting_most
         if self.is_standing:
             bound = min(bound, int(self._rate(now) * self._target_us / 1e6))
-        # A share may hold as much as is free: one share gets half of the queue, two get a third
-        # each.
+        # A client may queue as many operations as there are free slots left. So a single client
+        # gets half of the queue, and two clients get a third each.
         in_turn = (bound - self.waiting - held + 1) // 2
         few = QUANTUM - held if self.is_standing else 0
         most = max(0, self._waiting_most - self.waiting)
@@ -260,7 +276,7 @@ class Admission:
         return now - queue[0].arrived if queue else 0
 
     def waiting_of(self, share: Hashable) -> int:
-        """Return the number of queued operations of a share."""
+        """Return the number of queued operations of this client (share)."""
         return self._lengths.get(share, 0)
 
     def refusal(self, now: Instant) -> tuple[str, int]:
@@ -292,7 +308,7 @@ class Admission:
         self.waiting += count
 
     def _fill(self, now: Instant, verdict: AdmissionDecision) -> None:
-        """Start queued operations, share by share, up to the concurrency limit."""
+        """Start queued operations, round-robin by client, up to the concurrency limit."""
         queues = self._queues
         while queues and self.running < self._allowed:
             share, queue = next(iter(queues.items()))
@@ -340,13 +356,17 @@ class Admission:
         return int(_CAUTION * 1e6 * max(1, self._allowed) / rate) if rate else 0
 
     def _adapt(self, now: Instant) -> None:
-        """Set the concurrency limit to what can complete within the target."""
+        """Set the concurrency limit to the number of operations that complete within the target
+        delay.
+        """
         within = int(self._rate(now) * self._target_us / 1e6)
         least = min(self._running_most, max(1, self._running_most // _FEWEST))
         self._allowed = min(self._running_most, max(least, within))
 
     def _judge(self, now: Instant) -> None:
-        """Update whether the queue is standing."""
+        """Update whether the queue is standing, that is, persistently longer than the target
+        delay.
+        """
         if not self.waiting:
             self._pace.end()
             self._allowed = self._running_most

@@ -31,14 +31,16 @@ from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, dige
 from kvnode.core.versions.resolve import Confidence
 
 NO_DIGEST = 0
-"""The digest that means that this node is not authoritative for the key."""
+"""The digest value with which a node indicates that it cannot answer authoritatively for a key."""
 _NOTHING_HELD = 1
 _AGREED = Confidence.AGREED  # Looked up once, because access to enum members is slow.
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class DirectReader:
-    """Answers direct reads from this node's own records."""
+    """Answers direct reads, in which a client compares the replicas itself, from the local
+    store.
+    """
 
     __slots__ = ("_cluster_key", "_ops", "_replica", "has_met")
 
@@ -47,8 +49,8 @@ class DirectReader:
         self._replica = replica
         self._cluster_key = cluster_key
         self.has_met = False
-        """Whether this process has connected to a peer, which would know if its store is
-        outdated.
+        """Whether this process has connected to any peer since it started. Until then it cannot
+        know whether its own data directory is outdated.
         """
 
     def on_get(self, session: SessionId, get: ClientGet) -> bool:
@@ -67,8 +69,9 @@ class DirectReader:
         return True
 
     def _plain(self, get: ClientGet, told: VisibleValue) -> GetResult | None:
-        """Return the result for a single plain value, or None if the session has seen a newer
-        one.
+        """Return the read result for a record with one ordinary version.
+
+        Returns None if the client's session has already seen a newer version.
         """
         value, stamp, expires_ms, is_tombstone, vector, digest = told
         sealed = seal_vector(self._cluster_key, get.key, vector)
@@ -82,7 +85,9 @@ class DirectReader:
         return _new(GetResult, (get.id, shown, sealed, stamp, _AGREED, None, expires_ms, digest))
 
     def _found(self, get: ClientGet) -> GetResult | None:
-        """Return the result for any record or an absent key, or None if a quorum read is needed.
+        """Return the read result by decoding the whole record, or None if a quorum read is needed.
+
+        This general path also handles absent keys and counters.
 
         Raises:
             UnreadableRecord: The local record is damaged.
@@ -127,6 +132,8 @@ class DirectReader:
         return proving.is_whole or proving.is_proven(partition)
 
     def _has_passed(self, get: ClientGet) -> bool:
-        """Return whether this node has seen every write up to the session's watermark."""
+        """Return whether this node has seen every write in the request's watermark, which
+        summarizes the writes that the client's session has seen.
+        """
         partition = partition_of_key(get.key, self._replica.topology.partition_bits)
         return self._replica.floors.has_passed(partition, open_watermark(get.watermark))

@@ -36,7 +36,8 @@ from kvnode.core.versions.resolve import Decision, counted_votes, losers_to
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     """Return the details of a finished read."""
     if decision.winner is not None and is_counter(merged):
-        # A counter's versions are parts of one number with one expiry, not siblings.
+        # A counter's versions together form one number with one expiry, so report them as a single
+        # version and not as siblings.
         merged = Record(merged.context, (decision.winner,), ())
     index = {version.dot: at for at, version in enumerate(merged.versions)}
     explained = op.request.explain
@@ -73,13 +74,14 @@ def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -
 
 
 def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, Context]:
-    """Return the context of everything that a read has seen, and the context shown to the client.
+    """Return two causal contexts: one for all versions that a read found, and one for only the
+    versions that the client is shown.
 
-    They are the same object if no sibling is hidden.
+    They are the same object if no losing sibling is hidden from the client.
     """
     heard = merged.context
     if len(merged.versions) < 2 and op.replies.reaped is NOTHING_SEEN:
-        return heard, heard  # This is the usual case.
+        return heard, heard  # The usual case: the key has no siblings.
     alive = [version.dot for version in merged.versions]
     if op.replies.reaped is not NOTHING_SEEN:
         heard = youngest(join(heard, op.replies.reaped), alive)
@@ -102,7 +104,9 @@ def sibling_reports(
 
 
 def name_dot(dot: Dot) -> str:
-    """Format a dot for people, with the actor in hexadecimal and the counter in decimal."""
+    """Format a version id (dot) for display: the actor in hexadecimal, then the counter in
+    decimal.
+    """
     return f"{dot.actor:016x}:{dot.counter}"
 
 

@@ -21,10 +21,12 @@ from kvnode.core.settings import Limits
 _USUAL = 0.97
 """The latency quantile that is estimated for each owner."""
 _STEP = 1 / 16
-"""How far one response moves the estimate, as a fraction of the estimate."""
+"""How far one response moves an owner's latency estimate, as a fraction of that estimate."""
 _STEP_LEAST_US = 50.0
 _PATIENCE_LEAST_US = 5_000
-"""The shortest wait. A healthy response can take this long on a busy machine."""
+"""The shortest wait in microseconds before a hedged request. Even a healthy owner can take this
+long on a busy machine.
+"""
 _SAVINGS_MOST = 64.0
 """The capacity of the token bucket, which bounds a burst of hedged requests."""
 
@@ -43,7 +45,9 @@ class Hedging:
         """The number of hedged requests so far."""
 
     def earn(self) -> None:
-        """Add one read's share to the budget."""
+        """Add `hedge_share` tokens to the budget for hedged requests. This is called once per
+        read.
+        """
         self._savings = min(self._savings + self._share, _SAVINGS_MOST)
 
     def spend(self) -> bool:

@@ -48,7 +48,9 @@ from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict
 
 UNREADABLE = ("abstained", "damaged")
-"""The prefixes of the answers of owners whose record is damaged. Clients compare these texts."""
+"""If an owner's record is damaged, the text reported for that owner starts with one of these words.
+Clients compare these texts, so they must not change.
+"""
 _SESSION_UNMET = "no reachable replica has all the writes that this session has seen"
 
 
@@ -63,7 +65,11 @@ class Phase(Enum):
 
 Effects: TypeAlias = "ReadEffects[ReadOp]"
 Then: TypeAlias = Callable[[Record | None, bool], None]
-"""Receives the merged record, or None without a quorum, and whether only owners made the quorum."""
+"""A callback for the result of an internal read.
+
+It receives the merged record (None if there was no quorum), and whether the quorum consisted of
+owners alone, without fallback nodes.
+"""
 
 
 class ReadOp:
@@ -111,10 +117,14 @@ class ReadOp:
         epoch: int = 0,
         holders: Sequence[NodeNumber] | None = None,
     ) -> None:
-        """Create a read. `holders` adds the pending replicas if the partition is moving."""
+        """Create a read. If the partition is moving, `holders` lists both its current and its
+        pending replicas.
+        """
         self.id = op_id
         self.request = self.wanted = request
-        """The current request, which may be stricter, and the client's original request."""
+        """`wanted` is the client's original request. `request` starts out equal, and may be
+        replaced by a stricter one when the read is retried.
+        """
         self.origin = origin
         self.then: Then | None = None
         """For an internal read, the callback that receives the result instead of a client."""
@@ -130,7 +140,9 @@ class ReadOp:
         self.repair_failed = False
         self.asked: list[NodeNumber] = []
         self._late: set[NodeNumber] = set()
-        """The nodes that were asked and are suspected. They may still respond."""
+        """The nodes that were sent a request but are suspected of being down. They may still
+        respond.
+        """
         self._mending: list[NodeNumber] = []
         self._decision: Decision | None = None
         self.judged_ms = 0
@@ -138,10 +150,14 @@ class ReadOp:
         self._patience = patience
         self._phase_ends_us = Instant(0)
         self._late_until_us = Instant(0)
-        """The end of the wait when only suspected nodes remain; 0 if that wait has not begun."""
+        """When the read stops waiting for suspected nodes, once only they could complete the
+        quorum. It is 0 until that wait begins.
+        """
         self._reachable = list(reachable)
         self._may_stand_in = request.keyspace.sloppy
-        """Whether fallback nodes are allowed and have not been added to the candidates yet."""
+        """True if the keyspace allows sloppy quorums and the fallback nodes have not been added to
+        the candidate nodes yet.
+        """
         self._waits_for_all = self.needs_payloads = request.explain
         if len(reachable) < len(owners):
             self.replies.failed = {each: UNREACHED for each in owners if each not in reachable}
@@ -194,7 +210,8 @@ class ReadOp:
     ) -> None:
         """Handle a stale owner's reply to the read repair.
 
-        If it returns a different record, its node clock has shown that a version is superseded.
+        The owner returns a different record if it knows, from its node clock, that one of the
+        versions is already superseded. The winner is then decided again.
         """
         if self.phase is not Phase.MENDING or node not in self._mending:
             return
@@ -247,7 +264,11 @@ class ReadOp:
                 pass  # The response is late. Anti-entropy repairs that replica if it is stale.
 
     def _weigh(self, now: Instant, fx: Effects) -> None:
-        """Merge the responses of a quorum, and decide or request what is still missing."""
+        """Merge a quorum of responses, then either choose the result or request more data.
+
+        More data is needed if values are missing, the session's writes are not covered, or a
+        conflict needs the votes of all owners.
+        """
         self.replies.merge(in_full=self.request.explain)
         if self.replies.believed < self.request.r:
             self._ask_on(now, fx)
@@ -274,7 +295,9 @@ class ReadOp:
             fx.ask(self, node)
 
     def _vote(self, now: Instant, fx: Effects) -> None:
-        """Ask all n owners before deciding between concurrent versions or disputed payloads."""
+        """Query all n owners before choosing between concurrent versions, or between differing
+        payloads of one version.
+        """
         self.phase = Phase.VOTING
         self.needs_payloads = True
         self._ask_owners(fx)
@@ -324,8 +347,10 @@ class ReadOp:
             self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _ask_floors(self, fx: Effects) -> bool:
-        """Retry with a watermark, in case the session's versions were reaped and only clocks cover
-        them.
+        """Retry the read, asking the owners whether their node clocks cover the session's versions.
+
+        Those versions may have been deleted and purged (reaped), so that no record covers them any
+        more. Returns whether a retry was started.
         """
         if (stricter := asking_floors(self.request)) is None:
             return False
@@ -340,9 +365,11 @@ class ReadOp:
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _ask_on(self, now: Instant, fx: Effects) -> None:
-        """Replace the nodes that failed or are late, or fail if a quorum is no longer possible.
+        """Query other nodes in place of those that failed or are suspected, or fail the read if a
+        quorum is no longer possible.
 
-        If only suspected nodes could complete it, wait briefly: another coordinator may do better.
+        If only suspected nodes could complete the quorum, wait only briefly: the client may succeed
+        through another coordinator.
         """
         missing = self.request.r - self.replies.believed - self._hopeful()
         if missing > 0:
@@ -415,7 +442,9 @@ class ReadOp:
             self._reachable += fx.stand_ins(self)
 
     def _think_of_all(self, fx: Effects) -> None:
-        """Allow asking every replica and fallback node, because r owners were not enough."""
+        """Make all pending replicas and fallback nodes candidates for this read, because r owners
+        did not have all the writes that the session has seen.
+        """
         if len(self.holders) > len(self.owners):
             self._reachable += [n for n in fx.others(self) if n not in self._reachable]
         self._think_of_stand_ins(fx)
@@ -427,7 +456,10 @@ class ReadOp:
                 self._ask_one(node, fx)
 
     def _ask(self, fx: Effects, count: int) -> int:
-        """Ask up to `count` more unsuspected nodes, owners first. Return how many there were."""
+        """Query more nodes, owners first, until `count` unsuspected ones have been queried.
+
+        Returns the number of unsuspected nodes that were queried.
+        """
         hopeful = 0
         for node in self._fresh():
             hopeful += hopeful < count and self._ask_one(node, fx)

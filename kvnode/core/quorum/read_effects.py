@@ -11,7 +11,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 
 Read = TypeVar("Read", contravariant=True)
-"""The read's type, which is kvnode.core.quorum.read.ReadOp."""
+"""The type of the read operation. In production it is kvnode.core.quorum.read.ReadOp."""
 
 
 class ReadEffects(Protocol[Read]):
@@ -24,16 +24,20 @@ class ReadEffects(Protocol[Read]):
         """Send an owner the merged record as a read repair."""
 
     def stand_ins(self, op: Read) -> Sequence[NodeNumber]:
-        """Return the fallback nodes that may replace owners. A strict keyspace has none."""
+        """Return the fallback nodes that may replace unreachable owners; none without sloppy
+        quorums.
+        """
 
     def others(self, op: Read) -> Sequence[NodeNumber]:
-        """Return the reachable replicas in the key's other preference list while it is moving."""
+        """While the key's partition is moving, return the reachable replicas of the preference list
+        that reads do not currently use.
+        """
 
     def is_suspect(self, node: NodeNumber) -> bool:
         """Return whether the failure detector suspects a node."""
 
     def patience_us(self, op: Read) -> int:
-        """Return how long to wait before hedging."""
+        """Return how many microseconds the read waits before it sends a hedged request."""
 
     def pay_for_one_more(self) -> bool:
         """Pay for one hedged request. Return False if the budget is too low."""

@@ -79,18 +79,20 @@ class ReadReplies:
         """When each node responded, in microseconds after the read began."""
         self.failed: dict[NodeNumber, str] = {}
         self.believed = 0
-        """The responses that count towards r: from proven owners, and from fallback nodes with a
-        hint.
+        """The number of responses that count towards r: those from caught-up (proven) owners, and
+        those from fallback nodes that hold a hint for the key.
         """
         self.owners_believed = 0
         self.cores: dict[NodeNumber, None] = {}
         """The owners that sent only the metadata of their record."""
         self.merged = EMPTY
         self.is_disputed = False
-        """Whether a dot has several payloads. `merged` then contains the majority's."""
+        """Whether the replicas returned different payloads for the same version id (dot). If so,
+        `merged` contains the majority's payload.
+        """
         self.reaped = NOTHING_SEEN
-        """The session's context, if node clocks must cover it because its versions may be
-        reaped.
+        """On a retry, the session's context. The owners' node clocks must then cover it instead of
+        their records, because its versions may have been deleted and purged (reaped).
         """
         self._is_unanimous = False
 
@@ -113,10 +115,10 @@ class ReadReplies:
         return node in self.answered or node in self.failed
 
     def lacks_payload(self) -> bool:
-        """Return whether a response with only metadata is insufficient.
+        """Return whether the full record must be fetched from the owners that sent only metadata.
 
-        That is so if no full response equals it, or if there is a conflict, since it carries no
-        votes.
+        That is necessary if their metadata matches no full response. It is also necessary in a
+        conflict, because metadata does not include the votes.
         """
         if not self.cores:
             return False
@@ -126,8 +128,10 @@ class ReadReplies:
         return any(self.answered[node].record not in whole for node in self.cores)
 
     def record_of(self, node: NodeNumber) -> Encoded:
-        """Return a node's record. If it sent only metadata, return an equal full record if there is
-        one.
+        """Return the record that a node sent.
+
+        If the node sent only metadata, return another node's full record with the same metadata, if
+        there is one.
         """
         mine = self.answered[node].record
         if node in self.cores:
@@ -151,20 +155,23 @@ class ReadReplies:
         """
         records = [(node, reply.record) for node, reply in self.answered.items() if reply.record]
         if self.believed > self.owners_believed:
-            # Merge the owners' records first, because a hint supersedes their older versions.
+            # Merge the owners' records before the fallback nodes' hints, because a hinted write
+            # supersedes the owners' older versions.
             records.sort(key=lambda pair: pair[0] not in self._holders)
         merged, agreed = EMPTY, False
         self.is_disputed = False
         states = []
         for node, data in records:
             if node in self.cores:
-                continue  # Another node sent an equal record in full.
+                # This response has only metadata. The values come from another node's full record.
+                continue
             held = self._decoded(node, data)
             self.is_disputed |= merged is not EMPTY and bool(clashes(merged, held))
             states.append(held)
             join = sync if node in self._holders else take_over
             merged = held if merged is EMPTY else join(merged, held)
-            # A single version needs no votes. If all responses are equal, decoding one is enough.
+            # With a single version there is no conflict, so the votes do not matter. If all
+            # responses also have equal metadata, decoding one of them is enough.
             if len(merged.versions) == 1 and node in self.answered and _are_alike(data, records):
                 agreed = True
                 if not in_full:
@@ -215,7 +222,9 @@ class ReadReplies:
         ]
 
     def covers_watermark(self) -> bool:
-        """Return whether any owner has seen every write up to the request's watermark."""
+        """Return whether any owner has seen every write in the request's watermark, which
+        summarizes the writes that the client's session has seen.
+        """
         return any(reply.covers for reply in self.answered.values())
 
     def covers_session(self, request: ClientGet) -> bool:
@@ -225,9 +234,10 @@ class ReadReplies:
         return not request.watermark or self.covers_watermark()
 
     def anew(self, seen: Context) -> ReadReplies:
-        """Return an empty set of responses for a retry in which node clocks must cover `seen`.
+        """Return an empty set of responses for a retry of the read. Only the list of unreachable
+        nodes is carried over.
 
-        It remembers only which nodes are unreachable.
+        In the retry, the owners' node clocks must cover the session's context `seen`.
         """
         fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
         fresh.reaped = seen
@@ -270,14 +280,17 @@ class ReadReplies:
         if node in self._owners:
             self.believed += step
             self.owners_believed += step
-        # Responses from the other preference list cannot form a quorum of this one.
+        # Count a fallback node, but not a replica from a moving partition's other preference list:
+        # such replicas cannot form a quorum of the list that is being read.
         elif node not in self._holders:
             self.believed += step
 
 
 def asking_floors(request: ClientGet) -> ClientGet | None:
-    """Return the request with the session's context turned into a watermark, or None if it has
-    none.
+    """Return a copy of the request that checks the session's context against the owners' node
+    clocks instead of their records.
+
+    The context is moved into the request's watermark. Returns None if the request has no context.
     """
     if request.seen == NOTHING_SEEN:
         return None
@@ -290,8 +303,9 @@ def _core(data: Encoded) -> bytes:
 
 
 def _are_alike(sound: Encoded, records: Sequence[tuple[NodeNumber, Encoded]]) -> bool:
-    """Return whether all records begin with the metadata of a valid one. Others may be
-    truncated.
+    """Return whether all records have the same metadata as the verified record `sound`.
+
+    The others are compared by prefix and not parsed, because they may be truncated.
     """
     core = core_of(sound)
     return all(data.startswith(core) for _, data in records)

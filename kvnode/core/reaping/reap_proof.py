@@ -22,18 +22,24 @@ from kvnode.core.versions.dvvset import Record
 
 
 class ReapBlocker(NamedTuple):
-    """The reason why one owner prevents a record from being reaped."""
+    """The reason why one owner prevents a tombstone or expired record from being purged
+    (reaped).
+    """
 
     node: NodeNumber
     is_heard: bool
-    """Whether it has reported its node clock since the partition's owners last changed."""
+    """Whether the owner has reported its node clock since the partition's owners last changed."""
     is_proven: bool
     lacks: tuple[MissingDots, ...]
-    """The dots of the record's context that its node clock does not cover."""
+    """The writes in the record's causal context that this owner has not seen, according to its node
+    clock.
+    """
 
 
 class ReapProof:
-    """The node clocks that the owners of this node's partitions have reported."""
+    """Decides whether a tombstone is safe to purge (reap), from the node clocks in which the owners
+    have reported the writes that they have seen.
+    """
 
     __slots__ = ("_heard", "_holdings", "_replica", "_seen")
 
@@ -42,30 +48,32 @@ class ReapProof:
         self._holdings = holdings
         self._heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self._seen: dict[bytes, ClockReport] = {}
-        """A cache of decoded reports."""
+        """A cache of decoded node clocks, keyed by their encoded form."""
 
     def on_report(self, peer: NodeNumber, partition: Partition, heard: PeerClocks) -> None:
         """Record a peer's node clock, replacing its earlier report."""
         self._heard[peer, partition] = heard
 
     def on_down(self, peer: NodeNumber) -> None:
-        """Discard the reports of a peer that has gone down, because it may return with an empty
+        """Discard the node clocks of a peer that has gone down, because it may return with an empty
         store.
         """
         for name in [name for name in self._heard if name[0] == peer]:
             del self._heard[name]
 
     def forget(self, partitions: Set[Partition]) -> None:
-        """Discard the reports for partitions whose owners have changed."""
+        """Discard the reported node clocks for partitions whose owners have changed."""
         for name in [name for name in self._heard if name[1] in partitions]:
             del self._heard[name]
 
     def clear_cache(self) -> None:
-        """Drop the decoded reports, which bounds their memory."""
+        """Clear the cache of decoded node clocks, to bound its memory use."""
         self._seen.clear()
 
     def obstacles(self, key: StorageKey, record: Record) -> list[ReapBlocker]:
-        """Return the owners that prevent a record from being reaped, each with what it lacks."""
+        """Return the owners that prevent a tombstone from being purged (reaped), each with the
+        writes that it has not seen yet.
+        """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         partition = self._holdings.trees.partition_of(key)
@@ -91,7 +99,7 @@ class ReapProof:
         return ReapBlocker(node, True, is_proven, tuple(lacks)) if lacks or not is_proven else None
 
     def _is_proven(self, node: NodeNumber, partition: Partition) -> bool:
-        """Return whether an owner's node clock is known and the owner is proven."""
+        """Return whether an owner has reported its node clock and has caught up (is proven)."""
         if node == self._replica.number:
             return self._holdings.proving.is_proven(partition)
         heard = self._heard.get((node, partition))
@@ -105,13 +113,14 @@ class ReapProof:
             try:
                 seen = ClockReport.decode(report)
             except BadClockReport:
-                seen = ClockReport({}, {})  # This covers nothing.
+                # Treat a malformed clock as empty, so that it permits no reaping.
+                seen = ClockReport({}, {})
             self._seen[report] = seen
         return seen
 
     def has_enough_reports(self, partition: Partition) -> bool:
-        """Return whether enough owners have reported for any record of the partition to be
-        reaped.
+        """Return whether enough caught-up owners have reported their node clocks that at least some
+        tombstones of the partition could be purged (reaped).
         """
         topology = self._replica.topology
         least_n = min(keyspace.copies for keyspace in topology.keyspaces)
@@ -119,14 +128,20 @@ class ReapProof:
         return all(self._is_proven(node, partition) for node in owners)
 
     def unreported_owner(self, partition: Partition) -> NodeNumber:
-        """Return an owner that has no proven report, or this node if all have one."""
+        """Return an owner that has not reported its node clock or has not caught up (is unproven).
+
+        If there is no such owner, return this node.
+        """
         topology = self._replica.topology
         owners = topology.holders(partition, topology.replicas)
         silent = (node for node in owners if not self._is_proven(node, partition))
         return next(silent, self._replica.number)
 
     def is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
-        """Return whether an owner's clock has reached the counter that a record was waiting for."""
+        """Return whether an owner's node clock has advanced far enough to unblock a tombstone.
+
+        `need` is (owner, actor), and the owner must have seen that actor's writes up to `counter`.
+        """
         node, actor = need
         if not actor or not self._is_proven(node, partition):
             return self._is_proven(node, partition)

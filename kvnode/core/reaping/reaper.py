@@ -52,45 +52,53 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 
 REAP_ID = 0b1111 << 60
-"""The top four bits of the ids of the reaper's scans and requests."""
+"""The prefix (top four bits) that marks a request or scan id as belonging to the reaper."""
 _SLICE, _SLICE_BUSY = 512, 128
-"""The index entries that one step reads in total, normally and while it yields to clients."""
+"""The total number of tombstone index entries that one step of the reaper reads: normally, and
+while it is throttled in favor of clients.
+"""
 _AT_ONCE = 4
-"""The number of partitions in one step."""
+"""The number of partitions whose tombstone index the reaper scans in one step."""
 _SHARES, _SHARE_MS = 8, 500
-"""The most groups into which partitions are staggered, and the shortest time slot for a group."""
+"""The reaper spreads its work by handling one group of partitions at a time. These are the maximum
+number of groups, and the minimum time in ms between two groups.
+"""
 _LINES = 32
-"""The number of partitions in one request."""
+"""The maximum number of partitions in one request for a member's node clocks."""
 _ANSWERS_US = 1_000_000
 _OFF_US = 1_000_000
-"""The interval between checks whether the peers confirm this node's clock again."""
+"""Reaping stops while a majority of members do not confirm this node's wall clock. This is the
+interval, in microseconds, at which it checks whether it can resume.
+"""
 
 
 class _Stretch(NamedTuple):
-    """The range that one scan reads."""
+    """The part of a partition's tombstone index that one scan reads."""
 
     partition: Partition
     start: bytes
     limit: int
     is_queue: bool
-    """True for the tombstone index. False for traces and for index entries of release 0.1.0."""
+    """True if the scan reads the queue of records to purge. False if it reads the traces of purged
+    records, among which index entries of release 0.1.0 are stored too.
+    """
 
 
 @dataclass(slots=True)
 class _Left:
-    """The records of a partition that are blocked until an owner's node clock advances."""
+    """The tombstones of a partition that cannot be purged until some owner has seen more writes."""
 
     first: bytes
-    """The first of their index entries."""
+    """The lowest tombstone index key of these blocked records, where the next scan must start."""
     count: int = 0
     needs: dict[tuple[NodeNumber, int], int] = field(default_factory=dict)
-    """For each (owner, actor), the lowest counter that would unblock a record. Actor 0 means that
-    the owner must first report a clock and be proven.
+    """For each (owner, actor): the lowest write counter that the owner's node clock must reach to
+    unblock a record. Actor 0 means that the owner must first report its clock and catch up.
     """
 
 
 class Reaper:
-    """Reaps the tombstones and expired records of one node."""
+    """Purges (reaps) one node's tombstones and expired records once that is safe."""
 
     __slots__ = (
         "_asked",
@@ -123,18 +131,20 @@ class Reaper:
         self.proof = ReapProof(replica, holdings)
         self._of = max(1, min(_SHARES, limits.exchange_interval_ms // _SHARE_MS))
         self._share_ms = limits.exchange_interval_ms // self._of
-        """The interval between two passes, each of which handles one group of partitions."""
+        """The time in ms between two passes of the reaper. Each pass handles one group of
+        partitions.
+        """
         self._shares: frozenset[int] = frozenset()
-        """The groups that the current pass handles."""
+        """The numbers of the partition groups that the current pass handles."""
         self._max_skew_ms = limits.max_skew_ms
         self.forgetting = ReapedExpiry(replica)
         self._asked = 0
-        """The id of the latest request to all members."""
+        """The id of the latest request for all members' node clocks."""
         self._unanswered = 0
         self._is_asking = False
         self._todo: deque[tuple[Partition, bytes | None]] = deque()
-        """The remaining work of this pass: a partition with a position in its traces, or None for
-        its index.
+        """The scans that remain in this pass, as (partition, start key). A start key of None means
+        the queue of records to purge; any other lies in the traces of purged records.
         """
         self._left: dict[Partition, _Left] = {}
         self._scan = 0
@@ -142,13 +152,18 @@ class Reaper:
         self._wakes_at = self._next_pass = self._began = Instant(0)
         self._pass_began = Instant(-1_000 * limits.exchange_interval_ms)
         self._wall_ms = 0
-        """The cutoff time of the current pass, which is the same on all owners."""
+        """The wall-clock time in ms against which this pass judges whether records are old enough
+        to purge. It is rounded down to the start of the pass's time slot, so all owners use the
+        same.
+        """
         self._is_busy = False
         self.reaped = 0
 
     @property
     def tombstones(self) -> int:
-        """The number of due records that other owners block, as of the latest pass."""
+        """The number of tombstones and expired records that are old enough to purge but are blocked
+        by an owner, as of the latest pass.
+        """
         return sum(left.count for left in self._left.values())
 
     # ---- events ----------------------------------------------------------------------------
@@ -180,7 +195,7 @@ class Reaper:
         if self._is_asking and not self._unanswered:
             self._wakes_at = Instant(0)
 
-    # ---- a pass ----------------------------------------------------------------------------
+    # ---- one pass over a group of partitions -----------------------------------------------
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None while scans are outstanding."""
@@ -195,8 +210,9 @@ class Reaper:
         is_busy: bool = False,
         is_allowed: bool = True,
     ) -> None:
-        """Run the next step if it is due. `is_allowed` says that the peers confirm this node's
-        clock.
+        """Run the next step of reaping if it is due.
+
+        `is_allowed` is False while a majority of members do not confirm this node's wall clock.
         """
         self._is_busy = is_busy
         if self._scans or now < self._wakes_at:
@@ -218,7 +234,8 @@ class Reaper:
         since_ms = wall_ms % self._share_ms
         self._wall_ms = wall_ms - since_ms
         self._next_pass = Instant(now + 1_000 * (self._share_ms - since_ms))
-        # Include the groups whose slots were missed. The first pass includes all of them.
+        # Also handle the partition groups whose scheduled passes were missed. The first pass after
+        # startup handles all groups.
         passed = max(1, round((now - self._pass_began) / 1_000 / self._share_ms))
         latest = self._wall_ms // self._share_ms
         self._shares = frozenset(
@@ -234,7 +251,9 @@ class Reaper:
         self._wakes_at = Instant(now + _ANSWERS_US if self._unanswered else now)
 
     def _due(self) -> list[Partition]:
-        """Return the partitions of this pass that have due, unexamined entries in their index."""
+        """Return the partitions of this pass that have unexamined tombstones old enough to
+        purge.
+        """
         latest, first = self._wall_ms - self._max_skew_ms, self._replica.tombstones.first
         return [
             partition
@@ -255,7 +274,8 @@ class Reaper:
         for member in self._replica.topology.members:
             if member.number == self._replica.number:
                 continue
-            # A digest of 0 requests the clock without starting a comparison.
+            # A digest of 0 requests the member's node clock without starting an anti-entropy
+            # comparison.
             lines = [
                 PartitionRoot(each, 0, 0, holdings.proving.is_proven(each))
                 for each in due
@@ -308,7 +328,9 @@ class Reaper:
         return None if is_last else self._replica.tombstones.start(Partition(partition + 1))
 
     def wanted(self, event: Scanned) -> list[StorageKey]:
-        """Return the keys whose records a turn must fetch to process this slice."""
+        """Return the keys whose records must be read before these tombstone index entries are
+        handled.
+        """
         stretch = self._scans.get(event.id)
         if (
             stretch is None
@@ -320,15 +342,16 @@ class Reaper:
         return [key_at(name) for name, _ in event.pairs or () if due_at(name) <= latest]
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """Process a scanned slice, whose records have been fetched, and reap those that are
-        safe.
+        """Handle a batch of tombstone index entries, and purge the records that are safe to remove.
+
+        The caller has already fetched the records that `wanted` returned.
         """
         stretch = self._scans.pop(event.id, None)
         if stretch is None:
             return
         pairs = event.pairs or []
         is_last = event.pairs is None or not (event.is_cut or not is_end(pairs, stretch.limit))
-        if event.pairs is None:  # The next pass retries.
+        if event.pairs is None:  # The read failed, so let the next pass retry it.
             self._replica.tombstones.look_from(stretch.partition, stretch.start)
             self._replica.tombstones.remembered[stretch.partition] = None
         elif stretch.is_queue:
@@ -372,8 +395,8 @@ class Reaper:
             self._todo.appendleft((partition, pairs[-1][0] + b"\x00"))
 
     def _judge(self, partition: Partition, name: bytes, *, is_nothing_kept: bool) -> None:
-        """Reap the record of one index entry if that is safe, and otherwise record what blocks
-        it.
+        """Purge the record of one tombstone index entry if that is safe. Otherwise remember which
+        owner blocks it.
         """
         key = key_at(name)
         if not self._replica.has_fetched(key):
@@ -382,10 +405,12 @@ class Reaper:
         try:
             record = self._replica.peek(key)
         except UnreadableRecord:
-            self._leave(partition, name, self._replica.number, 0, 0)  # The scrub will recover it.
+            # The record is damaged. The scrub will find and recover it.
+            self._leave(partition, name, self._replica.number, 0, 0)
             return
         if not record.versions or not self.is_over(record, self._wall_ms):
-            # The record is gone or is due at another time, so correct the index.
+            # The index entry is outdated: the record is gone, or can be purged only at another
+            # time. Correct the entry.
             batch = self._replica.batch
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
@@ -399,8 +424,8 @@ class Reaper:
     def _leave(
         self, partition: Partition, name: bytes, node: NodeNumber, actor: int, needed: int
     ) -> None:
-        """Record that an entry is blocked until this owner's clock reaches `needed` for the
-        actor.
+        """Record that a tombstone cannot be purged until the owner `node` has seen the writes of
+        `actor` up to counter `needed`.
         """
         left = self._left.setdefault(partition, _Left(name))
         left.first = min(left.first, name)
@@ -408,10 +433,11 @@ class Reaper:
         left.needs[node, actor] = min(needed, left.needs.get((node, actor), needed))
 
     def is_over(self, record: Record, wall_ms: int) -> bool:
-        """Return whether a record is deleted or expired by every clock within `max_skew_ms`.
+        """Return whether a record was deleted or expired at least `max_skew_ms` ago.
 
-        Any later write must also get a newer timestamp. Otherwise a put from a slow clock could be
-        acknowledged and then lose to the record's trace.
+        All clocks within the allowed skew then agree that it is gone, and give any later write a
+        newer timestamp. Otherwise a put from a slow clock could be acknowledged and then be
+        discarded as older than the purged tombstone.
         """
         latest = wall_ms - self._max_skew_ms
         return all(

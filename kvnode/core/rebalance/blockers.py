@@ -19,7 +19,7 @@ from kvproto.formatting import count, listed, size
 
 
 def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:
-    """Return one line for each reason to wait. There is none if nothing is blocked."""
+    """Return one message for each thing that a rebalancing or keyspace change is waiting for."""
     paused = topology.is_paused and topology.goals
     what = count(len(topology.goals), "partition")
     lines = [f"paused: {what} will move after `kvnode transfers --resume`"] if paused else []
@@ -53,7 +53,9 @@ def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iter
 
 
 def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Yield the pending replicas that are down, out of space or still receiving data."""
+    """Yield a message for each pending replica that is down, out of space or still receiving
+    data.
+    """
     obstacles: list[tuple[TransferBlocker, int]] = []
     for transfer in topology.transfers:
         for number in view.unproven(topology, transfer.partition):
@@ -85,7 +87,7 @@ def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
 
 
 def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Yield the nodes that may still read from the old preference lists."""
+    """Yield messages about nodes that may still read from a moved partition's old replicas."""
     handed = [
         each.partition for each in topology.transfers if each.stage is TransferStage.HANDING_OVER
     ]
@@ -111,10 +113,10 @@ def _unmade(topology: Topology) -> Iterator[str]:
 
 
 def _narrow(topology: Topology) -> Iterator[str]:
-    """Yield the keyspaces that lack replicas although the cluster has enough nodes.
+    """Yield a message for each keyspace that has too few replicas although there are enough nodes.
 
-    A node further down a preference list never moves up into a lost node's position. Only a new
-    node can take it.
+    This happens because a node further down a preference list never moves up into a lost node's
+    position. Only a newly added node can take that position.
     """
     owners = sum(member.owns for member in topology.members)
     for keyspace in topology.keyspaces:

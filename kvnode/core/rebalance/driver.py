@@ -14,17 +14,22 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import TransferStage
 
 _LOOK_US_MAX = 1_000_000
-"""The longest interval between checks. The interval grows while no step is due."""
+"""The longest interval, in microseconds, between checks for a due rebalancing step. The interval
+doubles up to this value while no step is due.
+"""
 _BEHIND_US = 5_000_000
-"""The check interval of members that are not first in line. A check costs a few milliseconds."""
+"""Microseconds between checks for a due rebalancing step, on members that are not the first choice
+to propose it. Each check costs a few milliseconds.
+"""
 _GATHER_US = 10_000_000
-"""How long a due step waits for partitions that are still filling, to share an epoch with them.
+"""How many microseconds a due rebalancing step waits for other partitions to finish streaming, so
+that one topology change (epoch) covers them all.
 
-Every epoch delays clients briefly, because all nodes sync it and refuse requests of the old epoch.
-This wait keeps that delay below 1 % of a long rebalancing.
+Every epoch delays clients briefly, because all nodes sync it to disk and refuse requests of the old
+epoch. This wait keeps that delay below 1 % of a long rebalancing.
 """
 _AGAIN_US = 5_000_000
-"""The delay before a step that was proposed but not decided is proposed again."""
+"""Microseconds to wait before proposing a rebalancing step again if it was not decided."""
 
 
 class RebalanceDriver:
@@ -49,14 +54,17 @@ class RebalanceDriver:
 
     def next_wake(self, topology: Topology) -> int | None:
         """Return when `take` must be called next, or None if nothing is moving."""
-        if topology is not self._topology:  # This runs in every turn, so the result is cached.
+        # Cache `is_moving` per topology, because this runs in every turn.
+        if topology is not self._topology:
             self._topology, self._is_moving = topology, is_moving(topology)
         if not self._is_moving:
             return None
         return self._look_at if topology.epoch == self._epoch else 0
 
     def look_soon(self) -> None:
-        """Check soon, because a member has gone down and this one may now be first in line."""
+        """Check for a due rebalancing step soon, because a member has gone down and this member may
+        now be the one that must propose it.
+        """
         self._look_at = min(self._look_at, self._followed_at + EPOCH_US)
 
     def take(self, topology: Topology, view: ClusterView, now: int) -> Topology | None:
@@ -91,8 +99,8 @@ class RebalanceDriver:
 
 
 def _is_filling(topology: Topology, following: Topology, view: ClusterView) -> bool:
-    """Return whether a partition that the step leaves unchanged is still filling on reachable
-    nodes.
+    """Return whether any partition is still being streamed to reachable nodes and is not advanced
+    by the next topology, `following`.
     """
     left = {each for each in topology.transfers if each.stage is TransferStage.FILLING}
     return any(

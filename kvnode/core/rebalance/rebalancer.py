@@ -19,11 +19,13 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.timer_wheel import earliest
 
 _LOOK_US = 200_000
-"""The interval between checks for a changed status while anything is moving."""
+"""Microseconds between checks whether this member's status has changed, during rebalancing."""
 _TELL_US = 1_000_000
-"""The interval at which an unchanged status is resent during rebalancing, in case it was lost."""
+"""During rebalancing, an unchanged status report is resent after this many microseconds, in case
+the previous one was lost.
+"""
 _QUIET_US = 10_000_000
-"""The interval between reports while nothing is moving."""
+"""Microseconds between status reports while no rebalancing is in progress."""
 
 
 class DiskUsage(NamedTuple):
@@ -34,11 +36,15 @@ class DiskUsage(NamedTuple):
 
 
 _ROOM = DiskUsage()._asdict()
-"""Zeroes the disk usage, because a change in it alone does not trigger a report."""
+"""Zero values for the disk usage fields. They mask those fields when two status reports are
+compared, so that a change in disk usage alone does not trigger a report.
+"""
 
 
 class Rebalancer:
-    """One member's side of rebalancing."""
+    """Sends this member's status reports, collects the other members', and proposes rebalancing
+    steps.
+    """
 
     __slots__ = (
         "_agreement", "_driver", "_is_proven", "_keeps", "_look_at", "_near", "_number",
@@ -86,7 +92,8 @@ class Rebalancer:
     def follow(self, topology: Topology) -> None:
         """Apply a new topology."""
         self._topology = topology
-        # Cached, because it is needed several times a second.
+        # Cache the partitions that status reports must cover; they are needed several times a
+        # second.
         self._to_prove = to_prove(topology, self._number)
         self._look_at = Instant(0)
         gone = [number for number in self._standings if topology.by_number(number) is None]
@@ -94,7 +101,7 @@ class Rebalancer:
             del self._standings[number]
 
     def on_up(self, node: NodeNumber) -> None:
-        """Send the status soon to a member that has become reachable."""
+        """Schedule an immediate status report, because a member has become reachable."""
         self._near[node] = None
         self._look_at = self._tell_at = Instant(0)
 

@@ -35,7 +35,7 @@ from kvnode.core.ring.types import NOBODY, Member, MemberState, Row, TransferSta
 
 
 def is_moving(topology: Topology) -> bool:
-    """Return whether any step remains to be taken, now or later."""
+    """Return whether any rebalancing, keyspace change, join or departure is unfinished."""
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
     return bool(topology.transfers or topology.goals or topology.altering) or not is_still
 
@@ -100,7 +100,9 @@ class TransferBlocker(NamedTuple):
 
 
 class TransferStarter:
-    """Admits partitions to the filling stage within each node's space and window."""
+    """Decides which partition transfers may start, given each receiving node's free disk space and
+    its limit on concurrently received bytes.
+    """
 
     __slots__ = ("_copy_bytes", "_filling", "_view")
 
@@ -157,11 +159,16 @@ def openings(
     beginnings = TransferStarter(view, view.copy_bytes(topology), filling)
     for partition in sorted(rows.goals):
         if partition in rows.moving or topology.transfer(partition) is not None:
-            continue  # A node that leaves the list in this epoch must count as new if it returns.
+            # The partition's previous transfer is running or only just ending. Wait for a later
+            # epoch, so that a node that leaves the preference list now counts as a new replica if
+            # it returns.
+            continue
         read = rows.read[partition]
         goal = rows.ordered(rows.goals[partition], read)
         if goal[0] == NOBODY:
-            continue  # Wait until a node has joined that can take the first position.
+            # The target preference list has no first replica. Wait until a node joins that can fill
+            # it.
+            continue
         new = newcomers(read, goal)
         obstacle = beginnings.obstacle(new)
         if obstacle is None:
@@ -175,8 +182,8 @@ def openings(
 def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tuple[Member, ...]:
     """Return the members after applying the joins and departures that are due.
 
-    A node has joined once it has its partitions. It leaves once it holds nothing, unless the
-    remaining voters would then lack a reachable majority.
+    A joining node becomes a full member once it has received its partitions. A departing node is
+    removed once it holds no data, unless the remaining voters would then lack a reachable majority.
     """
     arriving, holding = _arriving(topology, rows), _holding(rows)
     everyone = tuple(

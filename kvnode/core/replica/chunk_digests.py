@@ -24,15 +24,17 @@ from kvnode.core.constants import RUNS_MAX, SUMMED_MAX
 from kvnode.core.keys import StorageKey, sort_part_at
 
 RUN = 2_048
-"""The average number of records in a chunk. A chunk that differs is listed in full."""
+"""The average number of records in one hashed chunk of a collection. If a chunk's digest differs
+between two owners, all its keys are listed.
+"""
 
-_SEED = 0x72756E73  # "runs"
+_SEED = 0x72756E73  # The hash seed: "runs" in ASCII.
 _TOKEN_BYTES = 8
 _BEHIND_ALL = b"\xff" * 9
 """Sorts after every storage key, as in kvnode.core.antientropy.tree_rebuild."""
 
 Runs = Mapping[StorageKey, int]
-"""The first key of each chunk, in order, with the chunk's digest."""
+"""Maps the first key of each chunk of a collection to the chunk's digest, in key order."""
 
 
 class CollectionDigests:
@@ -53,21 +55,27 @@ class CollectionDigests:
         self._last: bytes = start
         """The greatest key that the collection has ever had."""
         self._changed: dict[StorageKey, int] = {}
-        """The keys after `at` that changed while a slice was outstanding."""
+        """The new record hashes of keys that the scan has not reached yet and that were written
+        while a batch of records was being read.
+        """
         self._is_asked = False
         self._unparted = 0
-        """The number of records that should start a chunk but were inserted into the middle of
-        one.
+        """The number of chunk boundaries that are missing, because their keys were inserted into
+        the middle of an existing chunk and chunks are never split.
         """
 
     @property
     def is_known(self) -> bool:
-        """Whether all records have been read."""
+        """Whether all records of the collection have been read, so that its digests are
+        complete.
+        """
         return self.at == _BEHIND_ALL
 
     @property
     def is_coarse(self) -> bool:
-        """Whether so many boundaries are missing that the digests should be recomputed."""
+        """Whether so many chunk boundaries are missing that the chunks have become too large, and
+        the digests should be recomputed.
+        """
         return len(self._starts) < RUNS_MAX and self._unparted > len(self._starts)
 
     def told(self) -> Runs:
@@ -75,21 +83,25 @@ class CollectionDigests:
         return dict(zip(self._starts, self._sums, strict=True))
 
     def ask(self) -> tuple[bytes, bytes]:
-        """Return the key range [start, end) from which the next slice must be read."""
+        """Return the key range [start, end) from which the next batch of records must be read."""
         self._is_asked = True
         return self.at, self.end
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """Account for a change of a record's fingerprint. 0 means that the record is absent."""
+        """Update the digests after a record's hash has changed. A hash of 0 means an absent
+        record.
+        """
         if key < self.at:
             self._add(key, before ^ after, is_new=not before)
-        elif self._is_asked:  # Otherwise the next slice will show the change.
+        # If no read is in flight, the next batch of records will include this change anyway.
+        elif self._is_asked:
             self._changed[key] = after
 
     def on_slice(self, prints: Mapping[StorageKey, int], *, covered: bytes | None) -> None:
-        """Add the fingerprints of the slice that `ask` requested.
+        """Add the hashes of a batch of records that was read from the range that `ask` returned.
 
-        `covered` is its last key, or None at the end. Changes since the request take precedence.
+        `covered` is the batch's last key, or None at the end of the collection. Writes since the
+        batch was requested take precedence over it.
         """
         changed = {
             key: after for key, after in self._changed.items() if covered is None or key <= covered
@@ -120,11 +132,13 @@ class ChunkDigests:
 
     def __init__(self) -> None:
         self._by_token: dict[bytes, CollectionDigests] = {}
-        """The complete digests, with the most recently used last."""
+        """The completed digests of each collection, by its token, with the most recently used
+        last.
+        """
         self._wanted: dict[StorageKey, None] = {}
         self.growing: CollectionDigests | None = None
         self.are_any = False
-        """Whether any digests exist. Every write checks this first."""
+        """Whether any collection has chunk digests. If not, writes skip the update of digests."""
 
     @property
     def are_wanted(self) -> bool:
@@ -132,8 +146,9 @@ class ChunkDigests:
         return self.growing is not None or bool(self._wanted)
 
     def told(self, start: StorageKey) -> Runs | None:
-        """Return a collection's digests, or None and queue their computation if they are
-        unknown.
+        """Return a collection's chunk digests.
+
+        If they have not been computed, queue their computation and return None.
         """
         token = start[:_TOKEN_BYTES]
         found = self._by_token.get(token)
@@ -175,7 +190,7 @@ class ChunkDigests:
         self._grow(None)
 
     def give_up(self) -> None:
-        """Abandon the current computation because a slice is unreadable."""
+        """Abandon the computation of a collection's digests because some records are unreadable."""
         self._grow(None)
 
     def forget(self, start: bytes, end: bytes | None) -> None:
@@ -206,7 +221,8 @@ def room_of(key: StorageKey) -> StorageKey:
 
 def end_of(room: StorageKey) -> bytes:
     """Return the lowest key after all entries of a collection."""
-    return room[:-1] + b"\x02"  # The prefix ends in 00 01, which the sort part follows.
+    # The prefix ends in the bytes 00 01, so ending it in 00 02 sorts after all its entries.
+    return room[:-1] + b"\x02"
 
 
 def begins_run(key: StorageKey) -> bool:

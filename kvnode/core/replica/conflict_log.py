@@ -39,14 +39,14 @@ class ConflictLogEntry(NamedTuple):
     """One version that lost a conflict."""
 
     time_ms: int
-    """When the conflict was settled, in ms since 1970 by the settler's clock."""
+    """When the conflict was settled, in ms since 1970 by the clock of the node that settled it."""
     key: StorageKey
     winner: Dot
     winner_timestamp: Timestamp
     rule: str
-    """A description for people of the rule that decided the conflict."""
+    """A human-readable description of the rule that chose the winner."""
     loser: Record
-    """The losing version with its votes."""
+    """A record that holds only the losing version and the replicas' votes for it."""
 
 
 def entry_of(
@@ -116,15 +116,15 @@ class ConflictLog:
         self.open = 0
         """The number of local records whose siblings differ in value."""
         self.changes = 0
-        """How often `open` has changed. A recount is valid only if this stayed the same during
-        it.
+        """How often the number of open conflicts (`open`) has changed. A recount of the conflicts
+        is valid only if this value did not change while it ran.
         """
         self.entries = 0
         self.bytes = 0
         """The total size of the entries' keys and values."""
         self.removed = 0
-        """The number of entries removed since startup. A scan from before a removal may be
-        outdated.
+        """The number of log entries removed since startup. A change in it shows that the result of
+        an earlier scan of the log may be outdated.
         """
 
     def load(self, conflicts: int, entries: Iterable[tuple[bytes, bytes]]) -> None:

@@ -1,7 +1,7 @@
-"""Issues the dots that identify the writes which this node coordinates.
+"""Issues dots: the (actor, counter) ids of the writes that this node coordinates.
 
-Within one incarnation, the counters of a partition start at 1 and have no gaps, because a dot is
-spent only once its write is stored. No dot ever identifies two writes.
+Within one run of the process, the counters of a partition start at 1 and have no gaps, because a
+counter is consumed only once its write is stored. No dot ever identifies two writes.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ _NAME = struct.Struct(">QQ")
 
 
 def new_actor(wall_ms: int, chance: int) -> int:
-    """Return a unique 63-bit actor id for an incarnation that starts now.
+    """Return a unique 63-bit actor id, under which a newly started process issues its writes.
 
-    The top bits are the current minute, so that a full context can drop the oldest actors first.
-    `chance` must contain at least 37 random bits.
+    The top bits are the current minute, so that a causal context that has reached its size limit
+    can drop the oldest actors first. `chance` must contain at least 37 random bits.
     """
     return (wall_ms // 60_000) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
 
 
 class DotIssuer:
-    """The last counter that one actor has issued in each partition."""
+    """Issues one actor's version ids (dots), by tracking its last counter in each partition."""
 
     __slots__ = ("_counters", "actor")
 
@@ -38,9 +38,10 @@ class DotIssuer:
         self._counters: dict[Partition, int] = {}
 
     def seal_next(self, request: ClientPut, partition: Partition, *, memory: bytes) -> Version:
-        """Return a version for a client's write under the next dot, without spending the dot.
+        """Build the version for a client's write, using the partition's next version id (dot).
 
-        `memory` lists the writes that it replaces (kvnode.core.versions.duplicates).
+        The dot is not consumed until `spend` is called. `memory` lists the writes that this one
+        replaces (kvnode.core.versions.duplicates).
         """
         return seal(
             request.key,
@@ -55,10 +56,11 @@ class DotIssuer:
         )
 
     def seal_count(self, request: ClientPut, partition: Partition, state: bytes) -> Version:
-        """Return a version with a counter's new state under the next dot, without spending the dot.
+        """Build the version that holds a counter's new state, using the partition's next dot.
 
-        Its write id is derived from the dot, because a retry of the same write can give another
-        state.
+        The dot (the version's id) is not consumed until `spend` is called. The version's write id
+        is derived from the dot instead of the request, because a retried increment can produce a
+        different state.
         """
         dot = Dot(self.actor, self._counters.get(partition, 0) + 1)
         return seal(
@@ -72,14 +74,19 @@ class DotIssuer:
         )
 
     def last(self, partition: Partition) -> Dot:
-        """Return the last dot that was spent. Its counter is 0 if none was."""
+        """Return the id (dot) of this actor's last stored write in a partition; its counter is 0 if
+        there is none.
+        """
         return Dot(self.actor, self._counters.get(partition, 0))
 
     def next(self, partition: Partition) -> Dot:
-        """Return the dot for the next write, without spending it."""
+        """Return the id (dot) that the partition's next write will get, without consuming it."""
         return Dot(self.actor, self._counters.get(partition, 0) + 1)
 
     def spend(self, partition: Partition, dot: Dot) -> None:
-        """Record that the write with this dot is stored. Dots of other actors are ignored."""
+        """Mark a version id (dot) as consumed, because its write is stored.
+
+        Dots of other actors are ignored.
+        """
         if dot.actor == self.actor and dot.counter > self._counters.get(partition, 0):
             self._counters[partition] = dot.counter

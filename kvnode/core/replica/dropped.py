@@ -22,7 +22,7 @@ class DroppedKeyspaces:
         self._current = frozenset(each.stored for each in topology.keyspaces)
         is_full = len(topology.dropped) >= DROPPED_MAX
         self._forgotten_before = topology.dropped[0].epoch if is_full else 0
-        """Drops before this epoch may be missing from the topology."""
+        """Keyspaces that were dropped before this epoch may no longer be listed in the topology."""
 
     def __contains__(self, stored: object) -> bool:
         if stored in self._named:
@@ -35,5 +35,7 @@ class DroppedKeyspaces:
 
 
 def dropped_in(topology: Topology) -> DroppedKeyspaces | None:
-    """Return the dropped keyspaces, or None if there are none, which hot paths test quickly."""
+    """Return the set of dropped keyspaces, or None if it is empty, so that hot paths can skip the
+    lookup.
+    """
     return DroppedKeyspaces(topology) if topology.dropped else None

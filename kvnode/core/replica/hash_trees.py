@@ -47,8 +47,8 @@ GROUP_LEAVES = LEAVES // GROUPS
 
 _N_BITS = 16
 _N_MAX = (1 << _N_BITS) - 1
-"""Also the n used for keyspaces that this node does not know, so every view includes their
-records.
+"""The largest replication factor that a tree's key can hold. Records of keyspaces that this node
+does not know yet are filed under this n, so that every comparison includes them.
 """
 _RENEWALS_A_TURN = 2
 _TOKEN = struct.Struct(">Q").unpack_from
@@ -61,7 +61,9 @@ _SORTED = b"n"
 
 
 def sizes_of(topology: Topology) -> dict[str, int]:
-    """Return the n of each stored keyspace name, including those of dropped keyspaces."""
+    """Return the replication factor of each keyspace by stored name, including dropped
+    keyspaces.
+    """
     gone = {each.stored: each.n for each in topology.dropped}
     return gone | {each.stored: each.copies for each in topology.keyspaces}
 
@@ -91,26 +93,36 @@ class HashTrees:
         """
         self._shift = 64 - partition_bits - LEAF_BITS
         self._ns: tuple[int, ...] = ()
-        """The n of every tree that may exist, in ascending order."""
+        """The replication factors for which a partition may have a hash tree, in ascending
+        order.
+        """
         self._dropped: DroppedKeyspaces | None = None
         self._take_sizes(n_of)
         self._leaves: dict[int, array[int]] = {}
         """The leaves of each tree, keyed by partition << 16 | n."""
         self._roots: dict[int, int] = {}
         self._number = 0
-        """The number of the newest ring entry."""
+        """The sequence number of the newest entry in the on-disk ring buffer of tree changes."""
         self._changes: list[bytes] = []
         self._due: dict[int, int] = {}
-        """For each tree, the oldest ring entry that its snapshot lacks, ordered by that number."""
+        """For each tree that has changed since its snapshot was stored: the sequence number of the
+        oldest ring buffer entry with such a change. The dict is ordered by that number.
+        """
         self._unknown: dict[Partition, None] = {}
         self._unwritten: list[tuple[bytes, bytes | None]] = []
-        """Markers to write with the next batch, as (key, value), where None deletes."""
+        """Pending updates of the trees' status keys in the store, such as "needs a rebuild", as
+        (key, value). A value of None deletes the key.
+        """
         self._is_new = True
-        """Whether the store lacks the 'v' marker so far."""
+        """True until the store has the 'v' key, which states that the stored trees cover all
+        records.
+        """
         self._is_loaded = False
-        """Whether no topology has been applied since the trees were loaded."""
+        """True from loading the trees at startup until the first topology is applied to them."""
         self._sorted_at = 0
-        """The epoch whose replication factors were used to sort records into trees."""
+        """The topology epoch whose replication factors determined which tree each record belongs
+        to.
+        """
         self.observer: Observer | None = None
         self.sums = ChunkDigests()
         self.census = RecordCount()
@@ -135,11 +147,14 @@ class HashTrees:
         self._take_sizes(sizes)
 
     def _misplaced(self, sizes: Mapping[str, int], since: int) -> Iterable[Partition]:
-        """Return the partitions with records that belong in other trees under these values of n."""
-        # Loaded trees may be older than the stored topology.
+        """Return the partitions whose trees must be rebuilt, because the new replication factors
+        assign some of their records to different trees.
+        """
+        # Trees that were just loaded from disk may predate the stored topology, so assume a change.
         before, is_loaded = self._n_of, self._is_loaded
         is_changed = is_loaded or any(before.get(name, n) != n for name, n in sizes.items())
-        # A keyspace that this node never saw as dropped has vanished, and its n with it.
+        # A keyspace can also vanish from the topology without this node ever seeing it listed as
+        # dropped. Its replication factor is then no longer known, which counts as a change.
         is_changed |= any(
             name not in (self._dropped or ()) for name in before.keys() - sizes.keys()
         )
@@ -165,13 +180,14 @@ class HashTrees:
         self.change(key, fingerprint(key, old) if old else 0, fingerprint(key, new) if new else 0)
 
     def change(self, key: StorageKey, before: int, after: int) -> None:
-        """Update the trees for a change of a record's fingerprint. 0 means that the record is
-        absent.
+        """Update the trees after a record's hash has changed from `before` to `after`.
+
+        A hash of 0 means that the record is absent.
         """
         if not (before and after):
             self.census.change(bool(after) - bool(before))
         if before == after:
-            return  # Only the votes have changed.
+            return  # Only the record's votes have changed, and they are not hashed.
         place = _TOKEN(key)[0] >> self._shift
         partition, leaf, xor = place >> LEAF_BITS, place & (LEAVES - 1), before ^ after
         if self._unknown and partition in self._unknown:
@@ -185,8 +201,9 @@ class HashTrees:
         self._changes.append(_ENTRY.pack(partition, n, leaf, xor))
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the changes since the last call, and the record count, to the records' write
-        batch.
+        """Add the tree changes since the last call, and the record count, to a write batch.
+
+        It must be the batch that writes the changed records.
         """
         if self._unwritten:
             self._write_marks(batch)
@@ -199,7 +216,8 @@ class HashTrees:
             self._is_new = False
             batch.put(Family.TREES, _VERSION, bytes((FORMAT,)))
         first = self._number + 1
-        # A turn with many changes advances the ring by several positions, which bounds its size.
+        # An entry with many changes takes several positions in the ring buffer, which bounds the
+        # buffer's size in bytes.
         self._number += 1 + min(len(self._changes) // TREE_STEP, TREE_RING // 8)
         for skipped in range(first, self._number):
             batch.delete(Family.TREES, _slot(skipped))
@@ -209,7 +227,11 @@ class HashTrees:
         self._renew(batch)
 
     def _renew(self, batch: WriteBatch) -> None:
-        """Renew a few snapshots that are half a ring old, and all that are three quarters old."""
+        """Rewrite tree snapshots before the ring buffer overwrites changes that they lack.
+
+        A few snapshots are rewritten per call once they lag by half the buffer. All that lag by
+        three quarters are rewritten at once.
+        """
         ripe, late = self._number - TREE_RING // 2, self._number - TREE_RING * 3 // 4
         renewed = 0
         while self._due:
@@ -309,8 +331,9 @@ class HashTrees:
     def know(
         self, partition: Partition, leaves: Mapping[int, Sequence[int]], batch: WriteBatch
     ) -> None:
-        """Install and store the rebuilt trees of a partition, given as the 1,024 leaves for
-        each n.
+        """Install and store the rebuilt trees of a partition.
+
+        `leaves` maps each replication factor to the 1,024 leaves of its tree.
         """
         self._unknown.pop(partition, None)
         self._unwritten = [mark for mark in self._unwritten if mark[0] != _mark(partition)]
@@ -324,14 +347,16 @@ class HashTrees:
 
     def n_of(self, key: StorageKey) -> int:
         """Return the n of the key's keyspace."""
-        # The keyspace has existed since the cluster was created.
+        # Fast path: all keyspaces have the same n, and this key's keyspace was created with the
+        # cluster, so it cannot be unknown.
         if self._only_n and LIFE_MARK not in key:
             return self._only_n
         return self._n_of.get(keyspace_of(key), _N_MAX)
 
     def is_shown(self, key: StorageKey, least_n: int) -> bool:
-        """Return whether a key belongs to the view of the keyspaces with n of at least
-        `least_n`.
+        """Return whether a key takes part in a comparison of the keyspaces with n >= `least_n`.
+
+        Keys of dropped keyspaces never do.
         """
         if self._dropped and keyspace_of(key) in self._dropped:
             return False
@@ -347,14 +372,14 @@ class HashTrees:
         """Whether any partition's trees must be rebuilt."""
         return bool(self._unknown)
 
-    # ---- views -----------------------------------------------------------------------------
+    # ---- reading hashes for a comparison ---------------------------------------------------
 
     def is_known(self, partition: Partition) -> bool:
         """Return whether the partition's trees are valid and can be compared."""
         return partition not in self._unknown
 
     def root(self, partition: Partition, least_n: int) -> int:
-        """Return the root hash of the view of the keyspaces with n of at least `least_n`."""
+        """Return a partition's root hash over all keyspaces whose n is at least `least_n`."""
         root = 0
         for n in self._ns:
             if n >= least_n:
@@ -362,12 +387,17 @@ class HashTrees:
         return root
 
     def groups(self, partition: Partition, least_n: int) -> list[int]:
-        """Return the 32 group hashes of a view. This walks its leaves and takes about 50 µs."""
+        """Return a partition's 32 hashes of leaf groups, over the keyspaces with n >= `least_n`.
+
+        This walks all leaves and takes about 50 µs.
+        """
         leaves = self.leaves(partition, least_n, 0, LEAVES)
         return [xor_of(leaves[at : at + GROUP_LEAVES]) for at in range(0, LEAVES, GROUP_LEAVES)]
 
     def leaves(self, partition: Partition, least_n: int, first: int, count: int) -> list[int]:
-        """Return leaves `first` to `first + count - 1` of a view."""
+        """Return `count` leaf hashes of a partition from index `first` on, over the keyspaces with
+        n >= `least_n`.
+        """
         shown = [0] * count
         for n in self._ns:
             held = self._leaves.get(partition << _N_BITS | n) if n >= least_n else None
@@ -378,8 +408,9 @@ class HashTrees:
     def leaf_bounds(
         self, partition: Partition, first: int, last: int
     ) -> tuple[bytes, bytes | None]:
-        """Return the key range [start, end) of leaves `first` to `last`. The ring's last has no
-        end.
+        """Return the key range [start, end) that the leaves `first` to `last` of a partition cover.
+
+        `end` is None if the range reaches the end of the token ring.
         """
         start = (partition << LEAF_BITS | first) << self._shift
         end = ((partition << LEAF_BITS | last) + 1) << self._shift
@@ -394,8 +425,8 @@ class HashTrees:
         return int.from_bytes(key[:8], "big") >> self._shift & (LEAVES - 1)
 
     def check(self) -> None:
-        """Assert that the roots match the leaves, and that no needed ring entry can be
-        overwritten.
+        """Assert that the roots match the leaves, and that the ring buffer still holds every change
+        that a snapshot lacks.
         """
         assert self._leaves.keys() == self._roots.keys()
         for tree, leaves in self._leaves.items():

@@ -26,7 +26,7 @@ _ALL = range(LEAVES)
 _SPARSE_BELOW = LEAVES // 2
 _SPARSE = struct.Struct("<HQ")
 _DENSE = struct.Struct(f"<{LEAVES}Q")
-SEED = 0x74726565  # "tree"
+SEED = 0x74726565  # The hash seed: "tree" in ASCII.
 _MASK = (1 << 64) - 1
 _DAMAGED = b"\x00\xff" + bytes(4 + 64 * 255)
 
@@ -35,11 +35,11 @@ class Observer(Protocol):
     """Receives the changes to records of a partition whose trees are being rebuilt."""
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """Handle a change of a record's fingerprint. 0 means that the record is absent."""
+        """Handle a change of a record's hash (fingerprint). A hash of 0 means an absent record."""
 
     def on_doubt(self, partition: Partition) -> None:
-        """Handle a new invalidation of a partition, after which records read so far may be
-        wrong.
+        """Handle a partition's trees being invalidated again. The records that the rebuild has read
+        so far may then be wrong.
         """
 
 
@@ -73,8 +73,9 @@ def fingerprint(key: StorageKey, data: bytes) -> int:
 
 
 def fingerprint_of_any(key: StorageKey, data: bytes) -> int:
-    """Return the fingerprint of a record that may be damaged. A malformed one matches no valid
-    one.
+    """Return the hash (fingerprint) of a record that may be damaged.
+
+    A malformed record gets a placeholder hash that differs from those of valid records.
     """
     try:
         return fingerprint(key, data)

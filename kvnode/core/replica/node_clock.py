@@ -42,14 +42,16 @@ _VALUE = struct.Struct("<BQ")
 _REPORT = struct.Struct("<QQH")
 _FORMAT = 1
 _TERM = 0
-"""The actor id under which the term is stored. No real actor has it."""
-_SEED = 0x666C6F6F  # "floo"
+"""The reserved actor id whose entry stores the epoch in which this node became the partition's
+owner (its term). No real actor has this id.
+"""
+_SEED = 0x666C6F6F  # The hash seed: "floo" in ASCII.
 _MASK = (1 << 64) - 1
 
 Place = tuple[Partition, int]
-"""A partition and an actor."""
+"""A (partition, actor) pair, which is the key of one entry of the node clock."""
 Run = tuple[int, int]
-"""The first and last counter of an interval of seen dots."""
+"""An interval of one actor's write counters that this node has seen, as (first, last)."""
 
 
 class BadClockReport(Exception):
@@ -57,7 +59,11 @@ class BadClockReport(Exception):
 
 
 class MissingDots(NamedTuple):
-    """The counter that an actor's floor must reach to cover a context, and its current floor."""
+    """A gap between a node clock and a causal context, for one actor.
+
+    The clock has seen all of the actor's writes up to counter `floor`, but the context needs them
+    up to `needed`.
+    """
 
     actor: int
     needed: int
@@ -65,7 +71,7 @@ class MissingDots(NamedTuple):
 
 
 class ClockReport:
-    """Another owner's node clock for one partition."""
+    """Another owner's decoded node clock: the writes that it has seen in one partition."""
 
     __slots__ = ("floors", "runs")
 
@@ -96,19 +102,22 @@ class ClockReport:
         return seen
 
     def has_seen(self, dot: Dot) -> bool:
-        """Return whether the owner has seen this dot."""
+        """Return whether the owner has seen the write with this id (dot)."""
         if dot.counter <= self.floors.get(dot.actor, 0):
             return True
         return any(first <= dot.counter <= last for first, last in self.runs.get(dot.actor, ()))
 
     def lacks(self, context: Context) -> list[MissingDots]:
-        """Return the dots of a context that this clock does not cover."""
+        """Return the writes in a causal context that the owner has not seen without gaps, by
+        actor.
+        """
         return _lacks(context, lambda actor: self.floors.get(actor, 0))
 
 
 class NodeClock:
-    """This node's clock for all partitions. `save` adds the accumulated changes to a write
-    batch.
+    """Records which writes this node has seen, for each partition and actor.
+
+    `save` adds the accumulated changes to a write batch.
     """
 
     __slots__ = (
@@ -142,17 +151,22 @@ class NodeClock:
         self._terms.pop(partition, None)
 
     def drops_of(self, partition: Partition) -> int:
-        """Return how often a partition's clock has been discarded. Each time invalidates
-        comparisons.
+        """Return how often a partition's node clock has been discarded.
+
+        An anti-entropy comparison is invalid if this count changes while it runs.
         """
         return self._drops.get(partition, 0)
 
     def knows(self, partition: Partition) -> bool:
-        """Return whether any clock entry or term is stored for a partition."""
+        """Return whether any node clock entry or ownership epoch (term) is stored for a
+        partition.
+        """
         return partition in self._terms or bool(self._actors.get(partition))
 
     def add(self, partition: Partition, dot: Dot) -> None:
-        """Record a dot as seen. This costs O(1) if it is the actor's next dot."""
+        """Record that this node has seen the write with this id (dot). In-order writes cost
+        O(1).
+        """
         place = (partition, dot.actor)
         floor = self._floor.get(place, 0)
         if dot.counter <= floor:
@@ -167,10 +181,12 @@ class NodeClock:
         self._reports.pop(partition, None)
 
     def add_new(self, partition: Partition, dot: Dot) -> bool:
-        """Record a dot as seen, and return whether it is new."""
+        """Record that this node has seen the write with this id (dot), and return whether it is
+        new.
+        """
         place = (partition, dot.actor)
         if 0 < self._floor.get(place, 0) == dot.counter - 1 and place not in self._above:
-            self._floor[place] = dot.counter  # This is the usual case.
+            self._floor[place] = dot.counter  # The usual case: the actor's next write, in order.
             self._changed[place] = None
             self._reports.pop(partition, None)
             return True
@@ -180,11 +196,13 @@ class NodeClock:
         return is_new
 
     def floor(self, partition: Partition, actor: int) -> int:
-        """Return the counter up to which this node has seen every dot of the actor."""
+        """Return the counter up to which this node has seen all of the actor's writes in a
+        partition.
+        """
         return self._floor.get((partition, actor), 0)
 
     def has_seen(self, partition: Partition, dot: Dot) -> bool:
-        """Return whether this node has seen the dot."""
+        """Return whether this node has seen the write with this id (dot)."""
         place = (partition, dot.actor)
         if dot.counter <= self._floor.get(place, 0):
             return True
@@ -192,11 +210,15 @@ class NodeClock:
         return runs is not None and any(first <= dot.counter <= last for first, last in runs)
 
     def has_passed(self, partition: Partition, watermark: Mapping[int, int]) -> bool:
-        """Return whether this node has seen every dot up to the watermark."""
+        """Return whether this node has seen each actor's writes up to its counter in
+        `watermark`.
+        """
         return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
 
     def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
-        """Return the dots of a context that this node's floors do not cover."""
+        """Return the writes in a causal context that this node has not seen without gaps, by
+        actor.
+        """
         return _lacks(context, lambda actor: self.floor(partition, actor))
 
     def highest(self, partition: Partition, actor: int) -> int:
@@ -218,10 +240,10 @@ class NodeClock:
         return digest_of(self.report(partition))
 
     def raise_to(self, partition: Partition, seen: ClockReport, *, own: Dot) -> None:
-        """Merge the clock that a peer had at the start of a complete exchange.
+        """Merge the node clock that a peer had at the start of a completed anti-entropy exchange.
 
-        `own` is the last dot that this node has issued in the partition. No peer can have seen a
-        later one.
+        `own` is the id (dot) of the last write that this node has issued in the partition. The
+        peer's entry for that actor is capped at `own`, because no peer can have seen a later write.
         """
         for actor, floor in seen.floors.items():
             place = (partition, actor)
@@ -264,7 +286,8 @@ class NodeClock:
         self.drops += 1
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
-        # Write the term again, in case the damage has destroyed it too.
+        # Store the ownership epoch (term) again, in case the data loss has destroyed that entry
+        # too.
         if partition in self._terms:
             self._changed[partition, _TERM] = None
         for actor in self._actors.pop(partition, ()):
@@ -293,7 +316,11 @@ class NodeClock:
         self._set(place, floor, [*self._above.get(place, ()), (counter, counter)])
 
     def _set(self, place: Place, floor: int, runs: list[Run]) -> None:
-        """Set an actor's entry to a floor and intervals, which may be unordered and overlap."""
+        """Store an actor's entry: all counters up to `floor` have been seen, plus the intervals
+        `runs`.
+
+        The intervals may be unordered and may overlap.
+        """
         merged: list[Run] = []
         for first, last in sorted(runs):
             if first <= floor + 1:
@@ -305,7 +332,8 @@ class NodeClock:
         self._actors.setdefault(place[0], {})[place[1]] = None
         self._floor[place] = floor
         if merged:
-            # Keep the lowest intervals, which the floor will reach first.
+            # Keep only the lowest intervals, since the gap-free prefix (floor) will reach them
+            # first.
             self._above[place] = merged[:SEEN_INTERVALS_MAX]
         else:
             self._above.pop(place, None)
@@ -329,7 +357,8 @@ class NodeClock:
 
 
 def _lacks(context: Context, floor: Callable[[int], int]) -> list[MissingDots]:
-    # A single dot needs the floor too, so that a watermark can test whether it was seen.
+    # Even a write that the context lists singly must lie within the gap-free prefix (floor),
+    # because session watermarks are checked against floors only.
     needed = (*sorted(context.vector.items()), *sorted(context.dots))
     return [MissingDots(*dot, reached) for dot in needed if (reached := floor(dot[0])) < dot[1]]
 

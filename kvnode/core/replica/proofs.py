@@ -28,13 +28,15 @@ from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
 
 UNPROVEN = b"unproven"
-"""The key in Family.META of a bitmap of the unproven partitions. An empty value means all of
-them.
+"""The key in Family.META of a bitmap of the partitions that may lack acknowledged writes (are
+unproven). An empty value means that all partitions are unproven.
 """
 
 
 class UnprovenPartitions:
-    """The unproven partitions of one node, and their progress towards being proven."""
+    """Tracks the partitions in which this node may lack acknowledged writes (is unproven), and
+    their progress in catching up.
+    """
 
     __slots__ = (
         "_doubts", "_generation", "_heard", "_is_changed", "_is_missed", "_number", "_topology",
@@ -45,10 +47,12 @@ class UnprovenPartitions:
         self._number = number
         self._topology = topology
         self._doubts: dict[Partition, int] = {}
-        """For each unproven partition, a number that changes each time it becomes unproven."""
+        """For each partition that is catching up (unproven), a generation number. It changes
+        whenever the partition is marked unproven again.
+        """
         self._heard: dict[Partition, dict[NodeNumber, bool]] = {}
-        """For each partition, the owners with which an exchange has completed, and whether they
-        were proven.
+        """For each partition that is catching up: the owners with which an anti-entropy exchange
+        has completed, and whether each of them had caught up (was proven) itself.
         """
         self._generation = 0
         self._is_changed = False
@@ -58,12 +62,14 @@ class UnprovenPartitions:
 
     @property
     def unproven(self) -> tuple[Partition, ...]:
-        """The unproven partitions, in order."""
+        """The partitions in which this node may lack acknowledged writes (is unproven), in
+        order.
+        """
         return tuple(sorted(self._doubts))
 
     @property
     def is_whole(self) -> bool:
-        """Whether all partitions are proven."""
+        """Whether this node has caught up (is proven) in all its partitions."""
         return not self._doubts
 
     def is_proven(self, partition: Partition) -> bool:
@@ -72,15 +78,17 @@ class UnprovenPartitions:
 
     @property
     def is_missed(self) -> bool:
-        """Whether this node is unproven in a partition for which reads currently rely on it."""
+        """Whether this node is still catching up (unproven) in a partition that reads already use
+        it for, as opposed to one in which it is only a pending replica.
+        """
         if self._is_missed is None:
             owners = self._topology.owner_numbers
             self._is_missed = any(self._number in owners[each] for each in self._doubts)
         return self._is_missed
 
     def has_all(self, partition: Partition) -> bool:
-        """Return whether the partition is proven, also under the new settings of a changing
-        keyspace.
+        """Return whether this node has caught up on a partition, including the comparisons that a
+        pending change of a keyspace's n, r or w requires.
         """
         return partition not in self._doubts and self.comparisons.is_done(partition)
 
@@ -91,7 +99,11 @@ class UnprovenPartitions:
         return partition in self._doubts or self.comparisons.is_new_to(partition)
 
     def doubt_of(self, partition: Partition) -> int:
-        """Return the number that an exchange starting now must present at its end; 0 if proven."""
+        """Return the generation number of a partition that is catching up (unproven), or else 0.
+
+        An exchange records this number at its start and passes it to `on_complete`. A different
+        number at that point means that the partition has become unproven again meanwhile.
+        """
         return self._doubts.get(partition, 0)
 
     def owned(self) -> list[Partition]:
@@ -99,7 +111,10 @@ class UnprovenPartitions:
         return [Partition(each) for each in self._topology.partitions_of(self._number)]
 
     def doubt(self, partitions: Iterable[Partition]) -> None:
-        """Mark partitions as unproven. Their node clocks must be discarded in the same batch."""
+        """Mark partitions as possibly lacking acknowledged writes (unproven).
+
+        The caller must discard their node clocks in the same write batch.
+        """
         self._is_missed = None
         self._generation += 1
         for partition in partitions:
@@ -122,7 +137,7 @@ class UnprovenPartitions:
             yield Partition(partition), epoch
 
     def follow(self, topology: Topology) -> None:
-        """Apply a new topology, which can change the owners that a proof needs."""
+        """Apply a new topology, which can change the owners that this node must catch up with."""
         self._topology = topology
         self.comparisons.follow(topology)
         self._is_missed = None
@@ -135,9 +150,10 @@ class UnprovenPartitions:
     def on_complete(
         self, partition: Partition, peer: NodeNumber, *, doubt: int, is_peer_proven: bool
     ) -> bool:
-        """Record a complete exchange that began when `doubt_of` returned `doubt`.
+        """Record a completed anti-entropy exchange with a peer.
 
-        Returns whether this has proven the partition.
+        `doubt` is the value of `doubt_of` when the exchange began. Returns whether the partition
+        has thereby caught up (become proven).
         """
         if not doubt or self._doubts.get(partition) != doubt:
             return False
@@ -145,7 +161,9 @@ class UnprovenPartitions:
         return self._prove_one(partition)
 
     def waits_for(self, partition: Partition) -> tuple[NodeNumber, ...]:
-        """Return the owners with which an unproven partition has not completed an exchange yet."""
+        """Return the owners with which a partition that is catching up (unproven) has not completed
+        an anti-entropy exchange yet.
+        """
         if partition not in self._doubts:
             return ()
         heard = self._heard.get(partition, {})
@@ -153,7 +171,7 @@ class UnprovenPartitions:
         return tuple(node for node in others if node not in heard and node != self._number)
 
     def load(self, data: bytes | None) -> None:
-        """Load the stored bitmap at startup."""
+        """Load the stored bitmap of unproven partitions (those still catching up) at startup."""
         if data is None:
             return
         bits = int.from_bytes(data, "little")
@@ -161,7 +179,9 @@ class UnprovenPartitions:
         self.doubt(each for each in owned if not data or bits >> each & 1)
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the bitmap to the batch if it has changed."""
+        """Add the bitmap of unproven partitions (those still catching up) to the batch if it has
+        changed.
+        """
         if not self._is_changed:
             return
         self._is_changed = False
@@ -191,5 +211,5 @@ class UnprovenPartitions:
 
 
 def note_doubt(batch: WriteBatch) -> None:
-    """Add a write to the batch that marks all partitions as unproven."""
+    """Add a write to the batch that marks all partitions as possibly lacking writes (unproven)."""
     batch.put(Family.META, UNPROVEN, b"")

@@ -40,11 +40,12 @@ class RecordCount:
         self.records = max(0, self.records + by)
 
     def strike(self, filled: Sequence[int], slots: int, *, parts: int) -> None:
-        """Subtract an estimate of the records in a dropped partition.
+        """Subtract the estimated number of records in a dropped partition from the count.
 
-        The estimate comes from how many of the `slots` leaves were `filled` in each of its trees;
-        see Whang et al., "A linear-time probabilistic counting algorithm" (TODS 1990). If all were
-        filled, the partition is assumed to hold an equal share of `parts`.
+        `filled` gives the number of non-empty leaves, out of `slots`, in each of the partition's
+        hash trees. The estimate is by linear counting; see Whang et al., "A linear-time
+        probabilistic counting algorithm" (TODS 1990). If a tree has no empty leaf, the partition is
+        assumed to hold 1/`parts` of all records.
         """
         self.is_estimate = True
         if filled and max(filled) < slots:
@@ -53,15 +54,21 @@ class RecordCount:
             self.change(-self.records // max(1, parts))
 
     def save(self, batch: WriteBatch, number: int) -> None:
-        """Add the count to a batch, with the number of the hash trees' newest ring entry."""
+        """Add the record count to a write batch if it has changed.
+
+        It is stored with `number`, the sequence number of the hash trees' newest change, so that
+        `load` can tell whether the count is current.
+        """
         now = (number | _ESTIMATED * self.is_estimate, self.records)
         if now != self._saved:
             self._saved = now
             batch.put(Family.META, RECORDS, _KEPT.pack(*now))
 
     def load(self, kept: bytes | None, number: int, *, estimate: int) -> None:
-        """Load the stored count if it matches the newest ring entry, and otherwise use the
-        estimate.
+        """Load the stored record count, or use `estimate` if that count is missing or outdated.
+
+        It is current if it was saved with `number`, the sequence number of the hash trees' newest
+        change.
         """
         self.records, self.is_estimate = estimate, estimate > 0
         if kept is not None:

@@ -56,9 +56,10 @@ def make_room(owner: Owner, key: StorageKey, record: Record, written: Version) -
 
 
 def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, left: Record) -> None:
-    """Log the versions that a merge drops because another owner has removed them as excess.
+    """Copy to the conflict log the local siblings that a merge drops because another owner removed
+    them to stay within the sibling limit.
 
-    A version that the other record remembers having replaced is not logged.
+    A version is not logged if the other record lists it as replaced by a later write.
     """
     if len(theirs.versions) < SIBLINGS_KEPT or not _decides(owner, key):
         return
@@ -94,7 +95,8 @@ def _log(
     owner: Owner, key: StorageKey, record: Record, gone: Sequence[Dot], winner: Version
 ) -> bool:
     """Add versions of a record to the conflict log. Return whether all of them fit."""
-    time_ms = wall_ms(winner.timestamp)  # This time is the same on all owners.
+    # Use the winner's timestamp, so that all owners log under the same time.
+    time_ms = wall_ms(winner.timestamp)
     entries = [
         entry_of(record, key, time_ms=time_ms, winner=winner.dot, loser=dot, rule=CROWDED_OUT)
         for dot in gone
@@ -103,7 +105,9 @@ def _log(
 
 
 def _decides(owner: Owner, key: StorageKey) -> bool:
-    """Return whether the store resolves this key's conflicts, rather than its clients."""
+    """Return whether the cluster picks the winner of this key's conflicts, instead of returning all
+    siblings for clients to merge.
+    """
     keyspace = owner.topology.stored(keyspace_of(key))
     return keyspace is not None and keyspace.resolve is not Resolve.SIBLINGS
 

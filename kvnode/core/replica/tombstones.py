@@ -35,27 +35,37 @@ from kvnode.core.versions.record import absent_from
 _DUE = struct.Struct("<Q")
 _REAPED = struct.Struct("<QQQ")
 _NOBODY = WriteIdentity(b"", is_explicit=True)
-"""The identity of an anonymous write, used to hold the ids of the writes that it replaced."""
+"""A placeholder write with an empty id. A purged record's write ids are encoded as the list of
+writes that this placeholder has replaced.
+"""
 
 
 class ReapedRecord(NamedTuple):
-    """The trace of a reaped record."""
+    """The trace that a node keeps of a purged (reaped) record, to reject older writes that arrive
+    late.
+    """
 
     stamp: Timestamp
-    """The timestamp of its newest plain write, which superseded all older ones; 0 if it had
-    none.
+    """The timestamp of the record's newest write without a context, or 0 if it had none. Such a
+    write supersedes all versions with older timestamps.
     """
     asked: int
-    """The node's latest request number (kvnode.core.request_ids) when the record was reaped."""
+    """This node's latest background request number (kvnode.core.request_ids) when the record was
+    purged. It shows which later replies from members were requested after the purge.
+    """
     names: bytes = b""
-    """The ids of its writes and of those that they replaced, encoded like a version's extension."""
+    """The write ids of the purged record's versions and of the writes that those had replaced. The
+    encoding is that of `Version.extension`.
+    """
 
     @classmethod
     def of(
         cls, versions: Sequence[Version], asked: int = 0, *, before: ReapedRecord | None = None
     ) -> ReapedRecord:
-        """Return the trace for a record with these versions, merged with an earlier trace
-        `before`.
+        """Build the trace (timestamp and write ids) to keep when a record with these versions is
+        purged.
+
+        `before` is the key's earlier trace, if any, which is merged in.
         """
         stamps = [version.timestamp for version in versions if not version.is_explicit]
         writes = [one for version in versions for one in _gone_with(version)]
@@ -67,7 +77,7 @@ class ReapedRecord(NamedTuple):
         return cls(max(stamps, default=Timestamp(0)), asked, names)
 
     def outranks(self, version: Version) -> bool:
-        """Return whether the reaped record would have superseded a version."""
+        """Return whether the purged (reaped) record would have superseded this version."""
         return version.timestamp < self.stamp or is_behind(named(version), _NOBODY, self.names)
 
 
@@ -78,18 +88,20 @@ def superseded(
     reaped: ReapedRecord | None,
     past_ms: int,
 ) -> list[Version]:
-    """Return the incoming versions to drop, at an owner that may have reaped the key's record.
+    """Return the incoming versions to drop, at an owner that may have purged the key's tombstone.
 
-    If a reaped tombstone returns together with a value that this node has never seen, it is
-    accepted again, because the two are in conflict elsewhere and that must be settled. A value that
-    arrives alone is dropped if it is older than the trace. A tombstone that this node has never
-    seen is kept: it may cover dots that the node clock does not, and is reaped normally.
+    - A purged tombstone that returns together with a value that this node has never seen is
+      accepted again. The two are in conflict on another node, and that conflict must be settled.
+    - A value that arrives alone is dropped if it is older than the purged record's trace.
+    - A tombstone that this node has never seen is kept, and is purged normally later. It may cover
+      writes that the node clock does not.
 
     Args:
-        held: The local versions. A live or newer one means that the key was written since.
+        held: The local versions. A live or newer one means that the key was written since the
+            purge.
         unmet: The incoming versions that the local record neither holds nor covers.
-        gone: Those of them that the node clock has seen before.
-        reaped: The key's trace, if any.
+        gone: The versions in `unmet` that the node clock has seen before.
+        reaped: The timestamp and write ids (trace) of the key's purged record, if any.
         past_ms: A time that has passed on every clock within the allowed skew.
     """
     values = [one for one in unmet if one not in gone and not one.is_absence(past_ms)]
@@ -103,10 +115,10 @@ def superseded(
 
 
 def _gone_with(version: Version) -> list[WriteIdentity]:
-    """Return the latest write that is permanently gone once this version is reaped.
+    """Return the write to remember as superseded when this version is purged, as a list of 0 or 1.
 
-    For a value that has merely expired, that is the client's previous write, because a touch of
-    this one may still arrive.
+    For a tombstone, that is the delete itself. For a value that has merely expired, it is the same
+    client's previous write, because a touch (a TTL update) of this value may still arrive.
     """
     if version.is_tombstone or not version.write_id:
         return [named(version)] if version.write_id else []
@@ -123,29 +135,33 @@ class Tombstones:
     __slots__ = ("_bits", "_starts", "first", "remembered")
 
     def __init__(self, partition_bits: int) -> None:
-        """Start with every partition unexamined."""
+        """Start with the tombstone index of every partition marked as not yet examined by the
+        reaper.
+        """
         self._bits = partition_bits
         numbers = [Partition(each) for each in range(1 << partition_bits)]
         self._starts = [partition_bounds(each, partition_bits)[0] for each in numbers]
         self.first: dict[Partition, bytes] = dict(enumerate(self._starts))  # type: ignore[arg-type]
-        """For each partition, the first unexamined queue entry. A partition without one is left
-        out.
+        """For each partition, the first key of the tombstone queue that the reaper has not examined
+        yet. Fully examined partitions are left out.
         """
         self.remembered: dict[Partition, None] = dict.fromkeys(numbers)
-        """The partitions that may have traces of reaped records."""
+        """The partitions that may hold traces (timestamps and write ids) of purged records."""
 
     def start(self, partition: Partition) -> bytes:
         """Return the first token of a partition."""
         return self._starts[partition]
 
     def look_from(self, partition: Partition, name: bytes) -> None:
-        """Mark a partition's queue as unexamined from this entry on."""
+        """Make the reaper examine a partition's tombstone queue again, starting at the key
+        `name`.
+        """
         first = self.first.get(partition)
         if first is None or name < first:
             self.first[partition] = name
 
     def look_anew(self, partition: Partition) -> None:
-        """Mark a partition's whole queue as unexamined."""
+        """Make the reaper examine a partition's whole tombstone queue again."""
         self.first[partition] = self._starts[partition]
 
     def clear(self, partition: Partition) -> None:
@@ -156,14 +172,17 @@ class Tombstones:
     def note(
         self, key: StorageKey, old: bytes | None, new: bytes | None, batch: WriteBatch
     ) -> None:
-        """Update the queue for a changed record. None or b"" means that the record is absent."""
+        """Update the queue of records to purge after a record has changed from `old` to `new`.
+
+        None or b"" means that the record is absent.
+        """
         try:
             before = absent_from(old) if old else None
             after = absent_from(new) if new else None
         except (struct.error, IndexError):  # One of the records is damaged.
             before, after = _due_of_any(old), _due_of_any(new)
         if before == after:
-            return  # This is the usual case.
+            return  # The usual case: the time at which the record can be purged is unchanged.
         partition = partition_of_key(key, self._bits)
         if before is not None:
             batch.delete(Family.TOMBSTONES, queued(self._starts[partition], before, key))
@@ -171,35 +190,41 @@ class Tombstones:
             self.queue(partition, after, key, batch)
 
     def queue(self, partition: Partition, due: int, key: StorageKey, batch: WriteBatch) -> None:
-        """Add a record to its partition's queue with this due time."""
+        """Add a record to its partition's tombstone queue, to be purged after `due` (ms since
+        1970).
+        """
         name = queued(self._starts[partition], due, key)
         batch.put(Family.TOMBSTONES, name, _DUE.pack(due))
         self.look_from(partition, name)
 
 
 def queued(start: bytes, due: int, key: bytes) -> bytes:
-    """Return the key of a queue entry in the partition whose first token is `start`."""
+    """Return the key of a tombstone queue entry in the partition whose first token is `start`."""
     return b"%b\x00%b%b" % (start, due.to_bytes(8), key)
 
 
 def due_at(name: bytes) -> int:
-    """Return a queue entry's due time in ms since 1970. A bare start position is due at once."""
+    """Return the time, in ms since 1970, from which a queued record can be purged.
+
+    If `name` is only a partition's first token and not an entry's key, the result is 0.
+    """
     return int.from_bytes(name[9:17])
 
 
 def key_at(name: bytes) -> StorageKey:
-    """Return the storage key in a queue entry's key."""
+    """Return the record's storage key from the key of its tombstone queue entry."""
     return StorageKey(name[17:])
 
 
 def key_in(name: bytes) -> StorageKey:
-    """Return the storage key of a queue entry or a trace."""
+    """Return the record's storage key from the key of either kind of tombstone index entry."""
     return key_at(name) if name[8:9] == b"\x00" else StorageKey(name)
 
 
 def note_tombstone(start: bytes, key: StorageKey, data: bytes, batch: WriteBatch) -> None:
-    """Add a record to the queue of the partition that starts at `start`, if it can ever be
-    reaped.
+    """Add a record to the tombstone queue if it will become purgeable by being deleted or expired.
+
+    `start` is the first token of the record's partition.
     """
     if (due := _due_of_any(data)) is not None:
         batch.put(Family.TOMBSTONES, queued(start, due, key), _DUE.pack(due))
@@ -215,19 +240,29 @@ def _due_of_any(data: bytes | None) -> int | None:
 
 
 def due_of(value: bytes) -> int:
-    """Return the due time in an index entry's value, in ms since 1970; 0 for a trace."""
+    """Return the time (ms since 1970) from which a record can be purged, from its index entry's
+    value.
+
+    Returns 0 if the entry is the trace of a record that is already purged.
+    """
     due: int = _DUE.unpack_from(value)[0]
     return due
 
 
 def memory_of(record: Record, asked: int, before: ReapedRecord | None = None) -> bytes:
-    """Return the encoded trace for a record that is reaped now, merged with an earlier trace."""
+    """Return the encoded trace (timestamp and write ids) to keep for a record that is being purged.
+
+    `before` is the key's earlier trace, if any, which is merged in.
+    """
     reaped = ReapedRecord.of(record.versions, asked, before=before)
     return _REAPED.pack(0, reaped.stamp, asked) + reaped.names
 
 
 def reaped_of(value: bytes | None) -> ReapedRecord | None:
-    """Decode a trace. Return None if the value is absent or is not a trace."""
+    """Decode the trace of a purged record from a tombstone index value.
+
+    Returns None if the value is absent or is another kind of entry.
+    """
     if value is None or len(value) < _REAPED.size:
         return None
     _, stamp, asked = _REAPED.unpack_from(value)

@@ -10,7 +10,9 @@ from collections import deque
 
 
 class UnsyncedKeys:
-    """The keys that are not durable yet, each with the last turn that wrote it."""
+    """The keys whose latest write is not durable yet, each with the number of the turn that wrote
+    it.
+    """
 
     __slots__ = ("_order", "_turns")
 

@@ -19,7 +19,7 @@ class BallotKind(IntEnum):
     """Requests that this topology be accepted as the next one."""
     ACCEPTED = 3
     DECLINED = 4
-    """Refuses a request, and names the later round that was promised."""
+    """Refuses a request. The ballot's `round` is the later round that the acceptor has promised."""
 
 
 class Round(NamedTuple):
@@ -27,7 +27,7 @@ class Round(NamedTuple):
 
     number: int
     proposer: int
-    """The proposer's incarnation."""
+    """The id of the proposing process (its incarnation), which makes the round unique."""
 
 
 NO_ROUND = Round(0, 0)
@@ -41,17 +41,21 @@ class Ballot(NamedTuple):
     """The epoch whose successor is being decided."""
     round: Round
     voter: int
-    """The sender's store id (kvnode.core.ring.topology.Member.voter)."""
+    """The id of the sender's data directory (its store id). Its vote counts only if this matches
+    kvnode.core.ring.topology.Member.voter.
+    """
     accepted: Round = NO_ROUND
     """In PROMISED, the latest round in which the sender accepted `topology`."""
     topology: bytes = b""
     """The encoded topology."""
     recovers: bool = False
-    """Whether this belongs to a recovery (kvnode.core.paxos.recovery). `epoch` is then a
-    generation.
+    """Whether this ballot belongs to a recovery from a lost majority (kvnode.core.paxos.recovery).
+    If so, `epoch` holds the number of earlier recoveries (the generation) instead of an epoch.
     """
     base: bytes = b""
-    """In a recovery's PROMISED, the newest topology that the sender knows."""
+    """In a PROMISED reply during a quorum recovery, the newest topology that the sender knows,
+    encoded.
+    """
 
     @property
     def id(self) -> int:

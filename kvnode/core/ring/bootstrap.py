@@ -51,5 +51,5 @@ class Bootstrap:
         return not self._unheard or (are_most and self._is_as_meant and self.has_waited)
 
     def on_new(self, peer: str) -> None:
-        """Record that a peer is new too and has the same planned owners."""
+        """Record that a peer also has an empty store and plans the same partition assignment."""
         self._unheard.pop(NodeId(peer), None)

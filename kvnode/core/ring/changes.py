@@ -127,14 +127,16 @@ def _is_steering(changes: Sequence[Change]) -> bool:
 
 
 def _beside(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
-    """Return the topology to which member changes apply, given any keyspace change in progress.
+    """Return the topology to which membership changes are applied while a keyspace may be changing
+    its n, r or w. That change is cancelled if a member is lost or transfers are cancelled.
 
     Raises:
         InvalidChange: The changes would move data while a keyspace's n, r or w is changing.
     """
     if not topology.altering:
         return topology
-    # The keyspace change could wait forever for a lost node.
+    # Cancel the keyspace change also if a member is lost, because it could wait for that member
+    # forever.
     if membership.is_cancelled or membership.lost:
         return cancelled(topology, epoch)
     if membership.is_dealt_anew or membership.successors:
@@ -194,8 +196,10 @@ def _altered(
 def _aimed(
     topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]
 ) -> ReplicationSettings:
-    """Return a keyspace's new n, r and w. Unnamed values stay, except that majorities stay
-    majorities.
+    """Return a keyspace's new n, r and w.
+
+    A value that `numbers` does not give stays unchanged. As an exception, if r and w were both
+    majorities of the old n, they default to majorities of the new n.
 
     Raises:
         InvalidChange: The values are out of range or would silently weaken consistency.

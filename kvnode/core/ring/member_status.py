@@ -1,8 +1,8 @@
 """The status that members report during rebalancing, and the conditions derived from it.
 
-A partition's filling stage ends once every pending replica is reachable and proven in its current
-term. Its handover ends once no read of the old preference list can succeed: for no keyspace may r
-of the old owners still be in an epoch before that stage.
+A partition's FILLING stage ends once every pending replica is reachable and has caught up since it
+became an owner. The following HANDING_OVER stage ends once no read of the old preference list can
+succeed: in every keyspace, fewer than r of the old owners may still have an earlier epoch.
 """
 
 from __future__ import annotations
@@ -24,14 +24,20 @@ class MemberStatus(NamedTuple):
     epoch: int
     """The epoch of the member's current topology."""
     proven: frozenset[int] = frozenset()
-    """Those of the partitions from `to_prove` on which the member has caught up."""
+    """The partitions on which the member has caught up, among those for which a transfer waits on
+    it (see `to_prove`).
+    """
     bytes: int = 0
-    """The bytes that it uses on disk."""
+    """The number of bytes that the member's data uses on disk."""
     free_bytes: int = 0
     keeps: bool = False
-    """Whether it has hints, former replicas or a conflict log that it must still hand over."""
+    """Whether the member still has data to hand over: hints, copies of partitions that it no longer
+    owns, or a conflict log.
+    """
     voter: int = 0
-    """Its store id (kvnode.core.ring.topology.Member.voter)."""
+    """The id of the member's data directory (its store id); see
+    kvnode.core.ring.topology.Member.voter.
+    """
 
     @property
     def id(self) -> int:
@@ -44,12 +50,16 @@ class ClusterView:
     """The status and reachability of all members, as one of them sees them."""
 
     standings: Mapping[int, MemberStatus]
-    """The latest report of each member by number, including this one. Some may be missing."""
+    """The latest status report of each member, including this one, by node number. A member that
+    has not reported yet is missing.
+    """
     up: Collection[int]
     """The reachable members, including this one."""
     min_free_bytes: int = MIN_FREE_BYTES
     copy_s: float = 0.0
-    """The least time to transfer one partition, which the number of its records determines."""
+    """The minimum time in seconds to transfer one partition, estimated from its number of
+    records.
+    """
 
     def is_here(self, number: int) -> bool:
         """Return whether a member is reachable and has reported its status."""
@@ -61,7 +71,7 @@ class ClusterView:
         return 2 * sum(number in self.up for number in voters) > len(voters)
 
     def copy_bytes(self, topology: Topology) -> int:
-        """Return the average size of one replica of a partition."""
+        """Return the average size in bytes of one replica of a partition."""
         copies = dict.fromkeys(self.standings, 0)
         for row in topology.owner_numbers:
             for number in row:
@@ -79,9 +89,10 @@ class ClusterView:
         )
 
     def late(self, topology: Topology, partition: int) -> tuple[int, ...]:
-        """Return r old owners of a partition that are still in an earlier epoch, if there are any.
+        """Return old owners of a moved partition on which a read could still succeed, or ().
 
-        A read of the old preference list could still succeed on them.
+        These are at least r nodes of the old preference list that have not reported the epoch in
+        which reads switched to the new list.
         """
         transfer = topology.transfer(partition)
         assert transfer is not None
@@ -97,8 +108,8 @@ class ClusterView:
         return ()
 
     def is_empty_handed(self, topology: Topology, number: int) -> bool:
-        """Return whether a member owns nothing and has reported, in this epoch, nothing to hand
-        over.
+        """Return whether a member owns no partitions and has reported, in the current epoch, that
+        it has no data left to hand over.
         """
         told = self.standings.get(number)
         is_told = told is not None and told.epoch >= topology.epoch and not told.keeps
@@ -114,7 +125,7 @@ class ClusterView:
 
 
 def to_prove(topology: Topology, number: int) -> tuple[int, ...]:
-    """Return the partitions for which a transfer waits on this member.
+    """Return the partitions on which this member must catch up before their transfers can advance.
 
     While a keyspace's n, r or w is changing, these are all of the member's partitions.
     """

@@ -30,7 +30,7 @@ class AddNode(NamedTuple):
     rack: str = ""
     weight: float = 1.0
     voter: int = 0
-    """The node's store id, as in Member."""
+    """The id of the node's data directory (its store id); see `Member.voter`."""
 
 
 class RemoveNode(NamedTuple):
@@ -38,9 +38,13 @@ class RemoveNode(NamedTuple):
 
     node: str
     lost: bool = False
-    """Whether its data is permanently lost, so that others take its positions immediately."""
+    """Whether the node's data is permanently lost. If so, other nodes take its place in the
+    preference lists immediately, without streaming from it.
+    """
     accepts_loss: bool = False
-    """Whether to proceed even if acknowledged writes may be lost with it."""
+    """Whether to proceed even if the lost node may have held the only copies of acknowledged
+    writes.
+    """
 
 
 class ReplaceNode(NamedTuple):
@@ -50,7 +54,7 @@ class ReplaceNode(NamedTuple):
     by: str
     address: str
     rack: str | None = None
-    """None keeps the old node's rack, and likewise its weight."""
+    """The new node's rack, or None to keep the old node's. The same applies to `weight`."""
     weight: float | None = None
     voter: int = 0
     lost: bool = False
@@ -67,7 +71,9 @@ class SetNode(NamedTuple):
 
 
 class NameVoter(NamedTuple):
-    """Restores the vote of a member whose store has lost its promises, under its new store id."""
+    """Registers a member's new store id (data directory identity), so that it can vote again after
+    it has lost its Paxos promises.
+    """
 
     number: int
     voter: int
@@ -79,9 +85,11 @@ class TransferAction(Enum):
     PAUSE = auto()
     """Start no further transfers."""
     RESUME = auto()
-    """Continue towards the members' current shares."""
+    """Resume rebalancing until each member owns its share of the partitions."""
     CANCEL = auto()
-    """Revert the partitions that are still filling, and start no further transfers."""
+    """Abort the transfers whose new replicas are still receiving data, and start no further
+    ones.
+    """
 
 
 class SteerTransfers(NamedTuple):
@@ -91,7 +99,9 @@ class SteerTransfers(NamedTuple):
 
 
 class Recover(NamedTuple):
-    """Continues without these members after a majority of votes was lost, even if data is lost."""
+    """Removes permanently lost members when no majority is left to vote, even if that loses
+    data.
+    """
 
     lost: tuple[str, ...]
 
@@ -100,12 +110,13 @@ MemberChange = AddNode | RemoveNode | ReplaceNode | SetNode | NameVoter | SteerT
 
 
 def can_decide(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> bool:
-    """Return whether a majority of the voters remains and still has its promises.
+    """Return whether a majority of the voters remains and has not lost its Paxos state.
 
     Args:
         topology: The current topology.
         lost: The members that are permanently lost.
-        lives: The store ids that members have reported. Others are assumed to be unchanged.
+        lives: The store id (data directory identity) that each member has reported. A changed id
+            means that its Paxos state is lost. Members that are not listed count as unchanged.
     """
     left = [each for each in topology.voters if each.id not in lost]
     able = [each for each in left if lives.get(each.number, each.voter) == each.voter]
@@ -146,7 +157,9 @@ class MembershipEditor:
         self.accepts_loss = False
         self.lost: dict[int, Member] = {}
         self.successors: dict[int, int] = {}
-        """The successor of each member that is being replaced, by number."""
+        """Maps the number of each member that is being replaced to the number of its
+        replacement.
+        """
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -206,10 +219,10 @@ class MembershipEditor:
             )
 
     def on_cancelled(self, holders: Collection[int], replicas: int) -> None:
-        """Update the members' states after a cancellation.
+        """Update the members' states after a rebalancing was cancelled.
 
-        Members that were leaving stay. A joining node without data withdraws, unless it is needed
-        to reach `replicas` nodes.
+        Members that were leaving stay if they still hold partitions. A joining node without
+        partitions leaves again, unless it is needed to have `replicas` nodes.
         """
         owners = 0
         for number, member in sorted(
@@ -260,7 +273,9 @@ class MembershipEditor:
     def _remove(self, member: Member, *, lost: bool, accepts_loss: bool) -> None:
         if lost:
             self.lost[member.number] = self._members.pop(member.number)
-            self._owners_before -= member.owns  # Its replicas are already gone.
+            # Its replicas are already lost, so removing it cannot violate the replication factor
+            # check.
+            self._owners_before -= member.owns
             self.accepts_loss |= accepts_loss
         elif member.stays:
             joined = member.state is MemberState.JOINED
@@ -293,7 +308,8 @@ class MembershipEditor:
         }
         if "address" in told:
             self._take_address(told["address"])
-        # Reassign even if the values are unchanged, because an earlier transfer may be cancelled.
+        # Reassign partitions even if the rack and weight are unchanged, because the rebalancing for
+        # an earlier identical change may have been cancelled.
         self.is_dealt_anew |= change.rack is not None or change.weight is not None
         self._alter(known.number, **told)
 

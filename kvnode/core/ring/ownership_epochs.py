@@ -45,9 +45,10 @@ class OwnershipEpochs:
 
 
 def changed_partitions(before: Topology, now: Topology) -> list[Partition]:
-    """Return, in order, the partitions whose preference lists, stage or terms differ.
+    """Return, in order, the partitions whose owners or transfer state differ between two
+    topologies.
 
-    If a keyspace's n, r or w has changed, these are all partitions. This costs O(partitions).
+    If a keyspace's n, r or w has changed, all partitions are returned. This costs O(partitions).
     """
     since = {keyspace.stored: keyspace.since for keyspace in before.keyspaces}
     if any(since.get(each.stored, each.since) != each.since for each in now.keyspaces):

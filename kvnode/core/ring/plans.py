@@ -26,7 +26,9 @@ from kvnode.core.ring.types import NOBODY, Keyspace, Member, Row, TransferStage
 from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0
-"""The time that rebalancing takes without any data, as its epochs are half a second apart."""
+"""The fixed overhead of a rebalancing in seconds, even with no data: it takes several topology
+epochs, which are half a second apart.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +40,9 @@ class NodePlan:
     copies_after: int
     bytes_received: int
     free_after: int
-    """Its free bytes afterwards, or 0 if it has not reported them."""
+    """The node's free disk space in bytes after the change, or 0 if it has not reported its
+    disk.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +62,11 @@ class Plan:
 
 
 def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Plan:
-    """Return the plan for these changes, or without changes for the transfers in progress.
+    """Return the rebalancing plan for these changes or, if there are none, for the current
+    transfers.
 
-    `view` lists a new node's status under the number that it will get, from `topology.next_number`
-    on.
+    If a change adds a node, `view` must list that node's status under the number that it will get.
+    Those numbers start at `topology.next_number`.
 
     Raises:
         InvalidChange: The changes are invalid, or a node lacks disk space.
@@ -103,10 +108,11 @@ def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Pl
 
 
 def _rows(topology: Topology, after: Topology) -> tuple[list[Row], list[Row]]:
-    """Return the current and the final preference lists, limited to positions that need data.
+    """Return the preference lists before and after a change, to count the replicas that must move.
 
-    A new keyspace is empty and a dropped one needs no replicas. If keyspaces are changing their n,
-    the lists are those of these keyspaces only.
+    The lists are cut to the positions that hold data both before and after, because a new keyspace
+    is empty and a dropped one needs no replicas. If any keyspaces are changing their n, only the
+    lists of those keyspaces are returned.
     """
     if filling := _filling(after):
         numbers = [(each.n, each.other.n) for each in filling if each.other]
@@ -122,8 +128,10 @@ def _filling(topology: Topology) -> list[Keyspace]:
 
 
 def _is_estimate(after: Topology) -> bool:
-    """Return whether the sizes are only upper bounds, because one keyspace of several is
-    changing.
+    """Return whether the plan's sizes are only upper bounds.
+
+    That is so if the n, r or w of one keyspace among several changes, because disk usage is known
+    only for all keyspaces together.
     """
     return bool(_filling(after)) and len(after.keyspaces) > 1
 
@@ -137,7 +145,7 @@ def _check_room(member: Member, received: int, view: ClusterView) -> None:
     """Check that a member has disk space for the data that it would receive.
 
     Raises:
-        InvalidChange: It does not.
+        InvalidChange: The member has too little free space.
     """
     free, need = _free(view, member.number), TRANSFER_ROOM * received + view.min_free_bytes
     if received and member.number in view.standings and free < need:
@@ -252,6 +260,8 @@ def _may_die(topology: Topology, away: int) -> str:
 
 
 def _spare(keyspace: Keyspace) -> int:
-    """Return how many replicas a keyspace can lose, under both its old and its new settings."""
+    """Return how many replicas a keyspace can lose and still meet r and w, under both its old and
+    its new settings.
+    """
     sets = [keyspace.numbers, *([keyspace.other] if keyspace.other else [])]
     return min(n - max(r, w) for n, r, w in sets)

@@ -39,17 +39,21 @@ class PreferenceLists:
         self.goals = {each.partition: _wide(each.row, width) for each in topology.goals}
 
     def end(self, partition: int) -> Row:
-        """Return the list that a partition will have once its current transfer has finished."""
+        """Return the preference list that a partition will have once its current transfer has
+        finished.
+        """
         transfer = self.moving.get(partition)
         is_new = transfer is not None and transfer.stage is TransferStage.FILLING
         return transfer.row if transfer and is_new else self.read[partition]
 
     def fill(self, partition: int, row: Row) -> None:
-        """Start a partition's transfer to a new list."""
+        """Start moving a partition to a new preference list."""
         self.moving[partition] = Transfer(partition, row, TransferStage.FILLING, self.epoch)
 
     def hand_over(self, partition: int) -> None:
-        """Switch a partition's reads to the list that has been filled."""
+        """Switch a partition's reads to its new preference list, whose replicas have received the
+        data.
+        """
         old, self.read[partition] = self.read[partition], self.moving[partition].row
         self.moving[partition] = Transfer(partition, old, TransferStage.HANDING_OVER, self.epoch)
 
@@ -59,13 +63,16 @@ class PreferenceLists:
 
     @property
     def is_free(self) -> bool:
-        """Whether owners may swap positions, which is so if all keyspaces have the same n."""
+        """Whether the order of owners within a preference list is irrelevant, which is so if all
+        keyspaces have the same n.
+        """
         return len(self._ns) == 1
 
     def ordered(self, wanted: Sequence[int], held: Row) -> Row:
-        """Return the wanted owners as a preference list.
+        """Arrange the wanted owners into a preference list.
 
-        If positions matter, the owners in `held` keep theirs and new owners fill the vacated ones.
+        If keyspaces have different n, positions matter. The owners in the current list `held` then
+        keep their positions, and new owners fill the vacated ones.
         """
         if self.is_free:
             return _wide(tuple(wanted), len(held))
@@ -99,7 +106,12 @@ def terms_after(
     moving: Mapping[int, Transfer],
     epoch: int,
 ) -> tuple[OwnerTerm, ...]:
-    """Return the owners' terms for the new epoch, given its lists and the `known` terms so far."""
+    """Return, for a new topology, the epoch since which each owner has held each partition (its
+    term).
+
+    `read` and `moving` are the new topology's preference lists and transfers, and `known` are the
+    terms so far.
+    """
     terms = {(each.partition, each.owner): each.epoch for each in known}
     for partition, rows in enumerate(zip(before.owner_numbers, read, strict=True)):
         was, now = before.transfer(partition), moving.get(partition)

@@ -25,14 +25,15 @@ from kvnode.core.ring.types import NOBODY, Member, OwnerTerm, Row, Transfer, Tra
 from kvproto.formatting import listed
 
 Place = tuple[int, int]
-"""A partition and one of its owners."""
+"""A (partition, owner's node number) pair."""
 
 _NAMED_MAX = 5
 """The most partitions that an error message lists by number."""
 
 
 def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
-    """Return the topology with these members and the target lists that follow from them.
+    """Return the topology with the edited members, and with the target preference lists to which
+    the partitions must move as a result.
 
     Raises:
         InvalidChange: Too few nodes would remain, or data could be lost.
@@ -59,7 +60,10 @@ def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topol
 
 
 def _cancel(rows: PreferenceLists) -> None:
-    """Drop all targets and revert the filling partitions. Replacements for lost members stay."""
+    """Cancel all planned moves, and the transfers whose new replicas are still receiving data.
+
+    Nodes that have replaced lost members keep their positions.
+    """
     rows.goals.clear()
     for partition, transfer in [*rows.moving.items()]:
         if transfer.stage is TransferStage.FILLING and transfer.row != rows.read[partition]:
@@ -77,7 +81,8 @@ def _wanted(
     """Return the wanted owners of each partition."""
     heirs = membership.successors
     partitions = range(topology.partitions)
-    if not membership.is_dealt_anew:  # A successor simply takes its predecessor's positions.
+    # Without a reassignment, each replacement node simply takes the replaced node's positions.
+    if not membership.is_dealt_anew:
         return [_renamed(rows.goals.get(each) or rows.end(each), heirs) for each in partitions]
     owning = [member for member in membership.members if member.owns]
     numbers = {member.number for member in owning}
@@ -86,8 +91,9 @@ def _wanted(
         read, end = rows.read[partition], _renamed(rows.end(partition), heirs)
         is_of_use = all(number in numbers or number in read for number in end)
         row = end if is_of_use else _renamed(read, heirs)
-        # Among equals the first owner gives up its position, and a new node inherits it. Without
-        # this rotation, the new node would be first in most lists.
+        # Rotate the list before assigning. If several owners are equally overloaded, `assign` takes
+        # the replica from the first, and a new node inherits that position. Without the rotation,
+        # the new node would be first in most preference lists.
         turn = 0 if rows.is_free else partition % len(row)
         ends.append(row[turn:] + row[:turn])
     return assign(ends, owning, partitions=topology.partitions, replicas=topology.replicas)
@@ -98,7 +104,7 @@ def _renamed(row: Row, heirs: Mapping[int, int]) -> Row:
 
 
 def _aim(rows: PreferenceLists, wanted: Sequence[Row]) -> None:
-    """Set each partition's target to the wanted list.
+    """Set each partition's target preference list to its wanted owners.
 
     Raises:
         InvalidChange: The first position of a list would be vacant.
@@ -106,7 +112,8 @@ def _aim(rows: PreferenceLists, wanted: Sequence[Row]) -> None:
     for partition, row in enumerate(wanted):
         read, end = rows.read[partition], rows.end(partition)
         if any(number not in row and number not in read for number in end):
-            del rows.moving[partition]  # It is filling a node that is no longer wanted.
+            # Cancel the transfer, because it streams to a node that is no longer a wanted owner.
+            del rows.moving[partition]
             end = read
         goal = rows.ordered(row, end)
         if goal[0] == NOBODY:
@@ -163,10 +170,11 @@ def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) 
 def _strike(
     rows: PreferenceLists, lost: Mapping[int, Member], wanted: Sequence[Row]
 ) -> dict[Place, int]:
-    """Replace the lost members in all lists now, and return the terms of their replacements.
+    """Replace the lost members in all preference lists immediately.
 
-    Each replacement starts a new term, even if it was already filling the partition. It may lack
-    writes that the lost member acknowledged after the replacement was proven.
+    Returns the epoch in which each replacement's ownership (term) begins, by (partition, node). A
+    replacement starts a new term, and so must catch up again, even if it was already receiving the
+    partition. It may lack writes that the lost member acknowledged after it had caught up.
     """
     terms: dict[Place, int] = {}
     for partition, read in enumerate(rows.read):
@@ -174,7 +182,8 @@ def _strike(
         other = transfer.row if transfer else ()
         if not any(number in lost for number in read + other):
             continue
-        # Prefer nodes that are not in the other list, because those would have to start over.
+        # Prefer replacements that are not part of the partition's running transfer, because those
+        # would have to start catching up again.
         heirs = sorted(wanted[partition], key=other.__contains__)
         rows.read[partition] = now = _healed(read, lost, heirs)
         new = [number for number in now if number not in (NOBODY, *read)]
@@ -190,13 +199,16 @@ def _strike(
 
 
 def _healed(row: Row, lost: Mapping[int, Member], heirs: Iterable[int]) -> Row:
-    """Return the list with the lost members' positions given to the available heirs."""
+    """Return the preference list with the lost members' positions given to the candidates in
+    `heirs`.
+    """
     result = [NOBODY if number in lost else number for number in row]
     for heir in heirs:
         if heir not in result and NOBODY in result:
             result[result.index(NOBODY)] = heir
     if result[0] == NOBODY:
-        # The first position must be filled. No remaining node has the data that this owner lacks.
+        # The first position must not be vacant, so move the next owner up. That is safe: any data
+        # that this owner lacks is on no remaining node either.
         first = next(at for at, held in enumerate(result) if held != NOBODY)
         result[0], result[first] = result[first], NOBODY
     return tuple(result)

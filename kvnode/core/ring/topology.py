@@ -37,8 +37,9 @@ PLANNED_EPOCH: Final = 0
 """The epoch of a topology that was read from cluster.toml and is not in effect yet."""
 FIRST_EPOCH: Final = 1
 PREFERENCE_MAX: Final = 64
-"""The most members in a preference list, which bounds the memory per partition in a large cluster.
-Further fallback nodes would be used only if over 60 consecutive nodes were unreachable.
+"""The maximum number of members in a preference list, including fallback nodes. It bounds the
+memory per partition in a large cluster. Further fallback nodes would be needed only if over 60
+consecutive nodes were unreachable.
 """
 
 MemberRow = tuple[Member, ...]
@@ -63,8 +64,10 @@ class Topology:
     """The number for the next new member, which is above all numbers ever assigned."""
     keyspaces: tuple[Keyspace, ...]
     owner_numbers: Owners
-    """For each partition, the owners that reads use, in order, as many as the largest n. NOBODY
-    marks the position of a lost replica that has no replacement, and `row` omits it.
+    """For each partition, the node numbers of the owners that reads use, in preference order.
+
+    Each list is as long as the largest n. NOBODY marks the position of a lost replica that has no
+    replacement; the method `row` leaves such positions out.
     """
     dropped: tuple[DroppedKeyspace, ...] = ()
     """The most recently dropped keyspaces, in order. Their data is removed in the background."""
@@ -73,13 +76,15 @@ class Topology:
     transfers: tuple[Transfer, ...] = ()
     """The partitions that are moving now, in order."""
     goals: tuple[TargetReplicas, ...] = ()
-    """The targets of partitions that have yet to move, in order. A running transfer finishes
-    first.
+    """The target preference lists of the partitions that have yet to move, ordered by partition. If
+    a partition is already moving, that transfer finishes first.
     """
     is_paused: bool = False
     """Whether starting further transfers is paused."""
     terms: tuple[OwnerTerm, ...] = ()
-    """The terms of the owners that acquired a partition after the first epoch, in order."""
+    """For each owner that acquired a partition after the cluster was created, the epoch in which it
+    did so. The entries are sorted by partition and owner.
+    """
     users: tuple[User, ...] = ()
     """The users, ordered by name. The user `admin` is listed only if it has been changed."""
     message: bytes = field(default=b"", repr=False, compare=False)
@@ -189,8 +194,8 @@ class Topology:
         return self._moving.get(partition)
 
     def newcomers(self, partition: int) -> Row:
-        """Return the pending replicas, which must be proven before the partition's stage can
-        end.
+        """Return a moving partition's pending replicas, which must catch up before its transfer can
+        advance to the next stage.
         """
         transfer = self._moving.get(partition)
         if transfer is None:
@@ -200,7 +205,9 @@ class Topology:
         return tuple(each for each in row if self.term(partition, each) >= transfer.since)
 
     def predecessor(self, partition: int, newcomer: int) -> int:
-        """Return the owner that a pending replica replaces in a filling partition, or NOBODY."""
+        """Return the owner that a pending replica replaces while it receives a partition, or
+        NOBODY.
+        """
         transfer, read = self._moving.get(partition), self.owner_numbers[partition]
         if transfer is None or transfer.stage is not TransferStage.FILLING:
             return NOBODY
@@ -234,7 +241,11 @@ class Topology:
         return self._by_keyspace.get(name)
 
     def stored(self, name: str) -> Keyspace | None:
-        """Return the keyspace with this stored name, or None if it was dropped or is unknown."""
+        """Return the keyspace for a name as it appears in storage keys, which includes its
+        generation.
+
+        Returns None if the keyspace was dropped or is unknown.
+        """
         return self._by_stored.get(name)
 
     def member(self, node: str) -> Member | None:
@@ -290,8 +301,8 @@ class Topology:
     def _walk(self, partition: int) -> MemberRow:
         ring = self.owner_numbers[partition + 1 :] + self.owner_numbers[:partition]
         seen = dict.fromkeys(self.row(partition, self.replicas))
-        # A leaving member is no fallback, or it could never leave. Members without partitions come
-        # last.
+        # A leaving member is not used as a fallback node, because it would keep receiving hints and
+        # could never leave. Members that own no partitions come last.
         staying = {member.number for member in self.members if member.stays}
         end = min(PREFERENCE_MAX, len(staying.union(seen)))
         for number in chain(chain.from_iterable(ring), self._by_number):

@@ -13,7 +13,7 @@ NodeId = NewType("NodeId", str)
 Row = tuple[int, ...]
 """A preference list: the numbers of a partition's owners, in order."""
 NOBODY: Final = 0
-"""Marks the position of a lost replica while there are too few nodes to replace it."""
+"""The placeholder in a preference list for a lost replica that no node is available to replace."""
 
 
 class Resolve(StrEnum):
@@ -30,8 +30,8 @@ class Durability(StrEnum):
     FSYNC = "fsync"
     """The log is synced before the acknowledgement, so the write survives a power cut."""
     PERIODIC = "periodic"
-    """The log is synced soon after. The write survives a process crash, but maybe not a power
-    cut.
+    """The write-ahead log is synced shortly after the acknowledgement. The write survives a process
+    crash, but may be lost in a power cut.
     """
 
 
@@ -39,10 +39,14 @@ class MemberState(StrEnum):
     """A member's state between joining and leaving the cluster."""
 
     JOINING = "joining"
-    """The member has no vote until it has its partitions, so its failure cannot block changes."""
+    """The member is receiving its partitions. Until it has them it does not vote on topology
+    changes, so its failure cannot block them.
+    """
     JOINED = "joined"
     LEAVING = "leaving"
-    """The member votes until it holds no data, and is then removed."""
+    """The member is handing its data over. It still votes on topology changes until it is
+    removed.
+    """
     WITHDRAWING = "withdrawing"
     """The member is leaving before it had finished joining, so it never votes."""
 
@@ -53,20 +57,22 @@ class Member:
 
     id: NodeId
     number: int
-    """A small positive integer that is never reused. Preference lists, votes and files refer to
-    it.
+    """The node number: a small positive integer that is never reused. Preference lists, votes and
+    stored data identify the member by it.
     """
     address: str
     """The node's host:port, with an IPv6 host in brackets."""
     rack: str = ""
     weight: float = 1.0
-    """Its share of partitions, relative to the others'. With 0 it serves only as a fallback
-    node.
+    """The member's share of the partitions, relative to the other members' weights. A member with
+    weight 0 owns no partitions and serves only as a fallback node.
     """
     state: MemberState = MemberState.JOINED
     voter: int = 0
-    """The id of the store that holds this member's vote (kvnode.core.paxos). 0 is the store with
-    which the cluster was created.
+    """The id of the data directory (store id) with which this member may vote in Paxos.
+
+    It changes when the member may have lost its Paxos state, for example with its disk; see
+    kvnode.core.paxos. 0 stands for the data directory that it had when the cluster was created.
     """
 
     @property
@@ -86,16 +92,20 @@ class Member:
 
 
 class TransferStage(StrEnum):
-    """The stage of a partition's transfer, or of a change of n, r or w. The names are on the
-    wire.
+    """The stage of a partition's transfer, or of a change of a keyspace's n, r or w.
+
+    The values are part of the wire format.
     """
 
     FILLING = "filling"
-    """Reads use the old list and writes go to both, until the new replicas are proven. The lists
-    are equal if the new replicas have replaced lost ones.
+    """The new replicas are receiving the data. Until they have caught up, reads use the old
+    preference list and writes go to both. The two lists are equal if the new replicas have replaced
+    lost ones.
     """
     HANDING_OVER = "handing over"
-    """Reads use the new list and writes go to both, until no read of the old list can succeed."""
+    """Reads have switched to the new preference list. Writes still go to both lists, until no read
+    of the old list can succeed.
+    """
 
 
 class ReplicationSettings(NamedTuple):
@@ -123,13 +133,17 @@ class Keyspace:
     Storage keys include it, so a later keyspace of the same name never reads this one's data.
     """
     other: ReplicationSettings | None = None
-    """The second set of n, r and w while they change: the new one during filling and the old one
-    during the handover. Reads use the main set, and writes must satisfy both.
+    """While n, r or w is changing, the set of values that reads do not use; otherwise None.
+
+    It is the new set in the FILLING stage and the old set in the HANDING_OVER stage. Writes must
+    satisfy both sets.
     """
     stage: TransferStage | None = None
     """The stage of the change of n, r or w, if one is in progress."""
     since: int = 0
-    """The epoch of the latest change of n, r or w, or of its current stage; 0 if there was none."""
+    """The epoch in which n, r or w last changed or, during a change, in which the current stage
+    began. It is 0 if they have never changed.
+    """
 
     @property
     def numbers(self) -> ReplicationSettings:
@@ -137,23 +151,29 @@ class Keyspace:
         return ReplicationSettings(self.n, self.r, self.w)
 
     def r_for(self, asked: int, before: Keyspace) -> int:
-        """Return the r for a read that was created under older settings. A default stays the
-        default.
+        """Return the r to use now for a read that chose `asked` under the older settings `before`.
+
+        A read that used the old default gets the new default. Any other r is capped at the new n.
         """
         return self.r if asked == before.r else min(asked, self.n)
 
     def w_for(self, asked: int, before: Keyspace) -> int:
-        """Return the w of a write, as `r_for` does for reads."""
+        """Return the w to use now for a write that chose `asked` under the older settings `before`.
+
+        A write that used the old default gets the new default. Any other w is capped at the new n.
+        """
         return self.w if asked == before.w else min(asked, self.n)
 
     @property
     def copies(self) -> int:
-        """The number of owners that store this keyspace's records, under either set of settings."""
+        """The number of owners that store this keyspace's records: n or, while n changes, the
+        larger of the old and the new n.
+        """
         return self.n if self.other is None else max(self.n, self.other.n)
 
     @property
     def stored(self) -> str:
-        """The name under which its records are stored (kvnode.core.keys)."""
+        """The keyspace's name in storage keys, which includes its generation (kvnode.core.keys)."""
         return stored_name(self.name, self.life)
 
     def __post_init__(self) -> None:
@@ -167,7 +187,7 @@ class DroppedKeyspace(NamedTuple):
     """A keyspace that has been dropped."""
 
     stored: str
-    """The name under which its records were stored."""
+    """The keyspace's name in storage keys, which includes its generation."""
     n: int
     epoch: int
     """The epoch that dropped it."""
@@ -178,8 +198,8 @@ class Transfer(NamedTuple):
 
     partition: int
     row: Row
-    """The list that reads do not use: the new one during filling, the old one during the
-    handover.
+    """The preference list that reads do not use: the new list in the FILLING stage, and the old
+    list in the HANDING_OVER stage.
     """
     stage: TransferStage
     since: int = 0

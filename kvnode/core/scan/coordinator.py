@@ -51,11 +51,15 @@ from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 
 LIST_ID = 0b0101 << 60
-"""The top four bits of the ids of slice requests."""
+"""The prefix (top four bits) that marks a request id as belonging to a client's scan."""
 INSIDE = SessionId(0)
-"""The session for a page's internal quorum reads. Clients' sessions start at 1."""
+"""The pseudo client session under which a scan issues its own quorum reads. Real sessions start at
+1.
+"""
 _LASTING = (ErrorCode.UNKNOWN_KEYSPACE,)
-"""Errors that the next page would get too, and that are therefore returned at once."""
+"""Errors that are reported even if the page has partial results, because the next page would only
+fail in the same way.
+"""
 _DROPPED = "the keyspace was dropped during the scan"
 _OLD = "runs an older version that does not support scans"
 
@@ -76,19 +80,21 @@ class ScanCoordinator:
     def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
         self._replica = replica
         self.slices = SliceReader(replica)
-        """Serves this node's own slices, both to its peers and to itself."""
+        """Reads key ranges from the local store for scan coordinators, including this node."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
         self._pages: dict[ScanPage, None] = {}
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
-        """The parts with outstanding requests, by request id."""
+        """The per-partition parts of scan pages that are waiting for owners, by request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
-        """The keys that are being read individually, by read id."""
+        """The keys for which a scan has a quorum read in flight, by the read's id."""
         self._unread: deque[tuple[PagePart, StorageKey]] = deque()
-        """The keys that are queued for an individual read."""
+        """The keys that are waiting for a quorum read, because the scan alone could not resolve
+        them.
+        """
         self._last_read = 0
         self._waiting: deque[ScanPage] = deque()
-        """The pages whose next step waits for the throttle."""
+        """The scan pages whose next step is delayed in favor of other clients' requests."""
         self._rests_until = Instant(0)
         self._is_busy = False
         self._out = Outbox()
@@ -98,15 +104,16 @@ class ScanCoordinator:
     def next_wake(self) -> Instant | None:
         """Return when `end` must be called next, or None if no page is in progress."""
         if not self._pages:
-            return None  # This is the usual case.
-        # While one page is working, the others wait for its step to finish and not for a timer.
+            return None  # The usual case: no scan is in progress.
+        # While one long scan is running a step, the waiting scans need no timer: they resume when
+        # that step finishes.
         rest = self._rests_until if self._waiting and not self._is_one_working() else None
         return earliest(rest, min(page.ends_at for page in self._pages))
 
     # ---- events --------------------------------------------------------------------------
 
     def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
-        """Start a turn."""
+        """Remember the outbox and the time of the turn (batch of events) that is starting."""
         self._out, self._now, self._wall_ms = out, now, wall_ms
 
     def on_lists(self, event: ClientLists) -> None:
@@ -120,7 +127,10 @@ class ScanCoordinator:
             self._go_on(page)
 
     def on_tell(self, node: NodeNumber, tell: SliceResponse | Any) -> None:
-        """Handle an owner's slice. An old version replies with another type of message."""
+        """Handle an owner's response with the keys of a scanned range.
+
+        A node of an older release that does not support scans replies with another type of message.
+        """
         page, part = self._parts.get(tell.id, (None, None))
         if page is None or part is None or not part.is_awaiting(node):
             return
@@ -139,7 +149,7 @@ class ScanCoordinator:
             self._look(page, part)
 
     def follow(self) -> None:
-        """Restart all outstanding parts under a new topology."""
+        """Restart the outstanding requests of all scans, because the topology has changed."""
         for page in list(self._pages):
             self._drop_parts(page)
             keyspace = self._replica.topology.stored(page.request.keyspace.stored)
@@ -155,7 +165,7 @@ class ScanCoordinator:
         before = request.keyspace
         now = self._replica.topology.stored(before.stored)
         if now is None or now is before:
-            return request  # This is the usual case.
+            return request  # The usual case: the keyspace's settings have not changed.
         return request._replace(keyspace=now, r=now.r_for(request.r, before))
 
     def end(self, *, is_busy: bool) -> None:
@@ -179,7 +189,8 @@ class ScanCoordinator:
         elif self._must_rest(page):
             self._waiting.append(page)
         elif self._is_busy and page.is_enough:
-            # Respond after the pause, because the client may send its next page to another node.
+            # Return the page only now, after the throttling pause. The client may request its next
+            # page from another node, which would not know to pause.
             self._answer(page)
         else:
             self._ask_parts(page)
@@ -207,7 +218,10 @@ class ScanCoordinator:
             self._look(page, part)
 
     def _look(self, page: ScanPage, part: PagePart) -> None:
-        """Merge a part if r owners have responded, and otherwise ask more owners or fail it."""
+        """Merge the responses for one partition of a scan once r owners have responded.
+
+        Until then, query more owners, or fail this part of the scan if r can no longer be reached.
+        """
         if part.id not in self._parts:
             return
         if len(part.told) >= page.request.r:
@@ -240,7 +254,7 @@ class ScanCoordinator:
         if page in self._waiting:
             self._waiting.remove(page)
 
-    # ---- owners --------------------------------------------------------------------------
+    # ---- querying the owners -------------------------------------------------------------
 
     def _ask_on(self, page: ScanPage, part: PagePart) -> bool:
         """Ask more owners until r responses are likely. Return False if r is impossible."""
@@ -311,7 +325,9 @@ class ScanCoordinator:
             merged = merge_records(tells, is_reverse=page.request.span.is_reverse)
         except DamagedRecord as exc:
             if alike := [node for node in part.told if part.asks[node].is_brief]:
-                for node in alike:  # Their copies may be undamaged.
+                # Fetch the full records from the owners that sent only a digest: theirs may be
+                # undamaged.
+                for node in alike:
                     del part.told[node]
                     self._ask(page, part, node)
                 return
@@ -326,7 +342,8 @@ class ScanCoordinator:
         """Return the item for a record on which the owners agree, or None if it needs a quorum
         read.
         """
-        if (found := visible_value(key, record)) is not None:  # This is the usual case.
+        # The usual case: one ordinary version, which needs no full decoding.
+        if (found := visible_value(key, record)) is not None:
             is_bare = request.is_bare
             context = b"" if is_bare else seal_vector(self._cluster_key, key, found.vector)
             return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)
@@ -374,7 +391,9 @@ class ScanCoordinator:
         self._read_on()
 
     def _page_of(self, part: PagePart) -> ScanPage | None:
-        """Return the page that a part belongs to, or None if the part was dropped."""
+        """Return the scan page that a per-partition part belongs to, or None if it was
+        abandoned.
+        """
         return next((page for page in self._pages if part in page.parts), None)
 
     # ---- failures ------------------------------------------------------------------------

@@ -24,28 +24,30 @@ from kvnode.core.versions.payloads import prevailing, with_payloads
 from kvnode.core.versions.record import DELETED, UNDECIDED, DamagedRecord, decode, encode, verify
 
 V = TypeVar("V")
-_SEED = 0x736C6963  # "slic"
+_SEED = 0x736C6963  # The hash seed: "slic" in ASCII.
 
 
 class MergedSlice(NamedTuple):
-    """The merge of r owners' slices."""
+    """The result of merging r owners' responses (slices) for one key range of a scan."""
 
     keys: dict[StorageKey, bool]
-    """The keys in scan order: True if all agree on a value, False if the key needs a quorum
-    read.
+    """Maps each key, in scan order, to True if all owners agree on its value, or to False if it
+    needs a quorum read.
     """
     place: bytes
-    """The position up to which the result is complete; empty for the end of the part."""
+    """The storage key position up to which the merged result is complete. It is empty if the result
+    covers the whole requested range.
+    """
 
 
 def digest_of(states: Sequence[int]) -> int:
-    """Return a non-zero hash of a slice's fingerprints."""
+    """Return one non-zero hash over the record hashes in a scan response."""
     low: int = mmh3.hash64(struct.pack(f"<{len(states)}Q", *states), _SEED, signed=False)[0]
     return low or 1
 
 
 def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = False) -> MergedSlice:
-    """Merge slices of the same part, evaluating expiry at cluster time `now_ms`."""
+    """Merge several owners' scan responses for the same range, judging expiry at time `now_ms`."""
     first = tells[0]
     place = first_place(tells, is_reverse=is_reverse)
     if all(_columns(tell) == _columns(first) for tell in tells[1:]):
@@ -65,14 +67,14 @@ def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = Fal
 
 
 class MergedRecords(NamedTuple):
-    """The merge of r owners' slices, with whole records."""
+    """The result of merging r owners' scan responses that contain whole records."""
 
     records: dict[StorageKey, bytes]
     place: bytes
 
 
 def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -> MergedRecords:
-    """Merge the records of slices of the same part.
+    """Merge the whole records in several owners' scan responses for the same key range.
 
     A record on which all owners agree, apart from votes, is taken unchanged from one of them.
 
@@ -80,7 +82,8 @@ def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -
         DamagedRecord: A record is damaged, and no other owner has an equal one.
     """
     place = first_place(tells, is_reverse=is_reverse)
-    if all(tell is tells[0] for tell in tells):  # This is the usual case.
+    # The usual case: the other owners confirmed the first owner's response by its digest.
+    if all(tell is tells[0] for tell in tells):
         return MergedRecords(_sound(tells[0]), place)
     held: dict[StorageKey, list[tuple[int, bytes]]] = {}
     for tell in tells:
@@ -92,7 +95,10 @@ def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -
 
 
 def first_place(tells: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
-    """Return the position up to which all slices are complete; empty for the end of the part."""
+    """Return the key position up to which all these scan responses are complete.
+
+    The result is empty if all of them cover the whole requested range.
+    """
     places = [tell.place for tell in tells if tell.place]
     if not places:
         return b""
@@ -116,7 +122,9 @@ def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
 
 
 def _record_of(key: StorageKey, told: Sequence[tuple[int, bytes]]) -> bytes:
-    """Return one record for a key, given each owner's fingerprint and record."""
+    """Return the record of a key, given each owner's (hash, record). Differing records are
+    merged.
+    """
     records = [data for _, data in told]
     if any(state != told[0][0] for state, _ in told):
         return _joined(key, records)

@@ -42,19 +42,27 @@ from kvnode.core.scan_messages import (
 from kvnode.core.versions.resolve import Confidence
 
 _SMALL = 128
-"""A range of at most this many entries of one collection is not throttled."""
+"""A scan of one collection with a limit of at most this many entries is not throttled."""
 _HURRY = 10
-"""A page returns its progress when one tenth of its timeout is left."""
+"""A scan page is answered with what it has when only 1/`_HURRY` of the request's timeout is
+left.
+"""
 _GROWTH = 16
-"""After a step that found no key, the next one reads this many times as many records."""
+"""If a step of a scan finds no matching key, the next step reads this many times as many
+records.
+"""
 
 
 class SizeEstimate(NamedTuple):
-    """The estimated contents of a partition, based on the previous ones."""
+    """The estimated number of records and bytes in a partition, from the partitions scanned so
+    far.
+    """
 
     keys: int
     size: int
-    """The bytes of its records, if those were returned."""
+    """The total size of the partition's records in bytes, or 0 if the scan does not fetch
+    records.
+    """
 
 
 class PagePart:
@@ -73,23 +81,29 @@ class PagePart:
         self.asks: dict[NodeNumber, SliceRequest] = {}
         """The latest request to each owner."""
         self.told: dict[NodeNumber, SliceResponse] = {}
-        """Each owner's slice. An owner that confirmed the digest shares the first owner's slice."""
+        """Each owner's response. An owner that only confirmed the first owner's response by its
+        digest is listed with that first response.
+        """
         self.looked = 0
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """The owners whose responses do not count, with the reason."""
         self.rows: dict[StorageKey, ListedKey | None] | None = None
-        """The merged keys in order, once r owners have responded. A value of None is still being
-        read.
+        """The keys found in this partition, in scan order, or None until r owners have responded. A
+        key maps to None while its quorum read is outstanding.
         """
         self.place = b""
-        """The position up to which the rows are complete; empty for the end of the part."""
+        """The key position up to which `rows` is complete; empty if it covers this part's whole
+        range.
+        """
         self.failure: Failure | None = None
-        """The error that prevents the part from going further."""
+        """The error that stopped the scan of this partition's range, if any."""
 
     @property
     def is_done(self) -> bool:
-        """Whether the part has its final result."""
+        """Whether this partition's part of the scan has finished or failed, with no reads
+        outstanding.
+        """
         if self.failure is not None and self.rows is None:
             return True
         return self.rows is not None and None not in self.rows.values()
@@ -106,7 +120,9 @@ class PagePart:
 
     @property
     def known(self) -> KeyRange:
-        """The range that the first owner's slice covers, which the other owners are asked for."""
+        """The key range to request from further owners: the range that the first owner's response
+        covers.
+        """
         place = next((tell.place for tell in self.told.values()), b"")
         if not place:
             return self.span
@@ -115,34 +131,38 @@ class PagePart:
         return self.span._replace(end=place)
 
     def take_tell(self, node: NodeNumber, tell: SliceResponse) -> bool:
-        """Record an owner's slice. Return False if its digest differs, so that it must send all
-        keys.
+        """Record an owner's response to a scan request.
+
+        Returns False if the owner sent a digest that does not match the first owner's keys. The
+        caller must then request its keys in full.
         """
         self.looked = max(self.looked, tell.looked)
         ask = self.asks[node]
         end = ask.span.start if ask.span.is_reverse else ask.span.end
         if ask.is_brief:
             first = next(iter(self.told.values()))
-            # An older node sends the full slice instead of a digest.
+            # A node of an older release sends all keys even if only a digest was requested.
             digest = tell.digest or digest_of(tell.states)
             if tell.place not in (b"", end) or digest != digest_of(first.states):
                 return False
             self.told[node] = first
-        elif not tell.digest:  # Otherwise this is a duplicate of the digest response.
+        # A response with a digest at this point is a duplicate of the earlier one, and is ignored.
+        elif not tell.digest:
             is_all = tell.place or ask.span == self.span
             self.told[node] = tell if is_all else tell._replace(place=end)
         return True
 
     def end_before(self, key: StorageKey, why: Failure) -> None:
-        """End the part before a key whose read has failed."""
+        """Truncate this partition's results before a key whose quorum read has failed."""
         assert self.rows is not None
         self._keep(list(self.rows).index(key))
         self.failure = why
 
     def trim(self, wanted: int) -> None:
-        """Drop all rows after the first `wanted`, once those are known to exist.
+        """Drop the keys after the first `wanted`, once those first keys are all known to exist.
 
-        The dropped rows need no quorum read, and a failure among them no longer concerns the page.
+        The dropped keys then need no quorum read, and a failure among them no longer affects the
+        page.
         """
         assert self.rows is not None
         if len(self.rows) > wanted and None not in islice(self.rows.values(), wanted):
@@ -150,15 +170,17 @@ class PagePart:
             self.failure = None
 
     def _keep(self, count: int) -> None:
-        """Keep the first `count` rows, and end the part before the next one."""
+        """Keep only the first `count` keys, and set the scan position so that it resumes at the
+        next key.
+        """
         assert self.rows is not None
         key = next(islice(self.rows, count, None))
         self.rows = dict(islice(self.rows.items(), count))
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
     def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail) -> None:
-        """Replace a key's placeholder with the result of its quorum read, or remove it if
-        absent.
+        """Store the result of a key's quorum read in `rows`, or remove the key if it does not
+        exist.
         """
         assert self.rows is not None
         left = result.detail if result.confidence == Confidence.SIBLINGS else None
@@ -190,7 +212,9 @@ class ScanPage:
         self.request = request
         span = request.span
         self.place = span.end if span.is_reverse else span.start
-        """The position up to which the page is complete."""
+        """The storage key position up to which the range has been scanned. It becomes the page's
+        cursor.
+        """
         time_us = request.deadline_us - now
         self._hard_end = Instant(request.deadline_us - time_us // _HURRY)
         self._soft_end = Instant(now + min(PAGE_US, time_us // 2))
@@ -205,19 +229,23 @@ class ScanPage:
         self._records_per_key = 1.0
         """How many records the next step expects to read for each key that it finds."""
         self.width = 1
-        """The number of parts that one step requests."""
+        """The number of partitions that the next step of the scan reads concurrently."""
         self.failure: Failure | None = None
 
     @property
     def is_small(self) -> bool:
-        """Whether the page costs no more than a few gets."""
+        """Whether this page reads only a few entries of one collection, and so costs as little as a
+        few gets.
+        """
         is_of_one = bool(self.request.span.end)  # A scan of a whole keyspace has no end key.
         return is_of_one and self.request.limit <= _SMALL
 
     @property
     def ends_at(self) -> Instant:
-        """When the page must be answered despite outstanding requests. It is earlier after
-        progress.
+        """The time at which the page is returned even if requests to owners are still outstanding.
+
+        It is earlier once the page has made some progress, because a partial page can then be
+        returned.
         """
         return self._soft_end if self.has_moved else self._hard_end
 
@@ -266,7 +294,11 @@ class ScanPage:
 
     @property
     def keys_each(self) -> int:
-        """The records that each part may examine: twice its share, because some parts hold more."""
+        """The maximum number of records to examine in each partition of the next step.
+
+        It is twice an even share of the step's records, because some partitions hold more than
+        others.
+        """
         records = self._step_records
         if self.request.span.end:
             return records  # A collection lies in one partition.
@@ -274,16 +306,18 @@ class ScanPage:
 
     @property
     def bytes_each(self) -> int:
-        """The bytes of records that each part may return."""
+        """The maximum bytes of records that each partition of the next step may return."""
         return min(SLICE_BYTES, 2 * SLICE_BYTES // self.width)
 
     def ask(self, part: PagePart, node: NodeNumber, *, gone: Set[NodeNumber]) -> SliceRequest:
-        """Create the request for a part to one owner. No response is expected from nodes in
-        `gone`.
+        """Create the request to one owner for one partition's range of this page.
+
+        `gone` holds the failed or suspected nodes, from which no response is expected.
         """
         what = self.request.what
         is_brief = bool(part.told) and node not in part.asks
-        # One full copy is enough, because the others' fingerprints show whether theirs are equal.
+        # Request the values from only one owner. The other owners' record hashes show whether they
+        # have the same values.
         is_told = any(ask.with_records for each, ask in part.asks.items() if each not in gone)
         is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not is_told)
         ask = part.asks[node] = SliceRequest(
@@ -299,24 +333,31 @@ class ScanPage:
         return ask
 
     def take_step(self) -> None:
-        """Add the finished parts to the page in order, up to the first incomplete one."""
-        # A partial read underestimates a partition's size, so the previous estimate decays slowly.
+        """Add the results of the finished step to the page, and size the next step.
+
+        Partitions are added in order, up to the first one that was not read completely.
+        """
+        # Let the previous estimate of a partition's size decay only slowly, because a partition
+        # that was read only in part looks smaller than it is.
         keys, size = (7 * each // 8 for each in self._held)
         held = [part.held for part in self.parts]
         self._held = SizeEstimate(
             max(keys, *(h.keys for h in held)), max(size, *(h.size for h in held))
         )
-        # An empty part counts as one record, so that steps also grow across empty partitions.
+        # Count an empty partition as one record, so that the steps keep growing while the scan
+        # crosses empty partitions.
         looked = sum(max(1, each.keys) for each in held)
         found = sum(len(part.rows or ()) for part in self.parts)
         self._records_per_key = max(1.0, looked / found) if found else _GROWTH * looked
-        is_whole = all(map(self._take, self.parts))  # This stops at the first incomplete part.
+        # `all` stops at the first partition that was not read completely.
+        is_whole = all(map(self._take, self.parts))
         self.parts = []
-        # A step with a single part accepts a record of any size.
+        # After an incomplete partition, read one partition at a time. Only such a step can return a
+        # record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
 
     def trim(self, part: PagePart) -> None:
-        """Drop the rows of a part that exceed the limit of the page."""
+        """Drop those of one partition's keys that would exceed the page's limit."""
         if self.request.what is not ScanDetail.COUNT:
             part.trim(self._room)
 
@@ -344,7 +385,11 @@ class ScanPage:
         return max(1, min(SLICES_AT_ONCE, keys, SLICE_BYTES // (held.size + 1)))
 
     def _take(self, part: PagePart) -> bool:
-        """Add a part's rows. Return whether the part was complete and the page can take more."""
+        """Add one partition's keys to the page.
+
+        Returns whether that partition's range was read completely and the page has space for more
+        keys.
+        """
         span, is_reverse = part.span, part.span.is_reverse
         self.failure = part.failure
         if part.rows is None:
@@ -365,7 +410,8 @@ class ScanPage:
         if self.request.what is ScanDetail.COUNT:
             return len(rows)
         room = max(0, self._room)
-        # Test the size before each row, so the last row may exceed the limit.
+        # The size is tested before each key is added, so the last key may take the page over
+        # `PAGE_BYTES`.
         before = accumulate([_size(row) for _, row in rows[:room]], initial=self._bytes)
         return sum([size < PAGE_BYTES for size in before][:-1])
 

@@ -34,16 +34,16 @@ from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, last
 
 _compiled = compiled("sliced")
 SLICE_ID = 0b0100 << 60
-"""The top four bits of the ids of the store scans that serve slices."""
+"""The prefix (top four bits) that marks a local scan id as serving a client's scan."""
 
 
 def is_slice(number: int) -> bool:
-    """Return whether a scan id belongs to a slice."""
+    """Return whether the id of a local store scan belongs to a client's scan."""
     return number >> 60 == SLICE_ID >> 60
 
 
 class SliceReader:
-    """Serves the slice requests of all coordinators, including this node's."""
+    """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
     __slots__ = ("_asked", "_last", "_replica")
 
@@ -56,7 +56,7 @@ class SliceReader:
         """
 
     def on_ask(self, peer: NodeNumber, ask: SliceRequest, out: Outbox) -> None:
-        """Start reading a slice for a coordinator."""
+        """Start reading a key range from the local store for a scan's coordinator."""
         bits = self._replica.topology.partition_bits
         if not 0 <= ask.partition < 1 << bits or len(self._asked) >= SLICES_MAX:
             out.send(peer, refuse_slice(ask, Status.REFUSED_LOAD))
@@ -69,7 +69,9 @@ class SliceReader:
         self._scan(peer, ask._replace(span=span, limit=limit), nothing, out)
 
     def on_scanned(self, event: Scanned, out: Outbox) -> None:
-        """Handle a scan's result: read on, or send the slice once its records are durable."""
+        """Handle records read from the store: either continue reading, or send the response to the
+        coordinator once those records are durable.
+        """
         peer, ask, before = self._asked.pop(event.id)
         if event.pairs is None:
             out.send(peer, refuse_slice(ask, Status.ABSTAINED))
@@ -81,7 +83,8 @@ class SliceReader:
         told = _joined(before, tell)
         left = _rest(ask, tell)
         if left is None or tell.place != _behind(event.pairs[-1][0], ask.span):
-            # Usually no key was written just now, and the response need not wait for the log.
+            # Delay the response until the write-ahead log is synced only if one of its keys has an
+            # unsynced write, which is rare.
             is_dirty = any(map(self._replica.is_dirty, told.keys))
             out.send(peer, _brief(told) if ask.is_brief else told, durable=is_dirty)
         else:
@@ -130,8 +133,9 @@ def _joined(first: SliceResponse, then: SliceResponse) -> SliceResponse:
 def tell_of(
     ask: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
 ) -> SliceResponse:
-    """Return the response for scanned pairs. `is_whole` means that they reach the end of the
-    part.
+    """Build the response to a scan request from the (key, record) pairs that the store returned.
+
+    `is_whole` means that the pairs reach the end of the requested range.
     """
     place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
     meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
@@ -172,14 +176,20 @@ def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone:
 
 
 def _fitting(rows: Sequence[tuple[bytes, bytes]], room: int) -> int:
-    """Return how many records fit into `room` bytes: at least one if that is a whole slice's."""
+    """Return how many of these records fit into `room` bytes.
+
+    If `room` is the full `SLICE_BYTES`, the result is at least 1, so that a larger record can be
+    sent.
+    """
     sizes = accumulate(len(data) for _, data in rows)
     count = sum(size <= room for size in sizes)
     return count or int(room >= SLICE_BYTES)
 
 
 def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
-    """Return a record's fingerprint and the time until which it has a value."""
+    """Return a record's hash (fingerprint) and the expiry of its value, as `lasts_until` gives
+    it.
+    """
     try:
         if is_alone:
             verify(key, data)

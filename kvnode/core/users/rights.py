@@ -22,8 +22,8 @@ class Role(StrEnum):
     READ = "read"
     WRITE = "write"
     ADMIN = "admin"
-    """Change the cluster or a keyspace. It includes read and write access, which an administrator
-    could grant to themselves anyway.
+    """The right to change the cluster or a keyspace. It includes read and write access, which an
+    administrator could grant to themselves anyway.
     """
 
 
@@ -32,7 +32,9 @@ class Right(NamedTuple):
 
     role: Role
     keyspace: str = ""
-    """An empty name means all keyspaces, including future ones."""
+    """The keyspace that the right applies to. An empty name means all keyspaces, including future
+    ones.
+    """
     prefix: bytes = b""
     """The prefix of the keys and collection names that the right applies to."""
 
@@ -63,7 +65,10 @@ class User:
         return any(right.covers(role, keyspace, prefix) for right in self.rights)
 
     def may_somewhere(self, role: Role, keyspace: str = "") -> bool:
-        """Return whether the user has the role for any key of a keyspace, or of any keyspace."""
+        """Return whether the user has the role for at least some keys of a keyspace.
+
+        With an empty `keyspace`, keys in any keyspace count.
+        """
         return any(
             right.covers(role, keyspace or right.keyspace, right.prefix) for right in self.rights
         )

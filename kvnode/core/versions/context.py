@@ -44,7 +44,10 @@ def seal_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes
 
 
 def seal_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
-    """Like `seal_context`, for a version vector without single dots in its record encoding."""
+    """Sign a context that consists only of a version vector, given in its encoded form.
+
+    The result equals that of `seal_context`.
+    """
     sealed: bytes | None = _sealed(cluster_key, key, vector)
     return seal_vector_py(cluster_key, key, vector) if sealed is None else sealed
 
@@ -84,7 +87,8 @@ def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context
 
 
 def open_watermark(data: bytes) -> Mapping[int, int]:
-    """Decode a watermark into a mapping from actor to counter.
+    """Decode a session's watermark: for each actor, the counter up to which a replica must have
+    seen its writes.
 
     Raises:
         ForgedContext: The data contains a partial pair, or too many pairs.
@@ -98,7 +102,8 @@ def open_watermark(data: bytes) -> Mapping[int, int]:
 
 
 def widen_watermark(data: bytes, seen: Context) -> bytes:
-    """Return the watermark extended to cover `seen`.
+    """Return a session's watermark (a version vector that replicas must have reached), extended to
+    cover the context `seen`.
 
     If the result is too large, the oldest actors are dropped, as they are in contexts. A single dot
     is widened to all earlier dots of its actor, so the watermark may demand more than the session

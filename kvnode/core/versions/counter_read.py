@@ -27,7 +27,9 @@ def is_counter(record: Record) -> bool:
 
 
 def count_of(record: Record) -> CounterState:
-    """Return any record's versions merged into one counter state."""
+    """Merge a record's versions into one counter state. An ordinary value counts as a base
+    value.
+    """
     return reduce(merge, map(_state, record.versions), CounterState())
 
 

@@ -54,17 +54,21 @@ class WriterTotal(NamedTuple):
     """The sum of one writer's increments so far."""
 
     number: int
-    """The sequence number of the writer's latest increment, from 1. Numbers can be skipped."""
+    """The sequence number of the writer's latest increment. Numbers start at 1 and may have
+    gaps.
+    """
     total: int
 
 
 class WriterTotals(NamedTuple):
-    """The totals of all writers."""
+    """The running totals of all writers (incrementing clients and nodes) of one counter."""
 
     of: Mapping[int, WriterTotal]
     """The totals by writer id."""
     horizon: int = 0
-    """The totals of writers with lower ids have been added to `folded`."""
+    """The lowest writer id that is still tracked separately. Writers with lower ids have expired,
+    and their totals are summed in `folded`.
+    """
     folded: int = 0
 
     def sum(self) -> int:
@@ -72,7 +76,9 @@ class WriterTotals(NamedTuple):
         return self.folded + sum(each.total for each in self.of.values())
 
     def fold(self, horizon: int) -> WriterTotals:
-        """Return these totals with all writers below `horizon` folded into one sum."""
+        """Return these totals with the writers whose ids are below `horizon` merged into one
+        sum.
+        """
         gone = sum(each.total for writer, each in self.of.items() if writer < horizon)
         of = {writer: each for writer, each in self.of.items() if writer >= horizon}
         return WriterTotals(of, max(horizon, self.horizon), self.folded + gone)
@@ -87,22 +93,25 @@ class CounterBase(NamedTuple):
     stamp: int
     write_id: bytes
     value: bytes | None
-    """None means that the counter was deleted."""
+    """The value that the put wrote, or None if the counter was deleted."""
     expires_ms: int = 0
     cut: WriterTotals | None = None
-    """The totals that the put had seen, or None if it did not know of a counter."""
+    """The writers' totals that the put had seen and therefore resets. They are subtracted from the
+    counter. None if the put did not know that the key was a counter.
+    """
     is_sure: bool = False
-    """Whether the cut was read from r replicas, and so includes every increment acknowledged before
-    the put began.
+    """Whether the totals in `cut` were read from r replicas, and so include every increment that
+    was acknowledged before the put began.
     """
     touched: int = 0
-    """The timestamp of the touch that set the expiry, or 0."""
+    """The timestamp of the touch (TTL update) that set the expiry, or 0 if there was none."""
 
     def rank(self) -> int:
-        """Rank this attempt's cut against other attempts of the same put.
+        """Rank this attempt of a retried put by how reliable its `cut` (the totals that it resets)
+        is.
 
-        A cut read from r replicas ranks highest. No cut at all ranks next, because then no counter
-        was known to exist.
+        A cut that was read from r replicas ranks highest. No cut at all ranks next, because then no
+        counter was known to exist.
         """
         return 2 if self.is_sure else self.cut is None
 
@@ -117,8 +126,10 @@ class CounterState(NamedTuple):
     totals: WriterTotals = NO_TOTALS
 
     def shown(self, now_ms: int) -> bytes | None:
-        """Return the value that a read sees: the number in decimal, the base value if that is not a
-        number, or None if the key is absent.
+        """Return the value that a read of the counter sees.
+
+        That is the number in decimal digits, the base value if that is not a number, or None if the
+        counter is deleted or expired.
         """
         base = self.base
         if base is None:
@@ -142,7 +153,7 @@ class CounterState(NamedTuple):
         return self.base is not None and 0 < self.base.expires_ms <= now_ms
 
     def add(self, writer: int, total: WriterTotal) -> CounterState:
-        """Return the state with a writer's new total, or unchanged if it already includes it.
+        """Return the state with a writer's new running total. An outdated total changes nothing.
 
         Raises:
             NotCountable: The value is not an integer, the writer has expired, or the key has too
@@ -164,18 +175,20 @@ class CounterState(NamedTuple):
         return CounterState(base, totals._replace(of={**totals.of, writer: total}))
 
     def put(self, base: CounterBase) -> CounterState:
-        """Return the state after a put or delete that has seen all totals of this state."""
+        """Return the state after a put or delete that resets all increments in this state."""
         return merge(self, CounterState(base._replace(cut=self.totals), self.totals))
 
     def touch(self, stamp: int, expires_ms: int) -> CounterState:
-        """Return the state with a new expiry, unless it has a later put or touch."""
+        """Return the state after a touch (a TTL update), which is ignored if a put or touch with a
+        later timestamp has been applied.
+        """
         base = self.base or _NO_BASE
         if max(base.stamp, base.touched) >= stamp:
             return self
         return CounterState(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
 
     def fold(self, horizon: int) -> CounterState:
-        """Return the state with all writers below `horizon` folded into one sum.
+        """Return the state with the writers whose ids are below `horizon` merged into one sum.
 
         Those writers must have expired, and this state must include their final totals.
         """
@@ -194,13 +207,15 @@ class RemoteCounterState(NamedTuple):
 
 
 def merge(left: CounterState, right: CounterState) -> CounterState:
-    """Return the join of two states."""
+    """Merge two counter states (the CRDT join)."""
     return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
 
 
 def outdone(states: Mapping[Name, bytes]) -> list[Name]:
-    """Return the names of the encoded states that another state includes. Among equal states, only
-    the one with the greatest name is omitted from the result.
+    """Return the names of the encoded counter states that are redundant, because another state
+    includes all their information.
+
+    If several states are equal, all but the one with the greatest name are redundant.
     """
     if len(states) < 2:
         return []
@@ -219,7 +234,7 @@ def _is_within(name: Any, count: CounterState, other: Any, beside: CounterState)
 
 
 def born_at(minute: int) -> int:
-    """Return the lowest writer id for the given minute since 1970."""
+    """Return the lowest counter writer id that can be created in the given minute since 1970."""
     return minute << _BIRTH_SHIFT
 
 
@@ -259,7 +274,8 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
         return left or right
     if left[:2] != right[:2]:
         return max(left, right, key=lambda base: base[:2])
-    # The latest touch wins. Without a touch, each attempt may have restarted the TTL.
+    # Both bases are attempts of the same put. Use the expiry of the latest touch (TTL update).
+    # Without a touch, use the later expiry, because each attempt may have restarted the TTL.
     touched, expires_ms = max((base.touched, base.expires_ms) for base in (left, right))
     kept, cut = max(left, right, key=CounterBase.rank), left.cut
     if left.rank() != right.rank():

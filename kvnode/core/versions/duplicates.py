@@ -36,11 +36,13 @@ from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_w
 from kvnode.core.versions.touch_note import is_touched, without_note
 
 CLIENTS_MAX = 4
-"""The number of clients whose last replaced plain put a version records."""
+"""A version remembers which writes it replaced. This is the maximum number of clients for which it
+remembers the last replaced put without a context (plain put).
+"""
 EXPLICIT_MAX = 4
-"""The number of replaced explicit puts that a version records."""
+"""The maximum number of replaced puts with an explicit context that a version remembers."""
 CLIENT_BYTES = 8
-"""The length of the write id prefix that identifies the client."""
+"""The number of bytes at the start of a write id that identify the client."""
 _ID = 16
 _TAG = 2
 _HEAD_BYTES = 2
@@ -49,7 +51,9 @@ _AND_ITSELF = b"\0"
 
 
 class WriteIdentity(NamedTuple):
-    """The fields that determine a write's place in its client's order."""
+    """A write's id and whether it had an explicit context, which together determine whether a later
+    write of the same client supersedes it.
+    """
 
     write_id: bytes
     is_explicit: bool
@@ -59,7 +63,7 @@ class ReplacedWrites(NamedTuple):
     """The writes that a version has replaced, newest first."""
 
     plain: tuple[bytes, ...] = ()
-    """The last plain put of each client."""
+    """For each client, the write id of its last replaced put without a context (plain put)."""
     explicit: tuple[bytes, ...] = ()
 
 
@@ -69,12 +73,12 @@ _NOTHING = ReplacedWrites()
 def remember(
     new: WriteIdentity, replaced: Iterable[WriteIdentity], older: Iterable[bytes]
 ) -> bytes:
-    """Return the extension for a version that replaces other versions.
+    """Encode the ids of the writes that a new version replaces, for its `extension` field.
 
     Args:
         new: The new version's write.
         replaced: The writes that it replaces, newest first.
-        older: The extensions of the replaced versions, whose entries are inherited.
+        older: The `extension` fields of the replaced versions, whose entries are inherited.
     """
     plain: dict[bytes, bytes] = {}
     explicit: dict[bytes, None] = {}
@@ -85,7 +89,8 @@ def remember(
             _note(plain, explicit, write_id, is_explicit=False)
         explicit.update(dict.fromkeys(memory.explicit))
     if not new.is_explicit:
-        plain.pop(new.write_id[:CLIENT_BYTES], None)  # the version's own id implies these puts
+        # The new write's own id already implies that its client's earlier plain puts are replaced.
+        plain.pop(new.write_id[:CLIENT_BYTES], None)
     return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
 
 
@@ -111,7 +116,10 @@ def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> b
 
 
 def read_memory(extension: bytes) -> ReplacedWrites:
-    """Decode the replaced writes in an extension. An unknown extension has none."""
+    """Decode the ids of replaced writes from a version's `extension` field.
+
+    If the field has an unknown format, the result is empty.
+    """
     extension = without_note(extension)
     if extension[:1] != bytes((_TAG,)) or len(extension) % _ID != _HEAD_BYTES:
         return _NOTHING
@@ -120,8 +128,10 @@ def read_memory(extension: bytes) -> ReplacedWrites:
 
 
 def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
-    """Return whether the stored version `held`, with this extension, has replaced `write` or a
-    later write of the same client.
+    """Return whether the stored write `held` has replaced `write`, or a later write of the same
+    client.
+
+    `extension` is the stored version's field that lists the writes that it replaced.
     """
     if not (write.is_explicit or held.is_explicit) and _is_earlier(write, held.write_id):
         return True
@@ -142,7 +152,9 @@ def has_replaced(record: Record, write: WriteIdentity) -> bool:
 
 
 def latest_of(record: Record, write: WriteIdentity) -> int:
-    """Return the sequence number of the latest known plain put by this write's client, or 0."""
+    """Return the sequence number of the latest put without a context that the record knows of from
+    this write's client, or 0 if there is none.
+    """
     client = write.write_id[:CLIENT_BYTES]
     known = [held.write_id for held in record.versions if not held.is_explicit]
     for held in record.versions:
@@ -157,7 +169,11 @@ def named(version: Version) -> WriteIdentity:
 
 
 def drop_duplicates(merged: Record, *sources: Record) -> Record:
-    """Remove the versions that are superseded by write id from the merge of `sources`."""
+    """Remove the versions from a merged record that their write ids show to be superseded.
+
+    These are retries of replaced writes, and a client's earlier puts without a context. `sources`
+    are the records that were merged.
+    """
     alive = {version.dot for version in merged.versions}
     touched = {one.write_id for one in merged.versions if is_touched(one.extension)}
     bounds: dict[bytes, bytes] = {}
@@ -178,7 +194,7 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
         )
     )
     if not gone or len(gone) == len(alive):
-        return merged  # at least one write must survive
+        return merged  # Nothing is superseded, or everything is. At least one write must survive.
     return Record(
         join(merged.context, Context({}, gone)),
         tuple(version for version in merged.versions if version.dot not in gone),
@@ -187,7 +203,9 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
 
 
 def _has_replaced(source: Record, version: Version) -> bool:
-    """Return whether `source` has seen the version but holds no version of its write."""
+    """Return whether the record `source` has seen this version but no longer holds any version with
+    its write id.
+    """
     is_seen = covers(source.context, version.dot)
     return is_seen and find_write(source, version.write_id) is None
 
@@ -195,10 +213,10 @@ def _has_replaced(source: Record, version: Version) -> bool:
 def _bury_behind(
     version: Version, is_alive: bool, bounds: dict[bytes, bytes], explicit: set[bytes]
 ) -> None:
-    """Record which writes one version proves to be superseded.
+    """Add to `bounds` and `explicit` the writes that this version shows to be superseded.
 
-    `bounds` holds, for each client, the id below which its plain puts are superseded. `explicit`
-    collects the superseded explicit puts.
+    `bounds` holds, for each client, the write id below which its puts without a context are
+    superseded. `explicit` collects the ids of superseded puts that had an explicit context.
     """
     memory = read_memory(version.extension) if version.extension else _NOTHING
     ends: Sequence[bytes] = [last + _AND_ITSELF for last in memory.plain]

@@ -57,7 +57,7 @@ class Context(NamedTuple):
     vector: Mapping[int, int]
     """Maps each actor to its highest counter seen. All lower counters have been seen too."""
     dots: frozenset[Dot] = frozenset()
-    """Single dots above the vector."""
+    """Individual writes (dots) that have been seen but that `vector` does not cover."""
 
 
 class Version(NamedTuple):
@@ -74,17 +74,21 @@ class Version(NamedTuple):
     """The expiry in milliseconds since 1970, in cluster time, or 0 for none."""
     is_tombstone: bool
     is_explicit: bool
-    """Whether the caller supplied a context. The write then supersedes exactly what that context
-    covers.
+    """Whether the client supplied a causal context with the write. Such a write supersedes exactly
+    the versions that its context covers, and none by timestamp.
     """
     type_tag: int
     """0 for an ordinary value, and 1 for a counter state."""
     compression: int
     """Always 0, which means no compression."""
     extension: bytes
-    """Additional fields. Unknown ones are preserved."""
+    """Optional encoded metadata: the note of a touch (a TTL update), and the ids of the writes that
+    this version replaced. Unknown contents are preserved.
+    """
     checksum: int
-    """Covers the key and all other fields. See kvnode.core.versions.record.seal."""
+    """A checksum over the key and all other fields of the version. See
+    kvnode.core.versions.record.seal.
+    """
     value: bytes
 
     def is_absence(self, now_ms: int) -> bool:
@@ -93,12 +97,13 @@ class Version(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """Records that a replica accepted this dot directly from its coordinator, before the
-    deadline.
+    """A replica's vote for a version, which reads use to choose among siblings.
+
+    A replica votes for a write that it accepted directly from the coordinator before the deadline.
     """
 
     owner: int
-    """The member's number in the topology."""
+    """The node number of the replica that cast the vote."""
     dot: Dot
 
 
@@ -115,7 +120,7 @@ EMPTY = Record(NOTHING_SEEN, (), ())
 
 
 def covers(context: Context, dot: Dot) -> bool:
-    """Return whether `context` has seen `dot`."""
+    """Return whether a causal context includes the write with this id (dot)."""
     return context.vector.get(dot.actor, 0) >= dot.counter or dot in context.dots
 
 
@@ -147,9 +152,10 @@ def join(left: Context, right: Context) -> Context:
 
 
 def youngest(context: Context, live: Collection[Dot]) -> Context:
-    """Prune the oldest actors until the context fits, but keep covering the dots in `live`.
+    """Drop the oldest actors from a causal context until it is within `CONTEXT_ENTRIES_MAX`.
 
-    Actor ids increase with time; see kvnode.core.replica.dots.
+    The result still covers the dots in `live`. Actor ids increase with time
+    (kvnode.core.replica.dots), so the lowest are the oldest.
     """
     excess = len(context.vector) + len(context.dots) - CONTEXT_ENTRIES_MAX
     if excess <= 0:
@@ -209,8 +215,9 @@ def sync(left: Record, right: Record) -> Record:
 
 
 def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
-    """Return the dots that have different payloads in the two records. Any result indicates
-    corruption.
+    """Return the version ids (dots) for which the two records hold different payloads.
+
+    A non-empty result indicates corruption.
     """
     theirs = {version.dot: version.checksum for version in right.versions}
     return tuple(
@@ -230,7 +237,8 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
         holds_all: Whether every earlier write of this key by this actor is stored here or
             superseded. That is true on a replica, but a fallback node may have handed some off.
     """
-    # The coordinator can claim its whole range of dots only if it has seen them all.
+    # A version vector entry implies all of this actor's earlier writes, so use one only if the
+    # coordinator has seen them all. Otherwise list just this write's dot.
     dot = version.dot
     own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
     context = join(join(record.context, seen), own)
@@ -258,8 +266,9 @@ def replaced_at_put(
 def accept(mine: Record, theirs: Record, written: Dot) -> Record:
     """Return a replica's state after it receives a write directly from the coordinator.
 
-    The states are joined, and a plain put also supersedes all older versions on this replica. Their
-    dots stay covered, so the state returned with the acknowledgement spreads the result.
+    The two states are merged. A put without an explicit context also supersedes all versions with
+    older timestamps on this replica. The merged context still covers them, so the state that is
+    returned with the acknowledgement removes them on the coordinator too.
     """
     merged = sync(mine, theirs)
     version = standing(merged, find(theirs, written))
@@ -271,11 +280,11 @@ def accept(mine: Record, theirs: Record, written: Dot) -> Record:
 
 
 def take_over(mine: Record, theirs: Record) -> Record:
-    """Merge a hint from a fallback node into the state of a replica or a read.
+    """Merge a hint from a fallback node into a replica's record, or into the result of a read.
 
-    The states are joined, and a plain put in the hint supersedes older versions, as it would have
-    if it had arrived directly. Otherwise a write that reached only fallback nodes would lose to a
-    value that was acknowledged long before it began.
+    A put without an explicit context in the hint supersedes versions with older timestamps, as it
+    would have if it had arrived directly. Otherwise a write that reached only fallback nodes would
+    lose to a value that was acknowledged long before it began.
     """
     merged = sync(mine, theirs)
     if len(merged.versions) < 2:
@@ -292,8 +301,9 @@ def take_over(mine: Record, theirs: Record) -> Record:
 
 
 def prune(record: Record, losers: Container[Dot]) -> Record:
-    """Remove the losers of a settled conflict. Their dots stay covered, so no hint, repair or
-    delayed message restores them.
+    """Remove the losing siblings of a conflict from a record.
+
+    The record's context still covers them, so no hint, repair or delayed message can restore them.
     """
     kept = {version.dot: version for version in record.versions if version.dot not in losers}
     _keep_undominated_counters(kept, record.versions)
@@ -302,10 +312,11 @@ def prune(record: Record, losers: Container[Dot]) -> Record:
 
 
 def with_forgotten(merged: Record, theirs: Record) -> Record:
-    """Return the merged record to send back to the sender of `theirs`.
+    """Return the merged record to send back to the node that sent `theirs`.
 
-    Its context is extended to cover the sender's superseded versions. If their actor was pruned
-    from the context, only the node clock would otherwise know of them.
+    Its context is extended to cover the versions in `theirs` that are superseded, so that the
+    sender drops them too. This matters if their actor was pruned from the context, because only
+    this node's clock then knows that they are superseded.
     """
     alive = _dots(merged)
     known = [version.dot for version in theirs.versions if version.dot not in alive]
@@ -339,7 +350,9 @@ def find_write(record: Record, write_id: bytes) -> Version | None:
 
 
 def standing(record: Record, version: Version | None) -> Version | None:
-    """Return the version if it survives in the record, or the touched version that replaced it."""
+    """Return the version if the record still holds it, or its copy with a new expiry if a touch (a
+    TTL update) has replaced it. Otherwise return None.
+    """
     if version is None:
         return None
     same = (one for one in record.versions if one.write_id == version.write_id)
@@ -347,10 +360,11 @@ def standing(record: Record, version: Version | None) -> Version | None:
 
 
 def newest_rival(record: Record, written: Version) -> Timestamp:
-    """Return the highest timestamp of another write that is not older than `written`, or 0.
+    """Return the highest timestamp among the record's other writes that are at least as new as
+    `written`, or 0 if there are none.
 
-    A nonzero result means that a write acknowledged earlier may outlive this one. A counter version
-    that the put had not seen counts as such a write, whatever its timestamp.
+    A nonzero result means that a write which was acknowledged earlier may win over this one. A
+    counter version that the put had not seen counts as such a write, whatever its timestamp.
     """
     return max(
         (
@@ -378,23 +392,29 @@ def check(record: Record) -> None:
 
 
 def _postdates(version: Version, old: Version) -> bool:
-    """Return whether `version` supersedes `old` by timestamp, which only a plain put does."""
+    """Return whether `version` supersedes `old` by having a newer timestamp.
+
+    Only a write without an explicit context does so.
+    """
     return not version.is_explicit and old.timestamp < version.timestamp
 
 
 def has_seen(context: Context, version: Version) -> bool:
-    """Return whether `context` covers the version or, for a touch, the version that it renewed."""
+    """Return whether `context` covers a version.
+
+    A version that a touch (a TTL update) created also counts as covered if its original is.
+    """
     return covers(context, version.dot) or (
         is_touched(version.extension) and covers(context, Dot(*note_of(version.extension)[:2]))
     )
 
 
 def _lives(version: Version, other: Record) -> bool:
-    # A dot that the other side covers but no longer holds was superseded there.
+    # If the other record has seen this version but no longer holds it, it was superseded there.
     if covers(other.context, version.dot):
         return find(other, version.dot) is not None
-    # The same applies to the version that a touch renewed, unless the other side still holds that
-    # write.
+    # A version that a touch (a TTL update) created is superseded too if the other record has seen
+    # its original and no longer holds any version of that write.
     return not has_seen(other.context, version) or find_write(other, version.write_id) is not None
 
 
@@ -404,7 +424,7 @@ def _keep_undominated_counters(kept: dict[Dot, Version], held: tuple[Version, ..
     """
     counted = {one.dot: kept.get(one.dot, one) for one in held if one.type_tag == COUNTER}
     if not counted:
-        return  # the common case
+        return  # The common case: the key is not a counter.
     counted |= {one.dot: one for one in kept.values() if one.type_tag == COUNTER}
     kept.update(counted)
     for dot in outdone({dot: one.value for dot, one in counted.items()}):

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import NewType
 
 Timestamp = NewType("Timestamp", int)
-"""ms since 1970 << 16 | logical count."""
+"""A hybrid logical timestamp: (milliseconds since 1970 << 16) | logical counter."""
 
 LOGICAL_BITS = 16
 
@@ -74,7 +74,9 @@ class HybridClock:
         return now_ms - self._max_skew_ms
 
     def latest_ms(self, now_ms: int) -> int:
-        """Return the earliest physical time that is too far ahead for a timestamp."""
+        """Return the first time, in ms since 1970, that is more than the allowed clock skew after
+        `now_ms`.
+        """
         return now_ms + self._max_skew_ms + 1
 
     def is_too_far(self, stamp: Timestamp, now_ms: int) -> bool:

@@ -6,7 +6,7 @@ import struct
 from typing import Any
 
 FORMAT = 1
-SEED = 0x6B766E6F  # "kvno"
+SEED = 0x6B766E6F  # The checksum seed: "kvno" in ASCII.
 MASK = (1 << 64) - 1
 """A checksum is the first 64 bits of MurmurHash3's 128."""
 TOMBSTONE, EXPLICIT, COMPRESSION_SHIFT = 1, 2, 4
@@ -14,16 +14,20 @@ TOMBSTONE, EXPLICIT, COMPRESSION_SHIFT = 1, 2, 4
 HEAD = struct.Struct("<BBHH")
 META = struct.Struct("<QQQ16sQIBBHQ")
 SEALED = struct.Struct("<QQQ16sQIBBH")
-"""The part of META that the version's checksum covers."""
+"""The layout of a version's metadata (META) without its last field, the checksum. These are the
+fields that the checksum covers.
+"""
 LAST = struct.Struct("<QQQ16sQIBBHQQH")
-"""The last META, followed by VOTE_HEAD."""
+"""The layout of a record's last version metadata (META) together with the vote header (VOTE_HEAD)
+that follows it, to unpack both at once.
+"""
 VOTE_HEAD = struct.Struct("<QH")
 VOTE = struct.Struct("<IB")
 _PAIRS = tuple(struct.Struct(f"<{2 * count}Q") for count in range(9))
 
 
 def pairs_of(entries: int) -> struct.Struct:
-    """Return the struct for a context with this many entries and single dots in total."""
+    """Return the struct for an encoded causal context with this many (actor, counter) pairs."""
     return _PAIRS[entries] if entries < len(_PAIRS) else struct.Struct(f"<{2 * entries}Q")
 
 
@@ -35,5 +39,5 @@ def core_end(data: bytes) -> int:
 
 
 def owner_of(vote: Any) -> int:
-    """Return the member number in an encoded vote."""
+    """Return the node number of the voting replica from an encoded vote."""
     return int.from_bytes(vote[:4], "little")

@@ -12,7 +12,9 @@ from kvnode.core.versions.dvvset import Dot, Record, Version
 
 
 def prevailing(records: Sequence[Record]) -> dict[Dot, Version]:
-    """Return, for each dot with several payloads, the one that most records hold."""
+    """Find the version ids (dots) for which these records hold different payloads, and map each to
+    the payload that most of the records hold.
+    """
     counts: dict[Dot, dict[Version, int]] = {}
     for record in records:
         for version in record.versions:

@@ -54,23 +54,25 @@ Encoded = NewType("Encoded", bytes)
 """An encoded record."""
 
 DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
-"""Special results of `lasts_until`."""
+"""Special results of `lasts_until`: for a tombstone, for siblings or a counter, and for a value
+without a TTL.
+"""
 _digest = mmh3.mmh3_x64_128_uintdigest  # the fastest of mmh3's calls that give the same bits
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _LONE = bytes((FORMAT, 1))
 _NO_DOTS = b"\x00\x00"
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
 _LENGTHS = struct.Struct("<IxxHQ")
-_LENGTHS_AT = 48  # the offset of the value's length within META
-# offsets from the end of a META
+_LENGTHS_AT = 48  # The byte offset of the value's length within a version's metadata (META).
+# The byte offsets of these fields, counted back from the end of a version's metadata (META).
 _STAMP_MS_BACK, _EXPIRES_BACK, _FLAGS_BACK, _TYPE_BACK = 46, 24, 12, 11
 _NEVER = bytes(8)
-_DIGEST_SEED = 0x64696765  # "dige"
+_DIGEST_SEED = 0x64696765  # The hash seed: "dige" in ASCII.
 
 
 try:
     from kvnode.core.versions import _fast_record
-except ImportError:  # the extension was not built
+except ImportError:  # The C extension was not built.
     _fast_record = None  # type: ignore[assignment]
 HAS_EXTENSION = _fast_record is not None
 """Whether the C extension is loaded."""
@@ -150,7 +152,7 @@ def verify(key: StorageKey, data: bytes) -> None:
         DamagedRecord: A checksum, a length or the format is wrong.
     """
     if _is_sound(key, data, CONTEXT_ENTRIES_MAX):
-        return  # the common case
+        return  # The common case: the C extension has verified the record.
     try:
         _, start, count, _, votes_end = _check_head(key, data)
         _check_payload(key, data, start, count, votes_end)
@@ -171,7 +173,7 @@ class VisibleValue(NamedTuple):
     expires_ms: int
     is_tombstone: bool
     vector: bytes
-    """The encoded context, which has no single dots."""
+    """The record's causal context as an encoded version vector."""
     digest: int
     """The record's digest; see `digest_of`."""
 
@@ -179,7 +181,8 @@ class VisibleValue(NamedTuple):
 def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
 
-    Return None if the record is corrupt, is a counter, or has siblings or single dots.
+    Returns None if the record is corrupt, is a counter, has siblings, or has a context that is not
+    a pure version vector.
     """
     found = _told(key, data, CONTEXT_ENTRIES_MAX)
     return visible_value_py(key, data) if found is None else _new(VisibleValue, found)
@@ -225,7 +228,9 @@ def context_in(data: bytes) -> Context:
 
 
 def vector_of(data: bytes) -> bytes:
-    """Return the encoded version vector of a verified record that has no single dots."""
+    """Return the encoded version vector of a verified record whose context lists no separate
+    dots.
+    """
     return data[HEAD.size : HEAD.size + 16 * (data[2] | data[3] << 8)]
 
 
@@ -269,7 +274,9 @@ def lasts_until(data: bytes) -> int:
 
 
 def encode_pairs(context: Context) -> bytes:
-    """Return a context's entries by actor, then its single dots, 16 bytes each."""
+    """Encode a causal context as 16-byte (actor, counter) pairs: first the version vector, sorted
+    by actor, and then the dots that it lists separately.
+    """
     assert len(context.vector) + len(context.dots) <= CONTEXT_ENTRIES_MAX
     flat = [number for entry in sorted(context.vector.items()) for number in entry]
     if context.dots:
@@ -300,7 +307,9 @@ def _decode(key: StorageKey, data: bytes, *, is_verified: bool) -> Record:
 
 
 _Head = tuple[tuple[int, int, int, int], int, int, int, int]
-"""(header, start of versions, count of versions, count of votes, end of votes)"""
+"""A parsed record head: (header fields, offset of the versions, number of versions, number of
+votes, offset of the end of the votes).
+"""
 
 
 def _read_head(data: bytes) -> _Head:

@@ -33,7 +33,9 @@ from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import timestamp, wall_ms
 
 AT_A_TIME_MS = 10_000
-"""If two timestamps differ by more than this, one write finished before the other began."""
+"""The longest time in ms that a write is assumed to take. If two timestamps differ by more, the
+older write finished before the newer one began, and its votes are ignored.
+"""
 _ABSENCE = None
 Value = bytes | None
 """The result of a read: bytes, or None for an absent key."""
@@ -52,7 +54,7 @@ class Confidence(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The outcome for one key."""
+    """The result of choosing among a key's siblings: the winner, and how it was chosen."""
 
     winner: Version | None
     """The newest version of the winning value; None if there is no version at all."""
@@ -62,11 +64,11 @@ class Decision:
 
 
 class SettlementDecision(NamedTuple):
-    """How a conflict is settled."""
+    """The decision that settles a conflict: the winning version and the siblings to remove."""
 
     winner: Version
     losers: tuple[Dot, ...]
-    """The sorted dots of the versions whose value differs from the winner's."""
+    """The sorted ids (dots) of the versions whose value differs from the winner's."""
     rule: str
 
 
@@ -118,11 +120,11 @@ def decide(
 
 
 def _leader(record: Record, now_ms: int) -> Version:
-    """Return the sibling that represents a conflict which the client must merge.
+    """Return the sibling to report as the main value in a keyspace whose clients merge siblings.
 
-    This is the newest value, because an explicit delete is just another sibling to merge. A plain
-    delete is not skipped, because it was meant to replace every older version, even one that it
-    never saw.
+    This is the newest sibling, skipping deletes that had an explicit context, because those are
+    just siblings to merge. A delete without a context is not skipped, because it was meant to
+    replace every older version, even one that it never saw.
     """
     ranked = sorted(record.versions, key=_age, reverse=True)
     return next(one for one in ranked if not one.is_absence(now_ms) or not one.is_explicit)
@@ -131,15 +133,15 @@ def _leader(record: Record, now_ms: int) -> Version:
 def settle(
     record: Record, *, owners: Sequence[int], now_ms: int, resolve: Resolve
 ) -> SettlementDecision | None:
-    """Decide which versions to remove, given that all replicas hold this same record.
+    """Decide which losing siblings to remove, given that all replicas hold this same record.
 
     Versions expire, and two replicas may decide at different times, so each could remove a version
-    that the other keeps. The function therefore names losers only if every later decision would
-    remove a subset of them. Otherwise it returns None.
+    that the other keeps. Losers are therefore returned only if a decision at any later time would
+    remove a subset of them. Otherwise the result is None.
 
     Args:
         record: The record that every replica holds, including its votes.
-        owners: The member numbers of the key's n replicas.
+        owners: The node numbers of the key's n replicas.
         now_ms: The cluster time.
         resolve: The keyspace's conflict resolution rule.
     """

@@ -23,7 +23,9 @@ _DELETED = 1
 _VERSION = struct.Struct("<BQ16sQI")
 _ONE = bytes((1,))
 _STAMP, _FLAGS, _TYPE, _EXTRA = 16, 52, 53, 54
-"""Offsets within a META. A backup keeps the bytes from the timestamp up to the flags."""
+"""Byte offsets of fields within a version's metadata (META). A backup copies the bytes from the
+timestamp up to the flags unchanged.
+"""
 
 
 class DamagedSave(Exception):

@@ -1,12 +1,12 @@
-"""The note by which a touch marks a version as an earlier version with a new expiry.
+"""The note that marks a version as the result of a touch (a TTL update).
 
 A touch is not a new write. It creates another version of the stored write, with the same write id,
-timestamp and value, but a new dot and expiry. The note identifies the renewed version and the time
+timestamp and value, but a new dot and expiry. The note identifies the original version and the time
 of the touch. Anything that supersedes the original write therefore supersedes the touched version
-too, so a delayed touch cannot resurrect a value. In the extension, the note precedes the list of
-replaced writes (kvnode.core.versions.duplicates):
+too, so a delayed touch cannot resurrect a value. The note is stored in `Version.extension`, before
+the list of replaced writes (kvnode.core.versions.duplicates):
 
-    u8 3 | u64 actor, u64 counter of the version that was renewed first | u64 stamp of the touch
+    u8 3 | u64 actor, u64 counter of the original version | u64 timestamp of the touch
 
 Invariants:
 - Of the versions of one write, the one that was touched last survives and inherits all their votes.
@@ -27,13 +27,13 @@ _NOTE = struct.Struct("<BQQQ")
 
 
 class TouchNote(NamedTuple):
-    """Identifies the version that a touch renewed, and the time of the touch."""
+    """Identifies the version whose TTL a touch has updated, and the time of that update."""
 
     actor: int
-    """Together with `counter`, the write's original dot."""
+    """Together with `counter`, the id (dot) of the original version, before any TTL update."""
     counter: int
     stamp: int
-    """The timestamp of the latest touch."""
+    """The timestamp of the latest touch (TTL update)."""
 
 
 class Version(Protocol):
@@ -41,7 +41,7 @@ class Version(Protocol):
 
     @property
     def dot(self) -> Any:
-        """The version's dot."""
+        """The version's unique id, an (actor, counter) pair."""
 
     @property
     def timestamp(self) -> int:
@@ -53,47 +53,54 @@ class Version(Protocol):
 
     @property
     def extension(self) -> bytes:
-        """The version's extension, which starts with the touch note if there is one."""
+        """The version's optional metadata. It starts with a TouchNote if a TTL update created the
+        version.
+        """
 
 
 VersionT = TypeVar("VersionT", bound=Version)
 
 
 def is_touched(extension: bytes) -> bool:
-    """Return whether the extension starts with a touch note."""
+    """Return whether a version's `extension` field marks it as the result of a touch (a TTL
+    update).
+    """
     return extension[:1] == b"\x03"
 
 
 def note_of(extension: bytes) -> TouchNote:
-    """Decode the touch note at the start of an extension."""
+    """Decode the note of a touch (a TTL update) from the start of a version's `extension` field."""
     return TouchNote(*_NOTE.unpack_from(extension)[1:])
 
 
 def with_note(extension: bytes, note: TouchNote) -> bytes:
-    """Return the extension with its touch note set to `note`."""
+    """Return a version's `extension` field with its touch (TTL update) note set to `note`."""
     return _NOTE.pack(_TAG, *note) + without_note(extension)
 
 
 def without_note(extension: bytes) -> bytes:
-    """Return the extension without its touch note."""
+    """Return a version's `extension` field without the touch (TTL update) note, if it has one."""
     return extension[_NOTE.size :] if is_touched(extension) else extension
 
 
 def touched_at(version: Version) -> int:
-    """Return the timestamp of the write or touch that set a version's expiry."""
+    """Return the timestamp of the write or the touch (TTL update) that last set a version's
+    expiry.
+    """
     return note_of(version.extension).stamp if is_touched(version.extension) else version.timestamp
 
 
 def touched_after(versions: Iterable[Version], like: Version, stamp: int) -> int:
-    """Return the timestamp at which the expiry of `like`'s write was last set, or 0 if that is not
-    after `stamp`.
+    """Return when the expiry of the write `like` was last set, if that was after `stamp`; else 0.
+
+    All of `versions` that have the same write id as `like` are considered.
     """
     since = (touched_at(one) for one in versions if one.write_id == like.write_id)
     return max((at for at in since if at > stamp), default=0)
 
 
 def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[Any, Any]:
-    """For each touched write, remove all its versions from `kept` except the one touched last.
+    """Remove from `kept` the versions that a later touch (TTL update) of the same write replaces.
 
     Args:
         kept: The versions that survive a merge, by dot.
@@ -107,7 +114,7 @@ def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[An
         if is_touched(version.extension):
             latest[version.write_id] = version
     if not latest:
-        return {}  # the common case
+        return {}  # The common case: no version has had a TTL update.
     for version in kept.values():
         other = latest.get(version.write_id)
         if other is not None and _order(version) > _order(other):

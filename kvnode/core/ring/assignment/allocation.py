@@ -39,14 +39,20 @@ class AllocationTable(Generic[K]):
         self._room: dict[K, int] = dict(quota)
         self._dealt: list[tuple[int, K]] = []
         self._columns: dict[K, dict[int, bool]] = {}
-        """For each column, its rows and whether each held it before. Built only if filling gets
-        stuck.
+        """For each column (rack or node): its rows (partitions), and whether each row had it in the
+        previous assignment. This index is built only when an augmenting path is needed.
         """
-        self._moved: set[tuple[int, K]] = set()  # Previous cells that an augmenting path has moved.
-        self._dead: set[K] = set()  # Columns through which no path reaches spare capacity.
+        # Cells (partition, rack or node) of the previous assignment that an augmenting path has
+        # moved.
+        self._moved: set[tuple[int, K]] = set()
+        # Columns (racks or nodes) from which no augmenting path reaches spare capacity.
+        self._dead: set[K] = set()
 
     def widen(self, more: Mapping[K, int]) -> None:
-        """Raise the columns' quotas. The next `fill` treats the current cells as previous ones."""
+        """Raise the quotas of these columns (racks or nodes).
+
+        The next `fill` treats the current assignment as the previous one, which it tries to keep.
+        """
         for column, count in more.items():
             self._room[column] += count
         self._dealt.clear()
@@ -55,9 +61,10 @@ class AllocationTable(Generic[K]):
         self._dead.clear()
 
     def fill(self, old: Mapping[int, Sequence[K]]) -> None:
-        """Meet all demands, keeping as many cells of `old` as the quotas allow.
+        """Give every row (partition) the number of columns (racks or nodes) that it demands.
 
-        A row that already holds cells keeps them and takes nothing from `old`.
+        As much of the previous assignment `old` is kept as the quotas allow. A row that already has
+        columns keeps them and takes nothing from `old`.
         """
         room = self._room
         for row, held in self.rows.items():
@@ -85,10 +92,10 @@ class AllocationTable(Generic[K]):
         self._room[column] += 1
 
     def _release(self) -> None:
-        """Release the cells above a demand or a quota, starting with the rows that have fewest
-        gaps.
+        """Unassign the replicas that exceed a partition's demand or a rack's or node's quota.
 
-        This spreads the gaps, which matters because a new node can fill only one gap of each row.
+        Partitions with the fewest unassigned replicas lose one first. That spreads the gaps over
+        the partitions, which matters because a new node can fill only one gap in each.
         """
         for row, held in self.rows.items():
             while len(held) > self.demand[row]:
@@ -108,7 +115,9 @@ class AllocationTable(Generic[K]):
             gaps += 1
 
     def _deal(self) -> None:
-        """Fill the gaps in rotation, with each column's turns spread evenly over the rows."""
+        """Assign the missing replicas round-robin, spreading each rack's or node's new replicas
+        evenly over the partitions.
+        """
         need = {column: room for column, room in self._room.items() if room > 0}
         ids = {column: at for at, column in enumerate(self._room, self._salt)}
         turns = [(_jitter(ids[column], 0) / room, 0, column) for column, room in need.items()]
@@ -135,7 +144,11 @@ class AllocationTable(Generic[K]):
                     self._put(row, best)
 
     def _make_room(self, row: int) -> bool:
-        """Fill one gap of `row` by moving other cells. Return whether that was possible."""
+        """Assign one missing replica of the partition `row`, by reassigning replicas of other
+        partitions.
+
+        Returns whether that was possible.
+        """
         if max(self._room.values()) <= 0:
             return False
         if not self._columns:
@@ -143,8 +156,10 @@ class AllocationTable(Generic[K]):
         return self._augment(row, sparing=True) or self._augment(row, sparing=False)
 
     def _index(self) -> None:
-        """Index the rows of each column: previous cells first, then new ones in the order of
-        filling.
+        """Build the index from each column (rack or node) to its rows (partitions).
+
+        Rows of the previous assignment come first, then the new ones in the order of their
+        assignment.
         """
         self._columns = {column: {} for column in self._room}
         dealt = set(self._dealt)
@@ -156,8 +171,11 @@ class AllocationTable(Generic[K]):
             self._columns[column][row] = False
 
     def _augment(self, start: int, *, sparing: bool) -> bool:
-        """Find and apply the shortest augmenting path. With `sparing`, previous cells are not
-        moved.
+        """Find and apply the shortest augmenting path that gives the partition `start` one more
+        replica.
+
+        With `sparing`, the path moves no replica of the previous assignment. Returns whether one
+        was found.
         """
         found_in: dict[K, int] = {}
         freed: dict[int, K] = {}
@@ -180,10 +198,11 @@ class AllocationTable(Generic[K]):
     def _reached(
         self, start: int, full: deque[K], freed: dict[int, K], *, sparing: bool
     ) -> Iterator[int]:
-        """Yield `start`, and then the rows that could release one of the `full` columns.
+        """Yield the rows (partitions) for a breadth-first search: `start`, and then each row that
+        could give up one of the `full` columns (racks or nodes at their quota).
 
-        The caller appends to `full`. This is lazy because most paths are short, while thousands of
-        rows may hold a column.
+        The caller appends to `full` while it iterates. This is lazy because most paths are short,
+        while thousands of rows may hold a column.
         """
         yield start
         while full:
@@ -218,15 +237,18 @@ def mixed_order(partitions: int, *, seed: int) -> list[int]:
     The seed shifts the start. Otherwise every new node would receive the same partitions.
     """
     start = _scramble(seed)
-    # The stride follows the golden ratio. An odd stride visits every position of a power of two.
+    # A stride of 0.618 (the golden ratio) spreads the partitions evenly. It is made odd so that it
+    # visits every partition, since their number is a power of two.
     stride = partitions * 618 // 1000 | 1
     return [(start + at * stride) % partitions for at in range(partitions)]
 
 
 def _jitter(column: int, turn: int) -> float:
-    """Return a number between 0 and 1 that shifts a column's turn within its interval.
+    """Return a pseudo-random offset between 0 and 1 for one of a rack's or node's round-robin
+    slots.
 
-    This varies which nodes share partitions, so that a dead node's load spreads over many others.
+    The offset varies which nodes share partitions, so that a dead node's load spreads over many
+    others.
     """
     return _scramble(column << 20 ^ turn) / 2**32
 

@@ -37,7 +37,9 @@ Owners = tuple[tuple[int, ...], ...]
 """For each partition, the numbers of its owners in order."""
 
 WEIGHT_STEPS: Final = 1_000
-"""Weights are counted in thousandths, so that shares are exact fractions."""
+"""Node weights are rounded to thousandths, so that their shares of partitions are exact
+fractions.
+"""
 
 
 class Candidate(Protocol):
@@ -45,7 +47,7 @@ class Candidate(Protocol):
 
     @property
     def number(self) -> int:
-        """The member's number, which identifies it in the result."""
+        """The member's unique node number, by which the returned preference lists refer to it."""
 
     @property
     def rack(self) -> str:
@@ -108,7 +110,7 @@ def widen(owners: Owners, members: Sequence[Candidate], *, replicas: int) -> Own
     return tuple(map(tuple, rows))
 
 
-# --- shares ---------------------------------------------------------------------------------------
+# --- computing each node's share of the partitions ------------------------------------------------
 
 
 def shares(members: Sequence[Candidate], *, partitions: int, replicas: int) -> dict[int, Fraction]:
@@ -160,7 +162,8 @@ def _fill(
         wanted = {key: weight * scale for key, weight in free.items()}
         above = {key: x - high[key] for key, x in wanted.items() if x > high[key]}
         below = {key: low[key] - x for key, x in wanted.items() if low and x < low[key]}
-        # Fix the side with the larger violation. The other may then return within its bounds.
+        # Clamp either the shares above their upper bounds or those below their lower bounds,
+        # whichever are further out in total. The others may then fall within bounds by themselves.
         if sum(above.values()) >= sum(below.values()):
             fixed = {key: Fraction(high[key]) for key in above}
         else:
@@ -174,7 +177,10 @@ def _fill(
 def _quotas(
     members: Sequence[Candidate], old: Sequence[tuple[int, ...]], *, partitions: int, replicas: int
 ) -> dict[int, int]:
-    """Return each node's number of partitions, with both racks' and nodes' shares rounded."""
+    """Return how many partitions each node should own.
+
+    The ideal shares are rounded to integers first for each rack, and then for the nodes within it.
+    """
     share = shares(members, partitions=partitions, replicas=replicas)
     owned = dict.fromkeys(share, 0)
     for number in chain.from_iterable(old):
@@ -192,8 +198,9 @@ def _quotas(
 
 
 def _rounded(share: Mapping[K, Fraction], total: int, owned: Mapping[K, int]) -> dict[K, int]:
-    """Round the shares so that they sum to `total`, rounding up those that already own more
-    first.
+    """Round fractional shares to integers that sum to `total`.
+
+    Racks or nodes that already own more than their rounded-down share are rounded up first.
     """
     result = {key: floor(x) for key, x in share.items()}
     uneven = [key for key, x in share.items() if x.denominator != 1]
@@ -204,7 +211,7 @@ def _rounded(share: Mapping[K, Fraction], total: int, owned: Mapping[K, int]) ->
     return result
 
 
-# --- assigning ------------------------------------------------------------------------------------
+# --- assigning replicas to racks and nodes --------------------------------------------------------
 
 
 def _rack_sums(rack_of: Mapping[int, str], counts: Mapping[int, int]) -> dict[str, int]:
@@ -246,7 +253,7 @@ def _trimmed(
 
 
 def _always(rack_quota: Mapping[str, int], partitions: int) -> dict[str, int]:
-    """Return the number of replicas that each rack holds of every partition at least."""
+    """Return, for each rack, the minimum number of replicas that it holds of every partition."""
     return {rack: count // partitions for rack, count in rack_quota.items()}
 
 
@@ -295,7 +302,7 @@ def _deal_to_nodes(
     return rows
 
 
-# --- positions ------------------------------------------------------------------------------------
+# --- ordering the owners within each preference list ----------------------------------------------
 
 
 def _in_places(
@@ -304,8 +311,10 @@ def _in_places(
     rack_of: Mapping[int, str],
     order: Sequence[int],
 ) -> Owners:
-    """Order each partition's owners so that every position is spread evenly, keeping old
-    positions.
+    """Order each partition's owners into a preference list.
+
+    Each list position (first, second and so on) is spread evenly over the nodes, and nodes keep
+    their previous positions where possible.
     """
     width = len(rows[0])
     result: list[list[int]] = [[] for _ in rows]
@@ -316,9 +325,9 @@ def _in_places(
         before = {p: [n for n in old[p][place : place + 1] if n in options[p]] for p in order}
         chosen = _one_each(options, count, width - place, before)
         for p in order:
-            # If racks leave no even choice, keep the previous node, or else take the one with the
-            # most positions left. The reverse order would reshuffle lists that are already as even
-            # as possible.
+            # If the rack constraints allow no even choice, keep the node that had this position.
+            # Failing that, take the node with the most replicas still to be placed. Trying these in
+            # the opposite order would reshuffle lists that are already as even as possible.
             held = chosen[p] or before[p] or (max(options[p], key=count.__getitem__),)
             number = next(iter(held))
             result[p].append(number)
@@ -332,10 +341,11 @@ def _one_each(
     places: int,
     before: Mapping[int, Sequence[int]],
 ) -> Mapping[int, Mapping[int, None]]:
-    """Choose one option for each partition, so that each node gets its share of this position.
+    """Choose each partition's node for one preference list position, so that every node gets its
+    fair share of that position.
 
-    The shares are first filled rounded down, and then rounded up. Otherwise the nodes chosen early
-    would leave the others less than their share.
+    All nodes first get their share rounded down, and only then rounded up. Otherwise the nodes
+    chosen early would leave the others less than their share.
     """
     demand = dict.fromkeys(options, 1)
     table = AllocationTable(
@@ -348,7 +358,10 @@ def _one_each(
 
 
 def _other_racks(left: list[int], before: list[int], rack_of: Mapping[int, str]) -> list[int]:
-    """Return the nodes of `left` whose racks are not used yet, or all of them if there are none."""
+    """Return the nodes in `left` that share no rack with a node in `before`.
+
+    If there is no such node, return all of `left`.
+    """
     if not before:
         return left
     used = {rack_of[number] for number in before}

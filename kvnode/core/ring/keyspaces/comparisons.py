@@ -21,9 +21,11 @@ def has_heard_enough(
     keyspace: Keyspace,
     heard: Mapping[int, bool],
 ) -> bool:
-    """Return whether a node's completed exchanges guarantee that it has all writes of a keyspace.
+    """Return whether a node's completed anti-entropy exchanges guarantee that it has all
+    acknowledged writes of a keyspace in a partition.
 
-    `heard` maps each peer with a complete exchange to whether that peer was proven.
+    `heard` maps each peer with a completed exchange to whether that peer had itself caught up (was
+    proven).
     """
     if number not in topology.holders(partition, keyspace.copies):
         return True
@@ -31,7 +33,8 @@ def has_heard_enough(
     needed = len(topology.owner_numbers[partition][: keyspace.n]) - keyspace.w + 1
     if sum(heard.get(node, False) for node in row) >= max(1, needed):
         return True
-    # Writes acknowledged during the filling stage are on enough of the current owners.
+    # Otherwise require an exchange with all other owners. While the new replicas are still being
+    # filled, the current owners suffice, because every acknowledged write is on enough of them.
     transfer = topology.transfer(partition)
     is_handed_over = transfer is not None and transfer.stage is TransferStage.HANDING_OVER
     n = keyspace.n if keyspace.stage is TransferStage.FILLING else keyspace.copies
@@ -47,7 +50,9 @@ class Comparisons:
     def __init__(self, number: int, topology: Topology) -> None:
         self._number = number
         self.since = 0
-        """The epoch in which the current stage began. An exchange records it when it starts."""
+        """The epoch in which the pending change of n, r or w began, or 0. An anti-entropy exchange
+        records it at its start, and counts only if it is unchanged at the end.
+        """
         self._left: dict[Partition, None] = {}
         self._heard: dict[Partition, dict[int, bool]] = {}
         self._filling: tuple[Keyspace, ...] = ()
@@ -63,8 +68,8 @@ class Comparisons:
         return partition not in self._left
 
     def is_new_to(self, partition: Partition) -> bool:
-        """Return whether this node is a new replica of a keyspace in the partition and still lacks
-        it.
+        """Return whether a raised n makes this node a new replica of some keyspace in the
+        partition, and the node has not received that keyspace's data yet.
         """
         row = self._topology.owner_numbers[partition]
         return partition in self._left and any(
@@ -86,7 +91,11 @@ class Comparisons:
     def on_complete(
         self, partition: Partition, peer: int, *, since: int, is_peer_proven: bool
     ) -> None:
-        """Record a complete exchange that began when `self.since` had the value `since`."""
+        """Record a completed anti-entropy exchange with a peer.
+
+        `since` is the value of `self.since` when the exchange began. If that has changed, the
+        exchange does not count.
+        """
         if since == self.since and partition in self._left:
             self._heard.setdefault(partition, {})[peer] = is_peer_proven
             self._look(partition)

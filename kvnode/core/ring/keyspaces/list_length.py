@@ -33,10 +33,10 @@ def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topolog
 
 
 def closed_up(topology: Topology) -> Topology:
-    """Return the topology with vacant positions moved to the end of each preference list.
+    """Return the topology with vacant positions (lost replicas) moved to the end of each preference
+    list, so that lowering n keeps the replicas that exist.
 
-    A list is changed only if every keyspace keeps the same owners. Lowering n then keeps the
-    replicas that exist.
+    A list is changed only if every keyspace keeps the same owners.
     """
     ns = {each.n for each in topology.keyspaces}
 
@@ -48,8 +48,8 @@ def closed_up(topology: Topology) -> Topology:
 
 
 def _longer(row: Row, read: Row, owning: Sequence[int]) -> Row:
-    """Extend a preference list to the length of the current one, with the same owners if
-    possible.
+    """Extend a partition's pending or target preference list `row` to the length of its current
+    list `read`, adding the same owners as in `read` where possible.
     """
     more = dict.fromkeys(each for each in (*read[len(row) :], *owning) if each not in row)
     return row + tuple(more)[: len(read) - len(row)]

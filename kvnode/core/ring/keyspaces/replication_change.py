@@ -28,14 +28,18 @@ from kvnode.core.ring.types import NOBODY, Keyspace, ReplicationSettings, Transf
 
 
 def altered(keyspace: Keyspace, now: ReplicationSettings, epoch: int) -> Keyspace:
-    """Return the keyspace with new values, either in effect at once or in the filling stage."""
+    """Return the keyspace with a new n, r and w.
+
+    The values take effect at once if that is safe. Otherwise they start in the FILLING stage, in
+    which the replicas catch up while reads still use the old values.
+    """
     if _are_as_good(keyspace.numbers, now):
         return replace(keyspace, n=now.n, r=now.r, w=now.w, since=epoch)
     return replace(keyspace, other=now, stage=TransferStage.FILLING, since=epoch)
 
 
 def cancelled(topology: Topology, epoch: int) -> Topology:
-    """Return the topology with all changes cancelled that are still in the filling stage."""
+    """Return the topology with every change of n, r or w cancelled that reads do not use yet."""
     return with_keyspaces(
         topology,
         (
@@ -46,7 +50,9 @@ def cancelled(topology: Topology, epoch: int) -> Topology:
 
 
 def step(topology: Topology, view: ClusterView) -> Topology | None:
-    """Return the next topology if any keyspace has finished its stage, or else None."""
+    """Return the next topology if any change of n, r or w can advance to its next stage, or else
+    None.
+    """
     epoch = topology.epoch + 1
     keyspaces = [
         each if each.stage is None or _is_held_up(topology, each, view) else _next(each, epoch)
@@ -61,8 +67,8 @@ def step(topology: Topology, view: ClusterView) -> Topology | None:
 
 
 def unready(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counter[int]:
-    """Return, for each owner that the current stage waits for, its number of unfinished
-    partitions.
+    """Return the owners that a change of n, r or w is waiting for, each with the number of
+    partitions on which it has not caught up yet.
     """
     return Counter(
         number
@@ -72,7 +78,9 @@ def unready(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counte
 
 
 def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]:
-    """Yield each (partition, owner) that must be complete before the current stage can end."""
+    """Yield each (partition, owner) pair that must have caught up before a change of the keyspace's
+    n, r or w can advance to its next stage.
+    """
     assert keyspace.other is not None
     is_filling = keyspace.stage is TransferStage.FILLING
     old, new = keyspace.numbers, keyspace.other
@@ -81,7 +89,8 @@ def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]
     if is_filling:
         first = 0 if _may_lack_too_much(old, new) else old.n
     else:
-        # A replica that is removed may hold the only copy of a write.
+        # If n is lowered, wait for all remaining owners, because a replica that is about to be
+        # removed may hold the only copy of a write.
         first = 0 if new.n < old.n else new.n
     for partition, row in enumerate(topology.owner_numbers):
         for number in row[first : new.n]:
@@ -90,9 +99,10 @@ def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]
 
 
 def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int, ...]:
-    """Return r old owners of a partition that are still in an earlier epoch, if there are any.
+    """Return owners on which a read with the keyspace's old n and r could still succeed, or ().
 
-    A read with the old values could still succeed on them.
+    These are at least r old owners of one partition that have not reported the epoch in which reads
+    switched to the new values.
     """
     if keyspace.stage is not TransferStage.HANDING_OVER or keyspace.other is None:
         return ()
@@ -110,9 +120,10 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
 
 
 def new_to(topology: Topology, number: int) -> Iterator[tuple[int, int]]:
-    """Yield each partition in which a member starts to replicate another keyspace, with the epoch.
+    """Yield (partition, epoch) for each partition in which a raised n makes this member a new
+    replica of some keyspace.
 
-    Its node clock for that partition says nothing about that keyspace's data.
+    The member's node clock for such a partition says nothing about that keyspace's data.
     """
     for keyspace in topology.altering:
         if keyspace.stage is TransferStage.FILLING and keyspace.copies > keyspace.n:
@@ -122,10 +133,11 @@ def new_to(topology: Topology, number: int) -> Iterator[tuple[int, int]]:
 
 
 def _are_as_good(old: ReplicationSettings, new: ReplicationSettings) -> bool:
-    """Return whether nodes can safely mix the old and the new values.
+    """Return whether the new n, r and w can take effect at once, with some nodes still using the
+    old.
 
-    That needs the same n and no larger w. Reads and writes must also overlap under every
-    combination, unless they overlap under neither set.
+    That requires the same n and a w that is not larger. Old read quorums must also overlap new
+    write quorums and vice versa, unless r + w <= n holds under both settings anyway.
     """
     if old.n != new.n or new.w > old.w:
         return False
@@ -153,9 +165,10 @@ def _is_held_up(topology: Topology, keyspace: Keyspace, view: ClusterView) -> bo
 
 
 def _may_lack_too_much(old: ReplicationSettings, new: ReplicationSettings) -> bool:
-    """Return whether the existing owners must be compared too.
+    """Return whether the existing owners must also catch up before a new n, r and w take effect.
 
-    Each may lack writes that only w owners received, which can be too few for the new values.
+    Each owner may lack writes that only w owners received, and w copies can be too few for the new
+    quorums.
     """
     lacking = old.n - old.w
     return new.n < old.n or new.n - new.w < lacking or new.r <= lacking
