@@ -179,7 +179,7 @@ def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
     assert machines.run(f"{admin}kvnode keyspace create carts{seeds}").startswith("made")
     assert "ada.crt" in machines.run(for_ada)
     assert machines.run(admin + add_ada) == "ada may read in all keyspaces\n"
-    assert "shop may" in machines.run(admin + add_shop + seeds, "its password\n")
+    assert "shop may" in machines.run(admin + add_shop, "its password\n")
 
     read, write = f"{admin}kvnode get user:1{seeds}", f"{admin}kvnode put user:1 x{seeds}"
     assert machines.run(f"{read} --user ada") == "secret"
@@ -191,9 +191,9 @@ def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
     )
     assert "shop may not read" in machines.run(f"{shop}kvnode get user:1 --user shop{seeds}")
     changed = "updated user shop\nshop may read in all keyspaces\n"
-    assert machines.run(admin + alter_shop + seeds) == changed
+    assert machines.run(admin + alter_shop) == changed
     assert machines.run(f"{shop}kvnode get user:1 --user shop{seeds}") == "secret"
-    assert machines.run(admin + remove_ada + seeds) == "removed user ada\n"
+    assert machines.run(admin + remove_ada) == "removed user ada\n"
     assert "FAILED" in machines.run(f"{read} --user ada")
 
     # A caller without credentials reaches only public endpoints, on every port of every machine.
