@@ -77,7 +77,7 @@ def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context
     pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, _PAIR.size)
     dots = int.from_bytes(data[1 : _HEAD.size], "little")
     if pairs < dots or rest or data[0] != FORMAT:
-        raise ForgedContext("context is not one that this cluster gave out")
+        raise ForgedContext("invalid context")
     if pairs > CONTEXT_ENTRIES_MAX:
         raise ForgedContext(f"context must have at most {CONTEXT_ENTRIES_MAX} dots, got {pairs:,}")
     body = data[:-MAC_BYTES]

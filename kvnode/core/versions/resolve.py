@@ -104,7 +104,9 @@ def decide(
     if not record.versions:
         return Decision(None, Confidence.AGREED, "no version is held")
     if is_counter(record):
-        return Decision(shown(record, now_ms), Confidence.AGREED, "a counter: all that is held")
+        return Decision(
+            shown(record, now_ms), Confidence.AGREED, "a counter: all versions are merged"
+        )
     newest = max(record.versions, key=_age)
     if not is_conflict(record, now_ms):
         return Decision(newest, Confidence.AGREED, "one value")
@@ -202,14 +204,14 @@ def _majority(record: Record, owners: Sequence[int], unheard: int, now_ms: int) 
         winner = _newest_of_value(record, ranking[-1][0], now_ms)
         rule = _describe(len(ranking[-1]), rival)
     if unheard and lead <= unheard:
-        rule += f"; provisional: {unheard} of {len(owners)} owners unheard"
+        rule += f"; provisional: {unheard} of {len(owners)} replicas did not respond"
         return Decision(winner, Confidence.PROVISIONAL, rule)
     return Decision(winner, Confidence.VOTED, rule)
 
 
 def _describe(votes: int, rival: int) -> str:
     if votes == rival:
-        return f"a tie of {votes} to {rival} votes: the newest that got one"
+        return f"a tie of {votes} to {rival} votes: the newest version with a vote"
     return f"most votes: {votes} to {rival}"
 
 

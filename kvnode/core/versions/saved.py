@@ -88,7 +88,7 @@ def saved_versions(data: bytes) -> Sequence[SavedVersion]:
             value = data[at - size : at]
             found.append(SavedVersion(stamp, write_id, expires_ms, flags == _DELETED, value))
     except (struct.error, IndexError) as exc:
-        raise DamagedSave("it is cut short") from exc
+        raise DamagedSave("it is truncated") from exc
     if at != len(data):
         raise DamagedSave(f"it ends at {at} of {len(data)} bytes")
     return found

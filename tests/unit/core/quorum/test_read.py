@@ -522,7 +522,7 @@ def test_conflict_result_is_provisional_if_a_replica_does_not_reply_in_time() ->
     read.mend(1)
     read.mend(2)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
-    assert read.fx.decision.rule.endswith("1 of 3 owners unheard")
+    assert read.fx.decision.rule.endswith("1 of 3 replicas did not respond")
 
 
 def test_conflict_read_waits_for_votes_no_longer_than_its_deadline() -> None:
@@ -683,7 +683,7 @@ def test_damaged_reply_at_the_end_of_a_vote_does_not_stall_the_read() -> None:
     assert sorted(read.fx.mended) == [1, 2]
     read.mend(1)
     read.mend(2)
-    assert read.fx.decision.rule.endswith("2 of 4 owners unheard")
+    assert read.fx.decision.rule.endswith("2 of 4 replicas did not respond")
 
 
 # ---- reachability --------------------------------------------------------------------------------

@@ -164,7 +164,7 @@ def test_tie_goes_to_the_newest_version_with_a_vote() -> None:
         version("a1", ms=1), version("b1", ms=2), version("c1", ms=3), votes=((1, "a1"), (2, "b1"))
     )
     assert winner(state) == "b1"
-    assert judge(state).rule == "a tie of 1 to 1 votes: the newest that got one"
+    assert judge(state).rule == "a tie of 1 to 1 votes: the newest version with a vote"
 
 
 def test_without_any_vote_the_newest_wins() -> None:
@@ -208,7 +208,10 @@ def test_result_is_provisional_if_the_missing_replicas_could_overturn_it(
     decision = judge(rivals(*votes), unheard=unheard)
     expected = Confidence.PROVISIONAL if is_provisional else Confidence.VOTED
     assert decision.confidence is expected
-    assert decision.rule.endswith(f"provisional: {unheard} of 3 owners unheard") is is_provisional
+    assert (
+        decision.rule.endswith(f"provisional: {unheard} of 3 replicas did not respond")
+        is is_provisional
+    )
 
 
 # ---- the other rules ----------------------------------------------------------------------------
