@@ -268,8 +268,8 @@ of megabytes before it frees any space.
 
 TRANSFER_WINDOW_BYTES = 256 << 20
 """During rebalancing, a node receives several partitions at once as long as they total at most this
-many bytes. A cluster without data can then grow within three topology epochs, and a cluster with
-much data has few partitions in transition at a time.
+many bytes. An empty cluster therefore moves all its partitions together, and a cluster with much
+data has few partitions in transition at a time.
 """
 TRANSFER_ROOM = 1.3
 """A partition starts to move only if the receiving node has this multiple of the partition's size

@@ -145,7 +145,7 @@ class KeyspaceIndex:
         return unknown, _find(self._unknown, gap, unknown, stop)
 
     def _existing_map(self, name: bytes) -> bytearray | None:
-        """Return the map of the buckets that a keyspace uses, or None if it has no map yet."""
+        """Return the map of the token ranges in which a keyspace has keys, or None if absent."""
         if name not in self._by_name and len(self._maps) == _MAPS_MAX:
             return self._maps[zlib.crc32(name) % _MAPS_MAX]
         return self._by_name.get(name)

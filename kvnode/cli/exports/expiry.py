@@ -34,7 +34,7 @@ _YEAR_10000_MS = 253_402_300_800_000
 
 
 def is_never(text: str) -> bool:
-    """Return whether a cell of either column says that the value does not expire."""
+    """Return whether a `ttl` or `expires` cell says that the value does not expire."""
     return text.casefold() in _NEVER
 
 

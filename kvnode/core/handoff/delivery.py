@@ -160,8 +160,9 @@ class Handoff:
         self.is_dropped: Callable[[StorageKey], bool] = lambda _: False
         """Returns whether a key's keyspace has been dropped."""
         self.is_moving: Callable[[StorageKey], bool] = lambda _: False
-        """Returns whether a key's replicas are moving. Hints for such a key do not expire, because
-        w owners that have the write may not form a quorum of both the old and new replicas.
+        """Returns whether a key's replicas are moving. Hints for such a key do not expire. A hint
+        may be dropped once a write quorum has the write, but during a move, a quorum of the old
+        replicas is not necessarily a quorum of the new ones.
         """
 
     @property

@@ -67,7 +67,9 @@ def check(files: Sequence[Path], uri: str) -> Expiry:
         )
     _check_dates(str(file), leaf)
     for each in issuers:
-        _check_dates(f"the authority of {file} ({each.subject.rfc4514_string()})", each)
+        _check_dates(
+            f"a CA certificate in the chain of {file} ({each.subject.rfc4514_string()})", each
+        )
     _check_usages(file, leaf, is_node=is_node)
     host = node_name(uri.removeprefix(NODE_URI)) if is_node else None
     try:

@@ -158,7 +158,7 @@ class Conflicts:
             await asyncio.sleep(0)
 
     def _head(self, request: kv_pb2.ListConflictsRequest) -> bytes:
-        """Return the keyspace prefix that follows the hash token in the requested storage keys."""
+        """Return the bytes that identify the requested keyspace within a storage key."""
         if not request.keyspace:
             return b""
         keyspace = self._node.topology.keyspace(request.keyspace)

@@ -56,7 +56,7 @@ _GRPC_EXPERIMENTS = "-event_engine_client,-event_engine_listener"
 """Selects gRPC's older poller, which wakes fewer threads.
 
 The newer one has a thread pool, so that in an asyncio program each message crosses two more
-threads. With the older one, a process that relays between two echo hops uses 0.69 times the CPU (2
+threads. With the older one, a test process that forwards gRPC messages uses 0.69 times the CPU (2
 cores, Python 3.11, grpcio 1.85.1). A later grpcio without the older poller logs a line and ignores
 this.
 """
