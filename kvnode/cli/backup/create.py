@@ -113,7 +113,8 @@ async def _read_cluster(
         for name in named or topology.keyspaces:
             stored = client.keyspace(name).stored()
             settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
-            space = await save_keyspace(writer, settings, stored)
+            others = [topology.keyspaces[each] for each in topology.keyspaces if each != name]
+            space = await save_keyspace(writer, settings, stored, others)
             if space is not None:
                 spaces.append(space)
             elif named:
@@ -138,9 +139,15 @@ async def _read_cluster(
 
 
 async def save_keyspace(
-    writer: BackupWriter, settings: kvclient.KeyspaceSettings, stored: RawKeyspace
+    writer: BackupWriter,
+    settings: kvclient.KeyspaceSettings,
+    stored: RawKeyspace,
+    others: Sequence[kvclient.KeyspaceSettings] = (),
 ) -> SavedKeyspace | None:
-    """Save a keyspace; return None if it was dropped before it had been read completely."""
+    """Save a keyspace; return None if it was dropped before it had been read completely.
+
+    The cluster's other keyspaces, `others`, only determine the advice after a failure.
+    """
     attempts = 0
     while True:
         try:
@@ -155,7 +162,11 @@ async def save_keyspace(
             was_replaced = isinstance(error, kvclient.UnknownKeyspace | kvclient.InvalidRequest)
             if not was_replaced or attempts == _ATTEMPTS:
                 text = f"no backup was saved: reading keyspace {settings.name!r} failed: {error}"
-                raise CommandError(f"{text}; --keyspace NAME saves the others") from error
+                if isinstance(error, kvclient.Unavailable):  # The same quorum would fail likewise.
+                    others = [each for each in others if (each.n, each.r) != (current.n, current.r)]
+                if others:
+                    text += "; --keyspace NAME may still save the others"
+                raise CommandError(text) from error
             settings = current
         else:
             # Check that the keyspace still exists. If it was dropped, the nodes may have erased

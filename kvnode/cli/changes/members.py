@@ -118,7 +118,7 @@ def _plan_and_apply(
 
 
 def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvclient.Plan:
-    """Print and return the plan for the changes, with advice about dead nodes that are to leave."""
+    """Print and return the plan for the changes, with warnings on standard error."""
     changes = _parse_changes(parts)
     try:
         found = client.plan(_joined(parts))
@@ -127,11 +127,24 @@ def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvcli
             raise UsageError(f"{error}. {advice}") from error
         raise
     show(found)
-    sys.stdout.flush()  # Flush the plan first, so that the warning on stderr appears below it.
+    sys.stdout.flush()  # Flush the plan first, so that the warnings on stderr appear below it.
     for node in _unresponsive(_handing_over(changes), client.topology):
         print(
             f"kvnode: {node} is not responding, and this change cannot finish "
             "until it is back. If it is permanently gone, run the command with --lost",
+            file=sys.stderr,
+        )
+    for node in _running(_declared_lost(changes), client.topology):
+        print(
+            f"kvnode: {node} is up, but --lost treats it as dead: writes that only {node} has "
+            "will be lost. Leave out --lost to let it hand over its data",
+            file=sys.stderr,
+        )
+    for node, address in _new_addresses(changes, client.topology).items():
+        print(
+            f"kvnode: {node} listens on the address in its own cluster.toml. It is unreachable at "
+            f"{address} until that file has the new address and {node} has been restarted. "
+            "With TLS, a new host also needs a new certificate from `kvnode certs`",
             file=sys.stderr,
         )
     return found
@@ -153,11 +166,45 @@ def _advice_after_refusal(changes: Sequence[kv_pb2.Change], known: kvclient.Topo
 
 def _handing_over(changes: Sequence[kv_pb2.Change]) -> set[str]:
     """Return the nodes that are to leave without --lost, and so must hand over their data."""
+    return {node for node, is_lost in _departures(changes) if not is_lost}
+
+
+def _declared_lost(changes: Sequence[kv_pb2.Change]) -> set[str]:
+    """Return the nodes that are removed or replaced with --lost."""
+    return {node for node, is_lost in _departures(changes) if is_lost}
+
+
+def _departures(changes: Sequence[kv_pb2.Change]) -> list[tuple[str, bool]]:
+    """Return each node that is removed or replaced, and whether it is declared lost."""
     departures = [
         change.replace_node if change.HasField("replace_node") else change.remove_node
         for change in changes
     ]
-    return {departure.node for departure in departures if not departure.lost}
+    return [(departure.node, departure.lost) for departure in departures if departure.node]
+
+
+def _new_addresses(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> dict[str, str]:
+    """Return the new address of each member whose address is changed by `set`."""
+    current = {member.id: member.address for member in known.members}
+    return {
+        wanted.id: wanted.address
+        for wanted in (change.set_node for change in changes)
+        if wanted.address and wanted.address != current.get(wanted.id)
+    }
+
+
+def _running(nodes: set[str], known: kvclient.Topology) -> list[str]:
+    """Return the members among `nodes` that respond at their address, under their own id."""
+    names = {member.address: member.id for member in known.members if member.id in nodes}
+    try:
+        statuses = admin_rpc.statuses(names)
+    except CommandError:  # A lost node's unusable certificate must not prevent its removal.
+        return []
+    return [
+        status.node
+        for address, status in statuses.items()
+        if not isinstance(status, str) and status.node == names[address]
+    ]
 
 
 def _unresponsive(nodes: set[str], known: kvclient.Topology) -> list[str]:

@@ -15,6 +15,8 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster.config_file import render_with_limits
 from kvnode.cli.cluster.local import CONFIG_FILE
 from kvnode.cli.errors import CommandError, UsageError
+from kvnode.core.ring.membership import address_reuse_advice
+from kvnode.runtime.lifecycle import cluster_key
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import NodeConfig
 from kvnode.runtime.topology_codec import decode_topology
@@ -32,7 +34,13 @@ def prepare(arguments: Arguments) -> Path:
         return file
     certs = before.certs if before is not None else _certs_beside(file)
     tls = None if certs is None else TLS(*node_files(file.parent / certs, arguments.node))
-    known = admin_rpc.topology(arguments.join, tls=tls)
+    try:
+        known = admin_rpc.topology(arguments.join, tls=tls)
+    except CommandError as error:
+        # The member's advice is meant for clients, and names a flag that `serve` does not have.
+        if certs is None and "requires TLS" in str(error):
+            raise CommandError(_missing_certs(file, arguments.node)) from error
+        raise
     if known is None:
         raise CommandError(
             f"no node answers at {', '.join(arguments.join)}: --join needs the address of a "
@@ -48,12 +56,38 @@ def prepare(arguments: Arguments) -> Path:
             raise UsageError(
                 "--join needs --address HOST:PORT, the address at which other nodes reach this node"
             )
+        if owner := next((node.id for node in now.nodes if node.address == arguments.address), ""):
+            raise CommandError(
+                f"{arguments.address} is already the address of {owner}. "
+                f"{address_reuse_advice(owner)}"
+            )
         newcomer = NodeConfig(id=arguments.node, address=arguments.address)
         now = replace(now, nodes=(*now.nodes, newcomer))
     write_file(
         file, render_with_limits(now, file.read_text("utf-8-sig") if before is not None else "")
     )
     return file
+
+
+def require_key(file: Path) -> None:
+    """Raise CommandError if cluster.key is not next to `file`. A joining node cannot create one."""
+    key = file.parent / cluster_key.FILE
+    if not key.exists():
+        raise CommandError(
+            f"{key} is missing: copy it from another node of the cluster, because a joining node "
+            "needs the same key"
+        )
+
+
+def _missing_certs(file: Path, node: str) -> str:
+    """Return the error message for a node that tries to join a secured cluster without TLS."""
+    text = (
+        f"the cluster requires TLS: put {AUTHORITY}, {node}.crt and {node}.key into the "
+        f"directory {file.parent / _CERTS}/"
+    )
+    if file.exists():
+        text += f', and set certs = "{_CERTS}" under [cluster] in {file}'
+    return text
 
 
 def _certs_beside(file: Path) -> str | None:

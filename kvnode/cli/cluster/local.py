@@ -131,7 +131,10 @@ class LocalCluster:
         # stopped.
         if not path.is_file() and not cluster.living():
             up = command_line("up", directory)
-            raise ClusterError(f"no cluster in {directory}: `{up}` starts one there")
+            raise ClusterError(
+                f"no cluster in {directory}: `{up}` starts one there, or pass --seeds HOST:PORT "
+                "to a command that connects to a running cluster"
+            )
         return cluster
 
     @classmethod

@@ -20,9 +20,10 @@ from kvnode.cli.errors import CommandError, UsageError
 def serve(arguments: Arguments) -> NoReturn:
     """Run one node until it is stopped."""
     if arguments.join is not None:
-        from kvnode.cli.cluster.joining import prepare  # noqa: PLC0415 (slow)
+        from kvnode.cli.cluster.joining import prepare, require_key  # noqa: PLC0415 (slow)
 
         arguments.config = prepare(arguments)
+        require_key(arguments.config)
     elif arguments.config is None:
         raise UsageError(
             "serve needs --config with the path of a cluster.toml, or --join HOST:PORT"

@@ -199,7 +199,7 @@ def _by_directory(arguments: Arguments) -> tuple[str, list[Node]]:
 def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
     known = admin_rpc.topology(arguments.seeds)
     if known is None:
-        raise CommandError(target.unreachable_message(arguments.seeds, arguments))
+        raise CommandError(target.no_topology_message(arguments))
     answers = admin_rpc.statuses(member.address for member in known.members)
     nodes = []
     for member in known.members:

@@ -70,7 +70,7 @@ def topology(arguments: Arguments) -> kv_pb2.Topology:
     """Return the newest topology that any node knows. Raises: CommandError, if none answers."""
     known = admin_rpc.topology(reachable(arguments))
     if known is None:
-        raise CommandError(unreachable_message(addresses_of(arguments), arguments))
+        raise CommandError(no_topology_message(arguments))
     check_cluster(known.cluster_id, arguments)
     return known
 
@@ -113,11 +113,22 @@ def own_id(data: Path) -> bytes | None:
         return None
 
 
+def no_topology_message(arguments: Arguments) -> str:
+    """Return the error message for when no node returns a topology.
+
+    A seed that is running but not serving yet reports the reason in its status.
+    """
+    for address, status in admin_rpc.statuses(arguments.seeds or ()).items():
+        if not isinstance(status, str) and status.why:
+            return f"the node at {address} is not ready: {status.why}"
+    return unreachable_message(addresses_of(arguments), arguments)
+
+
 def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
     """Return the error message for when no node is reachable."""
     where = ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")
     if arguments.seeds:
-        return f"no node answers at {where}: is the cluster up? `kvnode up` starts one here"
+        return f"no node answers at {where}: check --seeds, and that the nodes are running"
     return f"no node answers at {where}: `{command_line('up', arguments.data)}` starts the cluster"
 
 

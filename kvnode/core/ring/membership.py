@@ -287,6 +287,11 @@ class MembershipEditor:
         if by is not None:
             if by.address == change.address and not old.stays:
                 return  # This is a repeated request.
+            if by.id == old.id:
+                raise InvalidChange(
+                    f"{old.id} cannot replace itself: a node at another address needs a new id. "
+                    f"{address_reuse_advice(old.id)}"
+                )
             text = (
                 f"{by.id} is already a member: to move the data of {old.id} to the existing "
                 f"nodes, run `kvnode remove {old.id}`"
@@ -327,3 +332,11 @@ class MembershipEditor:
             names = ", ".join(member.id for member in self.members)
             raise UnknownName(f"{node} is not a member; the members are {names}")
         return found
+
+
+def address_reuse_advice(node: str) -> str:
+    """Return the sentence that explains how a new machine takes over a dead member's address."""
+    return (
+        f"If {node} is dead and you want to reuse its address, start the new machine as {node} "
+        "with an empty data directory; it needs no `add` or `replace`"
+    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from google.protobuf.message import DecodeError
 
 from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.membership import address_reuse_advice
 from kvnode.core.ring.topology import Topology
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
@@ -42,6 +43,11 @@ async def meet(
             )  # An existing member that is down. The topology change decides whether it may rejoin.
         if isinstance(exc, StreamEnded) and exc.status.code in _UNPROVEN:
             raise ValueError(f"{node} at {address}: {exc}") from exc
+        owner = next((each.id for each in topology.members if each.address == address), None)
+        if known is None and owner is not None:
+            raise ValueError(
+                f"{address} is already the address of {owner}. {address_reuse_advice(owner)}"
+            ) from exc
         way = f"start it there with kvnode serve --node {node} --join HOST:PORT"
         raise ValueError(f"{node} does not answer at {address}: {way}") from exc
     if status.node != node:

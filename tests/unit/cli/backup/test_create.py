@@ -81,9 +81,9 @@ def record(key, value=b"v", expires_ms=0):
     return SavedRecord(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
 
 
-def save(folder, source):
+def save(folder, source, others=()):
     return asyncio.run(
-        save_keyspace(BackupWriter(folder, ByteCounts(), Lines("saved", 0)), CARTS, source)
+        save_keyspace(BackupWriter(folder, ByteCounts(), Lines("saved", 0)), CARTS, source, others)
     )
 
 
@@ -105,6 +105,14 @@ def test_a_keyspace_that_is_recreated_during_its_scan_is_read_again(folder):
 def test_a_keyspace_that_cannot_be_read_fails_the_backup(folder):
     with pytest.raises(CommandError, match="no backup was saved"):
         save(folder, Source([record(b"a"), kvclient.Unavailable("too few replicas")]))
+
+
+@pytest.mark.parametrize(("quorums", "is_advised"), [([], False), ([2], False), ([2, 1], True)])
+def test_other_keyspaces_are_suggested_only_if_their_quorum_differs(folder, quorums, is_advised):
+    others = [kvclient.KeyspaceSettings(name=f"r{r}", n=3, r=r, w=2) for r in quorums]
+    with pytest.raises(CommandError) as caught:
+        save(folder, Source([kvclient.Unavailable("too few replicas")]), others)
+    assert ("--keyspace" in str(caught.value)) is is_advised
 
 
 def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):

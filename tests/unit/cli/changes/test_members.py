@@ -9,8 +9,10 @@ from collections.abc import Iterator
 import pytest
 
 import kvclient
+from kvnode.cli import admin_rpc
 from kvnode.cli.changes import new_nodes, transfers
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.cli.errors import CommandError
 from kvnode.runtime.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2
@@ -199,3 +201,51 @@ def test_a_refused_removal_of_a_dead_node_suggests_lost_or_replace(
         assert error.endswith(f"{advice}\n")
     else:
         assert error == "kvnode: refused\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "is_noted"),
+    [("--address h:1", True), ("--address {own}", False), ("--weight 2", False)],
+)
+def test_a_new_address_comes_with_the_steps_to_take_on_the_node(run, far, words, is_noted):
+    flags = words.format(own=far.node.address).split()
+
+    status, out, error = run("set", "n1", *flags, "--yes", "--seeds", far.node.address)
+
+    assert (status, len(far.asked), "cluster.toml" in out) == (0, 1, False)
+    for step in ("its own cluster.toml", "restarted", "new certificate"):
+        assert (step in error) is is_noted
+
+
+@pytest.mark.parametrize(
+    ("words", "responder", "is_warned"),
+    [
+        ("remove n1 --lost", "n1", True),
+        ("replace n1 n5 h:1 --lost", "n1", True),
+        ("remove n1", "n1", False),
+        ("remove n1 --lost", "n9", False),
+        ("remove n2 --lost", "n1", False),
+    ],
+)
+def test_declaring_a_running_node_lost_is_warned_about(
+    run, far, base_port, words, responder, is_warned
+):
+    dead = kv_pb2.Member(id="n2", number=2, address=f"127.0.0.1:{base_port}", weight=1.0)
+    far.node.topology.members.append(dead)
+    far.node.status.node = responder
+
+    status, out, error = run("plan", *words.split(), "--seeds", far.node.address)
+
+    assert (status, "--lost" in out) == (0, False)
+    assert error.startswith("kvnode: n1 is up, but --lost") if is_warned else error == ""
+
+
+def test_a_lost_node_that_rejects_the_credentials_can_be_removed(run, far, monkeypatch):
+    def reject(addresses):
+        if addresses:
+            raise CommandError("the certificate has expired")
+        return {}
+
+    monkeypatch.setattr(admin_rpc, "statuses", reject)
+    status, _, error = run("plan", "remove", "n1", "--lost", "--seeds", far.node.address)
+    assert (status, error) == (0, "")

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvnode.cli.arguments import parse
-from kvnode.cli.cluster.joining import prepare
+from kvnode.cli.cluster.joining import prepare, require_key
 from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
 from tests.support.certificates import Authority
 from tests.support.nodes import free_base
-from tests.unit.cli.fakes import FakeNode
+from tests.unit.cli.fakes import FakeNode, Refusal
 
 
 @pytest.fixture
@@ -66,3 +67,26 @@ def test_a_node_joins_with_the_files_of_a_kubernetes_secret(tmp_path: Path) -> N
     key.unlink()
     with pytest.raises(CommandError, match=r"tls\.key cannot be read"):
         made(tmp_path / "cluster.toml", *words)
+
+
+def test_join_at_a_members_address_says_how_to_reuse_it(seed: str, tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="start the new machine as n3 with an empty data"):
+        made(tmp_path / "cluster.toml", "--join", seed, "--address", "127.0.0.1:7003")
+    assert not (tmp_path / "cluster.toml").exists()
+
+
+def test_join_without_certificates_says_where_they_belong(tmp_path: Path) -> None:
+    def refuse(_):
+        raise Refusal(grpc.StatusCode.UNAUTHENTICATED, "this node requires TLS: … --certs")
+
+    with FakeNode(more={"GetTopology": refuse}) as node, pytest.raises(CommandError) as caught:
+        made(tmp_path / "cluster.toml", "--join", node.address, "--address", "h:7")
+    assert str(caught.value).endswith(f"n4.crt and n4.key into the directory {tmp_path}/certs/")
+
+
+def test_a_joining_node_without_a_key_is_only_advised_to_copy_it(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="is missing: copy it from another node") as caught:
+        require_key(tmp_path / "cluster.toml")
+    assert "--key" not in str(caught.value)
+    (tmp_path / "cluster.key").touch()
+    require_key(tmp_path / "cluster.toml")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvnode.cli.arguments import Arguments, parse
@@ -14,7 +15,9 @@ from kvnode.cli.cluster.node_files import ClusterError
 from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError
 from kvnode.runtime.lifecycle.cluster_key import load
+from kvproto import kv_pb2
 from tests.support.nodes import free_base
+from tests.unit.cli.fakes import FakeNode, Refusal
 
 
 def arguments(*words: str | Path) -> Arguments:
@@ -75,3 +78,20 @@ def test_a_missing_cluster_directory_is_reported_with_the_command_to_create_it(
 ) -> None:
     with pytest.raises(ClusterError, match=r"`kvnode up --data .*` starts one there"):
         target.reachable(arguments("--data", tmp_path))
+
+
+def test_unreachable_seeds_do_not_suggest_a_local_cluster(run) -> None:
+    status, _, error = run("status", "--seeds", f"127.0.0.1:{free_base(1)}")
+    assert (status, "check --seeds" in error, "kvnode up" in error) == (1, True, False)
+
+
+@pytest.mark.parametrize("command", ["status", "ring"])
+def test_a_seed_that_is_not_ready_is_reported_with_its_reason(run, command) -> None:
+    why = "n1 is new and has not reached n2 and n3 yet"
+
+    def refuse(_):
+        raise Refusal(grpc.StatusCode.UNAVAILABLE, why)
+
+    with FakeNode(kv_pb2.Status(node="n1", why=why), more={"GetTopology": refuse}) as node:
+        result = run(command, "--seeds", node.address)
+    assert result == (1, "", f"kvnode: the node at {node.address} is not ready: {why}\n")

@@ -280,7 +280,8 @@ def test_without_a_cluster_every_command_says_how_to_make_one(run: Run, tmp_path
         status, out, said = run(*words, "--data", tmp_path)
         assert (status, out) == (1, ""), words
         up = f"`kvnode up --data {tmp_path}`"
-        assert said == f"kvnode: no cluster in {tmp_path}: {up} starts one there\n", words
+        seeds = "or pass --seeds HOST:PORT to a command that connects to a running cluster"
+        assert said == f"kvnode: no cluster in {tmp_path}: {up} starts one there, {seeds}\n", words
 
 
 def test_a_terminal_shows_nodes_becoming_ready(

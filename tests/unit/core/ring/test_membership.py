@@ -148,6 +148,7 @@ def test_changes_submitted_together_are_validated_together() -> None:
         ([AddNode("n6", "a:1")], "a:1 is already the address of n1"),
         ([SetNode("n2", address="A:1")], "A:1 is already the address of n1"),
         ([ReplaceNode("n1", "n2", "a:2")], "n2 is already a member: to move the data of n1"),
+        ([ReplaceNode("n1", "n1", "a:1")], "start the new machine as n1 with an empty data dir"),
         ([SIX, RemoveNode("n1"), AddNode("n1", "a:1")], "n1 is leaving the cluster"),
     ],
 )

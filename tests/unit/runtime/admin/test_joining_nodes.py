@@ -61,3 +61,14 @@ def test_unreachable_existing_member_passes_the_check(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(joining_nodes, "ask", ask)
     assert asyncio.run(joining_nodes.meet(member.address, member.id, topology())) == MemberStatus(0)
+
+
+def test_a_dead_members_address_is_refused_with_the_way_to_reuse_it(monkeypatch):
+    member = topology().members[0]
+
+    async def ask(*_: object, **__: object) -> bytes:
+        raise StreamEnded(Code.UNAVAILABLE, "connection refused")
+
+    monkeypatch.setattr(joining_nodes, "ask", ask)
+    with pytest.raises(ValueError, match=f"start the new machine as {member.id} with an empty"):
+        asyncio.run(joining_nodes.meet(member.address, "n9", topology()))
