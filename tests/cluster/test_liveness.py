@@ -146,7 +146,7 @@ def test_paused_node_is_marked_down_and_suspects_no_peer_when_resumed(kit: Clust
     kit.resume("n3")
     kit.wait_linked()
     own = changes(kit, "n3", resumed)
-    assert all(change.why not in ("silent", "owes answers") for change in own), own
+    assert all(change.why not in ("silent", "requests are unanswered") for change in own), own
 
 
 def test_requests_bypass_a_paused_node_long_before_it_is_marked_down(
@@ -158,7 +158,9 @@ def test_requests_bypass_a_paused_node_long_before_it_is_marked_down(
     soak_bound("slowest operation, in seconds", max(asker.took_s), at_most=1.5)
     for name in ("n1", "n2"):
         ours = [change for change in changes(patient, name, halted) if change.peer == "n3"]
-        assert [(change.what, change.why) for change in ours] == [("silent", "owes answers")]
+        assert [(change.what, change.why) for change in ours] == [
+            ("silent", "requests are unanswered")
+        ]
     with patient.client() as db:
         until(lambda: peers(db, "n1") == {"n2": "up", "n3": "suspect"}, what="suspecting only n3")
         patient.resume("n3")
