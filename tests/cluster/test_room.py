@@ -30,7 +30,7 @@ exchange_interval_ms = 500
 def fill(client: kvclient.Client, number: int) -> list[str]:
     """Write until the disk is full, and return the keys. The last may be on only one replica."""
     keys: list[str] = []
-    with pytest.raises((kvclient.StorageFull, kvclient.Uncertain), match="no space"):
+    with pytest.raises((kvclient.StorageFull, kvclient.Uncertain), match="no disk space"):
         while True:
             keys.append(f"round {number} key {len(keys)}")
             client.put(keys[-1], _VALUE)
