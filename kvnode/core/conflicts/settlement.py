@@ -2,8 +2,8 @@
 
 - ASKING: the node reads its own record and then requests the other owners' records. It stops if
   there is no conflict or an owner is unproven.
-- MENDING: the records differ, so the node sends all owners the merged record, including the votes,
-  and stops. A later attempt settles the conflict.
+- REPAIRING: the records differ, so the node sends all owners the merged record, including the
+  votes, and stops. A later attempt settles the conflict.
 - AGREED: all records are equal. The settler calls `log` or `drop`.
 - LOGGING: the owners copy the losers to their conflict logs.
 - PRUNING: once w owners have logged the losers, all owners remove them.
@@ -48,7 +48,7 @@ class SettlementStage(IntEnum):
     """The stage of a settlement."""
 
     ASKING = 0
-    MENDING = 1
+    REPAIRING = 1
     AGREED = 2
     LOGGING = 3
     PRUNING = 4
@@ -168,7 +168,7 @@ class Settlement:
 
         If the reply contains a record, merge it locally, because it may supersede some versions.
         """
-        if self.stage is SettlementStage.MENDING:
+        if self.stage is SettlementStage.REPAIRING:
             if reply.record:
                 self._repair(self._here, reply.record, 0, out)
             self._note(sender)
@@ -199,7 +199,7 @@ class Settlement:
         if all(self._states[node].is_same for node in self._others()):
             self.stage = SettlementStage.AGREED
         else:
-            self.stage = SettlementStage.MENDING
+            self.stage = SettlementStage.REPAIRING
             self._mend(out)
 
     def _mend(self, out: Outbox) -> None:

@@ -2,7 +2,8 @@
 
 - WAITING: the read asks r owners, and replaces those that fail or are suspected.
 - VOTING: it has found concurrent versions, so it asks all n owners and waits a bounded time.
-- MENDING: it repairs the owners whose responses were stale (read repair), and waits for that up to
+- REPAIRING: it repairs the owners whose responses were stale (read repair), and waits for that up
+  to
   `repair_wait_ms`. This makes quorum reads monotonic, and the result says if the repair failed.
 - DONE: it has returned a result or an error.
 
@@ -59,7 +60,7 @@ class Phase(Enum):
 
     WAITING = auto()
     VOTING = auto()
-    MENDING = auto()
+    REPAIRING = auto()
     DONE = auto()
 
 
@@ -213,7 +214,7 @@ class ReadOp:
         The owner returns a different record if it knows, from its node clock, that one of the
         versions is already superseded. The winner is then decided again.
         """
-        if self.phase is not Phase.MENDING or node not in self._mending:
+        if self.phase is not Phase.REPAIRING or node not in self._mending:
             return
         self._mending.remove(node)
         if reply.status is not Status.DONE:
@@ -230,7 +231,7 @@ class ReadOp:
             return
         if now < min(self._phase_ends_us, self.request.deadline_us):
             fx.wake(self, min(self._phase_ends_us, self.request.deadline_us))
-        elif self.phase is Phase.MENDING:
+        elif self.phase is Phase.REPAIRING:
             self.repair_failed = True
             self._finish(fx)
         elif self.phase is Phase.VOTING:
@@ -260,7 +261,7 @@ class ReadOp:
             case Phase.VOTING:
                 if not self.silent():
                     self._decide(now, fx)
-            case Phase.MENDING | Phase.DONE:
+            case Phase.REPAIRING | Phase.DONE:
                 pass  # The response is late. Anti-entropy repairs that replica if it is stale.
 
     def _weigh(self, now: Instant, fx: Effects) -> None:
@@ -324,13 +325,13 @@ class ReadOp:
             return
         state = encode(self.request.key, self.replies.merged)
         self._mending = stale
-        self.phase = Phase.MENDING
+        self.phase = Phase.REPAIRING
         for node in stale[:]:
             fx.mend(self, node, state)
         self._wait_until(now + self._patience.repair_wait_ms * 1_000, now, fx)
 
     def _answer_if_mended(self, fx: Effects) -> None:
-        if self.phase is Phase.MENDING and not self._mending:
+        if self.phase is Phase.REPAIRING and not self._mending:
             self._finish(fx)
 
     def _finish(self, fx: Effects) -> None:

@@ -155,7 +155,7 @@ def test_differing_records_are_merged_and_sent_to_the_stale_replicas() -> None:
     theirs = record(B1, votes=((3, "b1"),))
     joined = record(A1, B1, votes=((1, "a1"), (3, "b1")))
     assert repaired(talk.other(3, theirs)) == dict.fromkeys(OWNERS, joined)
-    assert talk.one.stage is SettlementStage.MENDING
+    assert talk.one.stage is SettlementStage.REPAIRING
 
 
 def test_replica_that_already_has_the_merged_record_is_not_repaired() -> None:

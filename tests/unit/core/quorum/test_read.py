@@ -495,7 +495,7 @@ def test_conflict_is_decided_immediately_if_all_replicas_have_replied() -> None:
     read = Reading(r=3)
     for node, state in ((1, OLD), (2, RIVAL), (3, OLD)):
         read.hear(node, state)
-    assert read.op.phase is Phase.MENDING
+    assert read.op.phase is Phase.REPAIRING
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations((1, 2, 3))))
@@ -537,7 +537,7 @@ def test_conflict_is_decided_when_the_last_awaited_replica_goes_down() -> None:
     read.hear(1, OLD)
     read.hear(2, RIVAL)
     read.lose(3)
-    assert read.op.phase is Phase.MENDING
+    assert read.op.phase is Phase.REPAIRING
     read.mend(1)
     read.mend(2)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
@@ -548,7 +548,7 @@ def test_conflict_is_decided_when_the_last_awaited_replica_abstains() -> None:
     read.hear(1, OLD)
     read.hear(2, RIVAL)
     read.refuse(3)
-    assert read.op.phase is Phase.MENDING
+    assert read.op.phase is Phase.REPAIRING
 
 
 def test_vote_continues_while_a_replica_has_not_replied() -> None:
@@ -575,7 +575,7 @@ def test_conflict_queries_all_replicas_only_with_majority_resolution(keyspace: o
     read.hear(1, OLD)
     read.hear(2, RIVAL)
     assert read.fx.asked == [1, 2]
-    assert read.op.phase is Phase.MENDING
+    assert read.op.phase is Phase.REPAIRING
 
 
 def test_version_that_expires_during_the_vote_is_still_treated_as_live() -> None:
