@@ -3,8 +3,7 @@
 - WAITING: the read asks r owners, and replaces those that fail or are suspected.
 - VOTING: it has found concurrent versions, so it asks all n owners and waits a bounded time.
 - REPAIRING: it repairs the owners whose responses were stale (read repair), and waits for that up
-  to
-  `repair_wait_ms`. This makes quorum reads monotonic, and the result says if the repair failed.
+  to `repair_wait_ms`. This makes quorum reads monotonic, and the result says if the repair failed.
 - DONE: it has returned a result or an error.
 
 In a sloppy keyspace, fallback nodes are asked in place of unreachable owners. While a partition
