@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 import sysconfig
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support import tripwire
 from tests.support.nodes import Nodes, finished, output, until
 from tests.support.scale import is_soak
 
 pytestmark = pytest.mark.slow
 
-_BEGUN = 200
-"""After this many of its thousands of operations, a load or verify is certainly running."""
+_KILL_AFTER = 200
+"""The number of files after which a node is killed. More than 300 are still to be processed."""
 
 
 @pytest.fixture(scope="module")
@@ -37,24 +39,19 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return copy
 
 
-def operations(nodes: Nodes) -> float:
-    return sum(nodes.metric(name, "operations") for name in nodes.local.running())
-
-
 def killing(nodes: Nodes, victim: str, *words: str) -> str:
-    """Run a command, kill a node while it is running, and return the command's output."""
-    before = operations(nodes)
-    with finished(nodes.command(*words, "--seeds", nodes.seeds)) as command:
-        until(lambda: operations(nodes) > before + _BEGUN or command.poll() is not None)
-        nodes.kill(victim)
-        assert command.poll() is None, "it was over before the node died"
-        return output(command, within_s=100)
+    """Run a command, kill a node in the middle of its work, and return the command's output."""
+    program = tripwire.program(after=_KILL_AFTER, signal=signal.SIGKILL, pid=nodes.pid(victim))
+    with finished(nodes.command(*words, "--seeds", nodes.seeds, program=program)) as command:
+        printed = output(command, within_s=100)
+    until(lambda: victim not in nodes.local.running(), what=f"the exit of {victim}")
+    return printed
 
 
-def counted(said: str, verb: str) -> int:
+def counted(printed: str, verb: str) -> int:
     """Return the number of files that a command reports as processed."""
-    found = re.search(rf"^{verb} ([\d,]+) files", said, re.MULTILINE)
-    assert found is not None, said
+    found = re.search(rf"^{verb} ([\d,]+) files", printed, re.MULTILINE)
+    assert found is not None, printed
     return int(found[1].replace(",", ""))
 
 
@@ -65,9 +62,9 @@ def test_a_library_loads_and_verifies_while_nodes_die_in_turn(
     files = sum(1 for path in library.rglob("*") if path.is_file() and not path.is_symlink())
     assert files > 500  # The exact number depends on the Python installation.
 
-    said = killing(nodes, "n2", "load", str(library))
-    assert ": 0 failed" in said
-    assert counted(said, "loaded") == files
+    printed = killing(nodes, "n2", "load", str(library))
+    assert ": 0 failed" in printed
+    assert counted(printed, "loaded") == files
     with finished(nodes.command("verify", str(library), "--seeds", nodes.seeds)) as command:
         assert_all_there(output(command, within_s=60), files)
 
@@ -78,6 +75,6 @@ def test_a_library_loads_and_verifies_while_nodes_die_in_turn(
         nodes.start(victim)
 
 
-def assert_all_there(said: str, files: int) -> None:
-    assert ": 0 differ, 0 missing, 0 failed" in said
-    assert counted(said, "verified") == files
+def assert_all_there(printed: str, files: int) -> None:
+    assert ": 0 differ, 0 missing, 0 failed" in printed
+    assert counted(printed, "verified") == files

@@ -41,6 +41,7 @@ PATIENT = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
 """Settings with which no node suspects another, however busy the machine is. They are for tests
 that send a request once, without a client's retries. A dead node is still detected.
 """
+_KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 _KEPT: deque[Ports] = deque()
 _MOST_KEPT = 100
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
@@ -158,12 +159,12 @@ class Nodes:
     def status(self, name: str) -> kv_pb2.Status:
         """Return a node's status."""
         with self.channel(name) as channel:
-            ask = channel.unary_unary(
+            call = channel.unary_unary(
                 "/kvnode.v1.Cluster/GetStatus",
                 request_serializer=kv_pb2.GetStatusRequest.SerializeToString,
                 response_deserializer=kv_pb2.Status.FromString,
             )
-            answer: kv_pb2.Status = ask(kv_pb2.GetStatusRequest(), timeout=10, wait_for_ready=True)
+            answer: kv_pb2.Status = call(kv_pb2.GetStatusRequest(), timeout=10, wait_for_ready=True)
             return answer
 
     def peers_up(self, name: str) -> set[str]:
@@ -199,10 +200,10 @@ class Nodes:
         assert found is not None, text
         return float(found[1])
 
-    def command(self, *words: str) -> subprocess.Popen[str]:
+    def command(self, *words: str, program: Sequence[str] = _KVNODE) -> subprocess.Popen[str]:
         """Start a command on this cluster, in a process of its own."""
         return subprocess.Popen(
-            [sys.executable, "-m", "kvnode.cli.main", *words],
+            [*program, *words],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -214,8 +215,8 @@ class Nodes:
         """Run a command on this cluster's directory, or on `data`. Return its status and output."""
         process = self.command(*words, "--data", str(data or self.local.directory))
         with finished(process):
-            said, _ = process.communicate(timeout=120)
-        return process.returncode, said
+            printed, _ = process.communicate(timeout=120)
+        return process.returncode, printed
 
     def close(self) -> None:
         """Kill all running nodes, and release the ports."""
@@ -252,6 +253,6 @@ def finished(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
 
 def output(process: subprocess.Popen[str], *, within_s: float) -> str:
     """Wait for a command that must succeed; return what it printed."""
-    said, _ = process.communicate(timeout=within_s)
-    assert process.returncode == 0, said
-    return said
+    printed, _ = process.communicate(timeout=within_s)
+    assert process.returncode == 0, printed
+    return printed
