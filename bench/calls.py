@@ -42,6 +42,8 @@ Run: TypeAlias = Callable[[str], None]
 _KEYS = tuple(f"key{number}" for number in range(4))
 _VALUE = b"v" * 100
 _ENTRIES = 10
+_PARTITIONS = 16
+"""Few partitions keep the background jobs' passes short. A request's cost does not change."""
 _TTL_S = 3600
 _WARM_ROUNDS = 2
 _DRAIN_S = 0.002
@@ -78,7 +80,7 @@ def _counted_cluster() -> Iterator[Target]:
         limits = dataclasses.replace(settings.limits, **_NODE_LIMITS)
         cluster = LocalCluster.create(
             Path(folder) / "cluster",
-            dataclasses.replace(settings, limits=limits),
+            dataclasses.replace(settings, limits=limits, partitions=_PARTITIONS),
             program=(sys.executable, "-P", str(Path(counted.__file__).resolve()), "serve"),
         )
         try:
@@ -182,7 +184,7 @@ def measure(names: Sequence[str], *, rounds: int, is_sync: bool) -> dict[str, Pe
         BenchError: A node did not start.
         KVError: An operation failed.
     """
-    results = {}
+    taken: dict[str, list[Calls]] = {name: [] for name in names}
     with _counted_cluster() as target:
         counted.start()
         try:
@@ -190,12 +192,13 @@ def measure(names: Sequence[str], *, rounds: int, is_sync: bool) -> dict[str, Pe
                 run("fill")
                 run("put")
                 _start_counting(target.pids)
-                for name in names:
-                    taken = [_round(run, name, target.pids) for _ in range(_WARM_ROUNDS + rounds)]
-                    results[name] = typical(taken[_WARM_ROUNDS:], len(_KEYS))
+                # The operations take turns, so that a background job spoils few rounds of each.
+                for _ in range(_WARM_ROUNDS + rounds):
+                    for name, each in taken.items():
+                        each.append(_round(run, name, target.pids))
         finally:
             counted.stop()
-    return results
+    return {name: typical(each[_WARM_ROUNDS:], len(_KEYS)) for name, each in taken.items()}
 
 
 def _sums(calls: PerOperation, group: Callable[[str, str], str]) -> dict[str, float]:
