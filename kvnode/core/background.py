@@ -88,7 +88,7 @@ class Background:
             per_s=limits.exchange_keys_per_s,
         )
         self.reaping = Reaper(replica, self.holdings, limits)
-        self.answers = ExchangeResponder(self.holdings, self._on_peer_floors)
+        self.answers = ExchangeResponder(self.holdings, self._on_peer_floors, replica.peer_levels)
         self.schedule = ExchangeSchedule(
             self.holdings, self.mender, limits, self._on_peer_floors, replica.questions
         )

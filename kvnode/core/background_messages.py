@@ -117,8 +117,6 @@ class KeysRequest(NamedTuple):
     """Whether to send whole records instead of their hashes, because the requester has almost no
     data in the partition.
     """
-    is_legacy: bool = False
-    """The sender runs release 0.2.0 or older: see kvnode.core.antientropy.legacy_guard."""
 
 
 class KeysResponse(NamedTuple):

@@ -228,10 +228,6 @@ class PeerRequests:
     writes: Sequence[ReplicaWrite] = ()
     reads: Sequence[ReplicaRead] = ()
     forwards: Sequence[ClientPut] = ()
-    in_runs: bool = False
-    """Whether the sender supports a single acknowledgement for a range of consecutive write
-    requests.
-    """
     epoch: int = 0
     """The epoch of the sender's topology, or 0 if the sender is this node."""
 

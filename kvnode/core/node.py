@@ -29,6 +29,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.batch import WriteBatch
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.constants import SERVED_US
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
@@ -122,12 +123,14 @@ class Node:
         conflicts: ConflictLog | None = None,
         agreement: Proposer | None = None,
         job_failures: JobFailures | None = None,
+        peer_levels: PeerLevels | None = None,
     ) -> None:
         self.limits = limits
+        self.peer_levels = peer_levels or PeerLevels(number)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(
             number, actor, topology, self.clock, floors,
-            trees=trees, proving=proving, conflicts=conflicts,
+            trees=trees, proving=proving, conflicts=conflicts, peer_levels=self.peer_levels,
         )  # fmt: skip
         self.hints = hints
         self.stand_in = Fallback(self.replica, hints)
@@ -143,7 +146,7 @@ class Node:
         self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
         self.background = behind = Background(self.replica, limits, self.coordinator.is_healthy)
         behind.schedule.hints_for, behind.answers.keeps_for = hints.pending_for, self._keeps_for
-        self.agreement = agreement or Proposer(number, actor, topology)
+        self.agreement = agreement or Proposer(number, actor, topology, self.peer_levels)
         is_proven = self.replica.proving.has_all
         self.moving = Rebalancer(
             number, topology, self.agreement, is_proven=is_proven, keeps=self._keeps
@@ -362,7 +365,10 @@ class Node:
         ):
             self._served_at = now
         event = without_strays(replica, event, out)
-        for write in take_common(replica, event, now, out):
+        as_ranges = len(event.writes) > 1 and self.peer_levels.supports(
+            sender, FeatureLevel.ACK_RANGES
+        )
+        for write in take_common(replica, event, now, out, as_ranges=as_ranges):
             if write.id <= OPERATION_ID_MAX:
                 self._serve_write(sender, write, out, now)
             elif not self._serve_job(self._serve_write, sender, write, out, now):

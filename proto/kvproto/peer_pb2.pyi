@@ -325,7 +325,7 @@ class Hello(_message.Message):
     OWNERS_FIELD_NUMBER: _builtins.int
     VOTES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
-    OPENS_CURSORS_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -348,11 +348,10 @@ class Hello(_message.Message):
     owners: _builtins.int
     """A digest of partition ownership in the frame's epoch. 0 if not sent."""
     votes: _builtins.bool
-    """The sender supports consensus on topology changes."""
+    """Release 0.2.0 reads these two flags instead of `feature_level`, and sends both. Release 0.1.0 sends neither."""
     counts: _builtins.bool
-    """The sender supports counters."""
-    opens_cursors: _builtins.bool
-    """The sender accepts encrypted cursors of listings."""
+    feature_level: _builtins.int
+    """See kvnode.core.features. 0 from releases up to 0.2.0."""
     def __init__(
         self,
         *,
@@ -371,11 +370,11 @@ class Hello(_message.Message):
         owners: _builtins.int = ...,
         votes: _builtins.bool = ...,
         counts: _builtins.bool = ...,
-        opens_cursors: _builtins.bool = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_ms", b"claimed_ms", "counts", b"counts", "final", b"final", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "opens_cursors", b"opens_cursors", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_ms", b"claimed_ms", "counts", b"counts", "feature_level", b"feature_level", "final", b"final", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -432,7 +431,7 @@ class ReplicaWrites(_message.Message):
     STAND_IN_FOR_FIELD_NUMBER: _builtins.int
     IN_RUNS_FIELD_NUMBER: _builtins.int
     in_runs: _builtins.bool
-    """The sender accepts one acknowledgement for a range of writes."""
+    """Always set, for release 0.2.0: the sender accepts acknowledgement ranges."""
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -499,7 +498,7 @@ class ReplicaWriteReplies(_message.Message):
 
     @_builtins.property
     def more(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The number of consecutive ids after this one that are also DONE. See `in_runs`."""
+        """The number of consecutive ids after this one that are also DONE. Never sent to 0.1.0."""
 
     def __init__(
         self,
@@ -735,7 +734,6 @@ class AskKeys(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     SLICE_FIELD_NUMBER: _builtins.int
-    SINCE_0_3_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     partition: _builtins.int
     start: _builtins.bytes
@@ -744,8 +742,6 @@ class AskKeys(_message.Message):
     limit: _builtins.int
     records: _builtins.bool
     """Return whole records instead of their fingerprints."""
-    since_0_3: _builtins.bool
-    """The sender is newer than 0.2.0, which crashes on large collections."""
     @_builtins.property
     def slice(self) -> Global___AskSlice:
         """Answered by a TellSlice. A node without scans responds with a TellKeys."""
@@ -760,11 +756,10 @@ class AskKeys(_message.Message):
         limit: _builtins.int = ...,
         records: _builtins.bool = ...,
         slice: Global___AskSlice | None = ...,
-        since_0_3: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["slice", b"slice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "since_0_3", b"since_0_3", "slice", b"slice", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "slice", b"slice", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

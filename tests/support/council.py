@@ -10,6 +10,7 @@ import pickle
 from collections.abc import Callable
 
 from kvnode.core.batch import WriteBatch
+from kvnode.core.features import CURRENT_LEVEL, PeerLevels
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
@@ -43,6 +44,7 @@ class Seat:
         self.topology = topology
         self.rows: dict[bytes, bytes] = {}
         self.lives = 0
+        self.peer_levels = PeerLevels(number)
         self.agreement: Proposer | None = None
 
 
@@ -63,12 +65,14 @@ class Council:
         """Start a member from the state in its store."""
         seat = self.seats[number]
         seat.lives += 1
+        seat.peer_levels = PeerLevels(number)
         voter = Acceptor()
         voter.load(seat.rows.get(VOTER), seat.rows.get(BALLOT))
         seat.agreement = Proposer(
             number,
             1_000 * number + seat.lives,
             seat.topology,
+            seat.peer_levels,
             voter=voter,
             encode=pickle.dumps,
             decode=pickle.loads,
@@ -83,7 +87,7 @@ class Council:
         """Notify the member `here` that `there` is connected and can vote."""
         assert here.agreement is not None
         assert there.agreement is not None
-        here.agreement.on_able(there.number)
+        here.peer_levels.record(there.number, CURRENT_LEVEL)
         here.agreement.on_up(there.number)
 
     def stop(self, number: NodeNumber) -> None:

@@ -18,6 +18,7 @@ from kvnode.core.antientropy.responder import ANSWER_ID, ExchangeResponder, Hold
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.background_messages import ASKS, TELLS
 from kvnode.core.batch import Family
+from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import (
     Instant,
@@ -94,7 +95,8 @@ class Side:
         self.mender = KeyRepairer(
             number, questions, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
         )
-        self.answers = ExchangeResponder(self.holdings, self.on_peer_floors)
+        self.peer_levels = PeerLevels(number)
+        self.answers = ExchangeResponder(self.holdings, self.on_peer_floors, self.peer_levels)
         self.schedule = ExchangeSchedule(
             self.holdings, self.mender, limits, self.on_peer_floors, questions
         )

@@ -13,6 +13,7 @@ each other.
 from __future__ import annotations
 
 from kvnode.core.background_messages import KeysRequest
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.chunk_digests import room_of
@@ -26,9 +27,10 @@ _FATAL_PAGE = 16
 class LegacyGuard:
     """Counts the pages of a collection that each old peer has requested in each partition."""
 
-    __slots__ = ("_pages", "_reported")
+    __slots__ = ("_pages", "_peer_levels", "_reported")
 
-    def __init__(self) -> None:
+    def __init__(self, peer_levels: PeerLevels) -> None:
+        self._peer_levels = peer_levels
         self._pages: dict[tuple[NodeNumber, Partition], tuple[StorageKey, int]] = {}
         """For each peer and partition: the collection that the peer is listing, and how many pages
         of it the peer has requested.
@@ -37,7 +39,8 @@ class LegacyGuard:
 
     def must_refuse(self, peer: NodeNumber, ask: KeysRequest) -> bool:
         """Count a request for keys, and return whether answering it could crash the peer."""
-        if not ask.is_legacy or ask.wants_records or ask.limit != _PAGE_KEYS:
+        is_upgraded = self._peer_levels.supports(peer, FeatureLevel.LARGE_COLLECTION_EXCHANGES)
+        if is_upgraded or ask.wants_records or ask.limit != _PAGE_KEYS:
             return False
         previous = self._pages.pop((peer, ask.partition), None)
         if not is_storage_key(ask.start):

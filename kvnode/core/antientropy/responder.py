@@ -35,6 +35,7 @@ from kvnode.core.background_messages import (
     refuse,
 )
 from kvnode.core.batch import Family, is_end
+from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber, Outbox, Scan
 from kvnode.core.replica.hash_trees import (
@@ -173,10 +174,12 @@ class ExchangeResponder:
         "keeps_for",
     )
 
-    def __init__(self, holdings: Holdings, on_peer_floors: OnHeard) -> None:
+    def __init__(
+        self, holdings: Holdings, on_peer_floors: OnHeard, peer_levels: PeerLevels
+    ) -> None:
         self._holdings = holdings
         self._on_peer_floors = on_peer_floors
-        self._legacy = LegacyGuard()
+        self._legacy = LegacyGuard(peer_levels)
         self._next = 0
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}

@@ -18,9 +18,10 @@ See Lamport, "Paxos Made Simple" (2001).
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from kvnode.core.batch import WriteBatch
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.backoff import ProposerBackoff
@@ -73,9 +74,9 @@ class Proposer:
     """Proposes topology changes, and passes other members' ballots to this member's acceptor."""
 
     __slots__ = (
-        "_able", "_actor", "_again_at", "_attempt", "_decided", "_encode", "_lives",
-        "_naming_at", "_near", "_now", "_number", "_overtaken", "_patience", "_round",
-        "_topology", "_wishes", "recovery", "voter",
+        "_actor", "_again_at", "_attempt", "_decided", "_encode", "_lives",
+        "_naming_at", "_near", "_now", "_number", "_overtaken", "_patience", "_peer_levels",
+        "_round", "_topology", "_wishes", "recovery", "voter",
     )  # fmt: skip
 
     def __init__(
@@ -83,6 +84,7 @@ class Proposer:
         number: NodeNumber,
         actor: int,
         topology: Topology,
+        peer_levels: PeerLevels,
         *,
         voter: Acceptor | None = None,
         encode: Callable[[Topology], bytes] = lambda _: b"",
@@ -94,6 +96,7 @@ class Proposer:
             number: This member's number.
             actor: The incarnation of this process, which makes its rounds unique.
             topology: The current topology.
+            peer_levels: The feature levels that the members have announced.
             voter: The acceptor, loaded from the store.
             encode: Converts a topology to its wire form.
             decode: Converts the wire form to a topology.
@@ -114,8 +117,7 @@ class Proposer:
         self._again_at = Instant(0)
         self._patience = ProposerBackoff()
         self._decided: bytes | None = None
-        self._able: set[NodeNumber] = {number}
-        """The members that have announced that their release supports Paxos voting."""
+        self._peer_levels = peer_levels
         self._near: dict[NodeNumber, None] = {}
         """The reachable members."""
         self._lives: dict[NodeNumber, int] = {}
@@ -156,15 +158,6 @@ class Proposer:
         decided, self._decided = self._decided or self.recovery.decided, None
         self.recovery.decided = None
         return decided
-
-    def on_able(self, node: NodeNumber, *, is_able: bool = True) -> None:
-        """Record whether a member's release supports Paxos voting. A downgrade can remove the
-        support.
-        """
-        if is_able:
-            self._able.add(node)
-        else:
-            self._able.discard(node)
 
     def on_life(self, node: NodeNumber, life: int) -> None:
         """Record the store id (data directory identity) that a member has reported."""
@@ -211,7 +204,7 @@ class Proposer:
             if ballot.recovers:
                 self._on_recovery(sender, ballot, batch, out)
             elif ballot.kind in _ASKED:
-                if self.voter.is_meeting and any(m.number not in self._able for m in self._voters):
+                if self.voter.is_meeting and self._unconfirmed(self._voters):
                     continue  # Do not vote yet so soon after startup. The proposer will retry.
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
                 if answer is not None:
@@ -420,14 +413,18 @@ class Proposer:
         if self._topology.made:
             # A change has been made before, which proves that all members support changes.
             return ""
-        heard = (member for member in self._voters if member.id not in lost)
-        unheard = [member.id for member in heard if member.number not in self._able]
+        unheard = self._unconfirmed(member for member in self._voters if member.id not in lost)
         if not unheard:
             return ""
         return (
             f"{', '.join(unheard)} may run an older version that does not support changes: "
             "every node must have been up once before the first change"
         )
+
+    def _unconfirmed(self, members: Iterable[Member]) -> list[str]:
+        """Return the ids of the members that have not announced support for topology changes."""
+        feature = FeatureLevel.TOPOLOGY_CHANGES
+        return self._peer_levels.lacking(feature, members, unknown=FeatureLevel.V0_1)
 
     # ---- regaining the right to vote after a store id has changed --------------------------
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 from functools import partial
 from typing import assert_never
 
+from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import (
     ClientPut,
@@ -92,6 +93,7 @@ class Replica(FastPath):
         "early",
         "has_reserve",
         "narrow",
+        "peer_levels",
         "topology",
     )
 
@@ -106,6 +108,7 @@ class Replica(FastPath):
         trees: HashTrees | None = None,
         proving: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
+        peer_levels: PeerLevels | None = None,
     ) -> None:
         """Begin a life with what earlier ones saved; none: a store that never held anything."""
         trees, proving = (
@@ -116,6 +119,7 @@ class Replica(FastPath):
         super().__init__(topology, floors, trees, proving, conflicts, RequestIdAllocator(actor))
         self.number = number
         self.clock = clock
+        self.peer_levels = peer_levels or PeerLevels(number)
         self._issuer = DotIssuer(actor)
         self.refuses = None
         self.has_reserve = True

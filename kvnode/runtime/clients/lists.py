@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.features import FeatureLevel
 from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId
@@ -142,7 +143,7 @@ def _empty_response(
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
     """Return the cursor from which a scan continues at `place`."""
     position = _GENERATION.pack(request.keyspace.life) + _within(request.span, place)
-    if not validator.peers_open_cursors():
+    if validator.peer_levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, validator.topology.members):
         return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
     least = _GENERATION.size + TOKEN_BYTES + len(request.span.head)
     return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)

@@ -19,6 +19,7 @@ from kvnode.core.constants import (
     KEYSPACE_NAME_BYTES_MAX,
     WRITE_ID_BYTES,
 )
+from kvnode.core.features import PeerLevels
 from kvnode.core.keys import StorageKey, decode_key, encode_key, split_stored
 from kvnode.core.messages import (
     ClientDigest,
@@ -75,11 +76,10 @@ class Validator:
         *,
         cluster_key: bytes,
         now_us: Callable[[], Instant],
-        peers_open_cursors: Callable[[], bool] = lambda: True,
+        peer_levels: PeerLevels | None = None,
     ) -> None:
-        """`peers_open_cursors` returns whether all other nodes accept encrypted cursors."""
         self.cursors = CursorCipher(cluster_key)
-        self.peers_open_cursors = peers_open_cursors
+        self.peer_levels = peer_levels or PeerLevels(0)
         self._topology = topology
         self._limits = limits
         self._key = cluster_key

@@ -125,7 +125,7 @@ class Server:
             limits,
             cluster_key=cluster_key.key,
             now_us=now_us,
-            peers_open_cursors=identity.peers_open_cursors,
+            peer_levels=node.peer_levels,
         )
 
     @classmethod

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.features import PeerLevels
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.keys import Partition
@@ -139,6 +140,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     counted = engine.multi_get(Family.META, [RECORDS])[0] if are_whole else None
     counted = None if isinstance(counted, ReadFailure) else counted
     trees.recount(counted, estimate=engine.approximate_count())
+    peer_levels = PeerLevels(member.number)
     node = Node(
         number=member.number,
         actor=start.incarnation,
@@ -149,14 +151,15 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         hints=_known_hints(engine, limits.hint_bytes),
         trees=trees,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
-        agreement=_known_agreement(engine, topology, member.number, start.incarnation),
+        agreement=_known_agreement(engine, topology, member.number, start.incarnation, peer_levels),
         job_failures=start.job_failures,
+        peer_levels=peer_levels,
     )
     return node, are_whole
 
 
 def _known_agreement(
-    engine: Engine, topology: Topology, number: NodeNumber, incarnation: int
+    engine: Engine, topology: Topology, number: NodeNumber, incarnation: int, levels: PeerLevels
 ) -> Proposer:
     """Return the node's Paxos state for topology changes, with the promises from its store."""
     found = engine.multi_get(Family.META, [VOTER, BALLOT, RECOVERY])
@@ -164,6 +167,7 @@ def _known_agreement(
         number,
         incarnation,
         topology,
+        levels,
         voter=_known_voter(engine, found[:2], incarnation),
         encode=lambda following: encode_topology(following).SerializeToString(),
         decode=lambda data: decode_topology(kv_pb2.Topology.FromString(data)),

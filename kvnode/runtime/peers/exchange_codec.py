@@ -60,9 +60,9 @@ def encode_exchange_requests(
                 )
             case HashesRequest(number, partition, groups):
                 columns.hashes.add(id=number, partition=partition, group=groups)
-            case KeysRequest(number, partition, start, end, limit, records, is_legacy):
+            case KeysRequest(number, partition, start, end, limit, records):
                 rows = {"partition": partition, "start": start, "end": end, "limit": limit}
-                columns.keys.add(id=number, records=records, since_0_3=not is_legacy, **rows)
+                columns.keys.add(id=number, records=records, **rows)
             case TakeOver(question, partition, report, is_proven):
                 columns.take_over.add(
                     id=question, partition=partition, report=report, proven=is_proven
@@ -99,7 +99,7 @@ def decode_exchange_requests(columns: peer_pb2.ExchangeAsks) -> list[Ask | Slice
 
 def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
     wanted = (Partition(row.partition), row.start, row.end, row.limit)
-    return KeysRequest(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
+    return KeysRequest(row.id, *wanted, wants_records=row.records)
 
 
 def encode_exchange_responses(

@@ -35,7 +35,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from kvnode.core.background_messages import (
     SETTLE_REQUESTS,
@@ -46,6 +46,7 @@ from kvnode.core.background_messages import (
     refuse,
 )
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
 from kvnode.core.replica.proofs import note_doubt
@@ -89,6 +90,18 @@ _BEHIND_S = 1.0
 def on_loop(delay_s: float, act: Callable[[], None]) -> object:
     """Schedule a callback on the running event loop."""
     return asyncio.get_running_loop().call_later(delay_s, act)
+
+
+def new_hello(**fields: Any) -> peer_pb2.Hello:
+    """Return a handshake message that announces this node's feature level to every release."""
+    return peer_pb2.Hello(feature_level=CURRENT_LEVEL, votes=True, counts=True, **fields)
+
+
+def level_of(hello: peer_pb2.Hello) -> FeatureLevel:
+    """Return the feature level of a handshake's sender. A newer release counts as this one."""
+    if hello.feature_level:
+        return FeatureLevel(min(hello.feature_level, CURRENT_LEVEL))
+    return FeatureLevel.V0_2 if hello.votes else FeatureLevel.V0_1
 
 
 class Turns(Protocol):
@@ -172,10 +185,6 @@ class NodeIdentity:
         There is one for each incarnation (run of a node) that was seen in the meantime.
         """
         self._start_before: bytes | None = None
-        self._opens_cursors: dict[int, bool] = {}
-        """Whether each peer supports encrypted scan cursors, by numeric id, as of its last
-        handshake.
-        """
 
     # ---- runs of a node (incarnations) and the peer handshake ----------------------------
 
@@ -199,23 +208,20 @@ class NodeIdentity:
         self._engine.flush()
 
     def on_linked(self, frame: peer_pb2.PeerFrame) -> None:
-        """Record a peer's capabilities after a successful handshake in either direction."""
+        """Record a peer's feature level after a successful handshake in either direction."""
         hello, member = frame.hello, self.topology.member(frame.hello.node)
         if self._membership is not None and frame.epoch == PLANNED_EPOCH:
             self._membership.on_new(hello.node)
         if member is not None:
-            self._node.agreement.on_able(member.number, is_able=hello.votes)
-            self._node.coordinator.on_able_to_count(member.number, is_able=hello.counts)
-            self._opens_cursors[member.number] = hello.opens_cursors
-
-    def peers_open_cursors(self) -> bool:
-        """Return whether all members support encrypted scan cursors, as far as is known."""
-        return all(self._opens_cursors.get(each.number, True) for each in self.topology.members)
+            level = level_of(hello)
+            self._node.peer_levels.record(member.number, level)
+            is_able = level >= FeatureLevel.COUNTERS
+            self._node.coordinator.on_able_to_count(member.number, is_able=is_able)
 
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return the handshake message (hello) that this node sends to the peer `to`."""
         known = self.known_incarnation(to)
-        return peer_pb2.Hello(
+        return new_hello(
             node=self.id,
             incarnation=self.incarnation,
             start_number=self.start_number,
@@ -226,9 +232,6 @@ class NodeIdentity:
             claimed_ms=self.claimed_ms,
             restored=self._is_restored,
             owners=digest_of_owners(self.topology),
-            votes=True,
-            counts=True,
-            opens_cursors=True,
         )
 
     def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
@@ -236,7 +239,7 @@ class NodeIdentity:
 
         A node that missed many changes or lost its disk may know none of the current members.
         """
-        return self.is_older(frame) and frame.hello.votes
+        return self.is_older(frame) and level_of(frame.hello) >= FeatureLevel.TOPOLOGY_CHANGES
 
     def outdated(self, hello: peer_pb2.Hello) -> str | None:
         """Return why the sender's kvnode version is too old for this cluster, or None if it is not.
@@ -245,7 +248,7 @@ class NodeIdentity:
         one. It would store and forward only part of the topology, and find nothing in the keyspaces
         created since.
         """
-        if hello.votes or self.topology.epoch <= FIRST_EPOCH:
+        if level_of(hello) >= FeatureLevel.TOPOLOGY_CHANGES or self.topology.epoch <= FIRST_EPOCH:
             return None
         return (
             f"{hello.node} runs a version of kvnode that is too old for cluster "

@@ -42,7 +42,7 @@ from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import InFlight, Outgoing
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.identity import NodeIdentity, new_hello
 from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.pump import BLOCKED, Pump, now_us, wall_ms
 from kvproto import peer_pb2
@@ -265,8 +265,8 @@ class PeerService:
         member = self.identity.topology.member(frame.hello.node)
         refused = await self._refusal(member, frame)
         if refused is not None:
-            reply.hello.refused, reply.hello.reason = True, refused.why
-            reply.hello.final, reply.hello.votes = refused.is_final, True
+            hello = new_hello(refused=True, reason=refused.why, final=refused.is_final)
+            reply.hello.CopyFrom(hello)
             await stream.write(reply.SerializeToString())
             code = Code.PERMISSION_DENIED if member is None else Code.ALREADY_EXISTS
             raise StreamEnded(code, refused.why)

@@ -24,7 +24,7 @@ _NOTHING = Encoded(b"")
 
 
 def take_common(
-    replica: FastPath, event: PeerRequests, now: Instant, out: Outbox
+    replica: FastPath, event: PeerRequests, now: Instant, out: Outbox, *, as_ranges: bool
 ) -> Iterator[ReplicaWrite]:
     """Take and answer the common writes of a frame; yield the others, each in its turn."""
     first = last = 0
@@ -33,7 +33,7 @@ def take_common(
         if write.stand_in_for or now > write.deadline_us or not replica.take(write):
             yield write
             continue
-        if not first or write.id != last + 1 or not event.in_runs:
+        if not first or write.id != last + 1 or not as_ranges:
             if first:
                 _answer(event, first, last, out, durable=durable)
             first, durable = write.id, False

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import KeysRequest, KeysResponse
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.messages import Outbox
 from tests.support.sides import BITS, Sides, three_owners
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
-FIRST_PAGE = KeysRequest(1, PARTITION, bytes(8), b"", 128, is_legacy=True)
+FIRST_PAGE = KeysRequest(1, PARTITION, bytes(8), b"", 128)
 
 
 def listing(pages: int, collection: bytes = b"room") -> list[KeysRequest]:
@@ -18,9 +19,16 @@ def listing(pages: int, collection: bytes = b"room") -> list[KeysRequest]:
     return [FIRST_PAGE, *(FIRST_PAGE._replace(start=start) for start in starts)]
 
 
-def refused(asks: list[KeysRequest]) -> list[int]:
+def guard_for(level: FeatureLevel) -> LegacyGuard:
+    levels = PeerLevels(1)
+    for peer in (2, 3):
+        levels.record(peer, level)
+    return LegacyGuard(levels)
+
+
+def refused(asks: list[KeysRequest], level: FeatureLevel = FeatureLevel.V0_2) -> list[int]:
     """Return the positions of the refused requests, counted from 1."""
-    guard = LegacyGuard()
+    guard = guard_for(level)
     return [number for number, ask in enumerate(asks, 1) if guard.must_refuse(2, ask)]
 
 
@@ -39,17 +47,19 @@ def test_recheck_between_two_pages_does_not_reset_the_page_count() -> None:
 
 
 def test_upgraded_peers_and_streaming_requests_are_never_refused() -> None:
-    assert refused([ask._replace(is_legacy=False) for ask in listing(20)]) == []
+    assert refused(listing(20), FeatureLevel.V0_3) == []
     assert refused([ask._replace(wants_records=True) for ask in listing(20)]) == []
 
 
 def test_pages_are_counted_separately_for_each_peer() -> None:
-    guard = LegacyGuard()
+    guard = guard_for(FeatureLevel.V0_2)
     assert not any(guard.must_refuse(peer, ask) for ask in listing(15) for peer in (2, 3))
 
 
 def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> None:
-    answers, out = Sides(three_owners(nodes=2))[1].answers, Outbox()
+    side = Sides(three_owners(nodes=2))[1]
+    side.peer_levels.record(2, FeatureLevel.V0_2)
+    answers, out = side.answers, Outbox()
     for ask in listing(16) * 2:
         answers.on_ask(2, ask, out)
     assert len(out.scans) == 30

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.ballots import BallotKind
@@ -199,7 +200,8 @@ def test_dead_joining_nodes_do_not_block_changes() -> None:
 def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
     council = Council(3)
     for seat in council.seats.values():
-        seat.agreement = Proposer(seat.number, seat.number, seat.topology)
+        seat.peer_levels = PeerLevels(seat.number)
+        seat.agreement = Proposer(seat.number, seat.number, seat.topology, seat.peer_levels)
     for here in (1, 2):
         council.meet(council.seats[here], council.seats[3 - here])
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
@@ -226,7 +228,7 @@ def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
 
 def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
     council = Council(3)
-    council.seats[1].agreement.on_able(3, is_able=False)
+    council.seats[1].peer_levels.record(3, FeatureLevel.V0_1)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]

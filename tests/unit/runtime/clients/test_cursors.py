@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import encode_key, head_of
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
@@ -60,13 +61,14 @@ def test_a_forged_cursor_changes_only_the_start_and_cannot_probe_other_keys():
 
 
 def test_a_cursor_for_a_cluster_with_an_older_node_is_plaintext_without_the_other_key():
-    known = topology()
+    known, levels = topology(), PeerLevels(1)
+    levels.record(2, FeatureLevel.V0_2)
     node = Validator(
         lambda: known,
         Limits(),
         cluster_key=CLUSTER_KEY,
         now_us=lambda: NOW,
-        peers_open_cursors=lambda: False,
+        peer_levels=levels,
     )
     assert cursor_at(OWN, node) == PLAINTEXT + OWN
     assert cursor_at(OTHERS[0], node) == PLAINTEXT + OTHERS[0][:8] + b"\xff"

@@ -119,10 +119,7 @@ def test_ack_range_is_capped_at_the_frame_limit() -> None:
 
 def test_sender_of_writes_announces_support_for_ack_ranges() -> None:
     write = ReplicaWrite(1, KEY, Encoded(b"r"), at(0), WriteKind.WRITE, 0)
-    assert codec().requests(1, sent(write))[0].in_runs
-    older = sent(write)
-    older.writes.in_runs = False
-    assert not codec().requests(1, older)[0].in_runs
+    assert sent(write).writes.in_runs
 
 
 def test_an_empty_frame_holds_nothing() -> None:

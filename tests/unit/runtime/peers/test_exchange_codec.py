@@ -43,7 +43,7 @@ ASKS: list[Ask] = [
     HashesRequest(1, P, ()),
     HashesRequest(2, Q, (0, 31, 5)),
     KeysRequest(3, P, b"", b"", 128),
-    KeysRequest(4, P, KEYS[0], KEYS[1], 1, is_legacy=True),
+    KeysRequest(4, P, KEYS[0], KEYS[1], 1),
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
 ]

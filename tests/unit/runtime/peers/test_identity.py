@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from kvnode.core.batch import Family
+from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import TopologyChanged
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
 from kvnode.runtime.peers.codec import BadFrame, new_frame
-from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import Incarnation
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
@@ -457,3 +458,21 @@ def test_non_member_stays_isolated_and_logs_it_once(
     hello = new_frame(one.header())
     assert one.dissent(hello) == one.why_isolated
     assert one.refuses(hello)
+
+
+@pytest.mark.parametrize(
+    ("fields", "level"),
+    [
+        ({}, FeatureLevel.V0_1),
+        ({"votes": True, "counts": True}, FeatureLevel.V0_2),
+        ({"votes": True, "counts": True, "feature_level": 3}, FeatureLevel.V0_3),
+        ({"feature_level": 2**32 - 1}, CURRENT_LEVEL),
+    ],
+)
+def test_feature_level_is_derived_from_the_hello_of_every_release(fields, level) -> None:
+    assert level_of(peer_pb2.Hello(**fields)) is level
+
+
+def test_hello_has_the_feature_level_and_the_flags_that_older_releases_read() -> None:
+    hello = new().hello("n2")
+    assert (hello.feature_level, hello.votes, hello.counts) == (CURRENT_LEVEL, True, True)

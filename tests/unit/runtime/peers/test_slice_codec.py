@@ -60,7 +60,7 @@ def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
     encode_exchange_requests(asks, ASKS[1:2])
     asks.keys[0].ClearField("slice")  # an older node does not know this field
     assert decode_exchange_requests(asks) == [
-        KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
+        KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1)
     ]
 
 

@@ -23,12 +23,12 @@ def write(number: int, **changes: Any) -> ReplicaWrite:
     return message._replace(**{"record": encode(key, state)} | changes)
 
 
-def heard(*writes: ReplicaWrite, in_runs: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
+def heard(*writes: ReplicaWrite, as_ranges: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
     """Return the writes that are left for the general path, and the acknowledgements."""
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
-    left = [*take_common(replica, PeerRequests(2, writes, in_runs=in_runs), NOW, out)]
+    left = [*take_common(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
     return left, out.held_peers.get(2, [])
 
 
@@ -42,7 +42,7 @@ def test_consecutive_ids_are_acknowledged_as_one_range() -> None:
 
 
 def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> None:
-    assert heard(write(0), write(1), in_runs=False) == ([], [done(10), done(11)])
+    assert heard(write(0), write(1), as_ranges=False) == ([], [done(10), done(11)])
 
 
 def test_general_path_write_is_left_over_and_splits_the_ack_range() -> None:

@@ -1,0 +1,83 @@
+"""Feature levels, which let nodes of different releases share a cluster during an upgrade.
+
+Every node announces its level in the handshake (kvnode.runtime.peers.identity). A node supports all
+features up to its level, and uses a feature only if the peers that it affects support it too.
+
+A feature that older nodes would misunderstand gets a name in `FeatureLevel`, for the level of the
+next release. Levels that have been released never change, because their numbers are sent to peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+
+from kvnode.core.ring.topology import Member
+
+
+class FeatureLevel(IntEnum):
+    """One level for each release that added features, followed by the names of those features."""
+
+    V0_1 = 1
+    """Release 0.1.0."""
+
+    V0_2 = 2
+    """Release 0.2.0."""
+    TOPOLOGY_CHANGES = V0_2
+    """Votes on changes to the topology. An older node would store only a part of a changed one."""
+    COUNTERS = V0_2
+    """Counters and touches. An older node would treat concurrent increments as a conflict, and a
+    touch as an ordinary write.
+    """
+    ACK_RANGES = V0_2
+    """Accepts one acknowledgement for a range of consecutive replica writes."""
+
+    V0_3 = 3
+    """Release 0.3.0."""
+    ENCRYPTED_CURSORS = V0_3
+    """Continues a scan from an encrypted cursor."""
+    LARGE_COLLECTION_EXCHANGES = V0_3
+    """Compares large collections without crashing (kvnode.core.antientropy.legacy_guard)."""
+
+
+CURRENT_LEVEL = max(FeatureLevel)
+"""The level of this node."""
+
+
+class PeerLevels:
+    """The feature level of each peer, as of its latest handshake with this process.
+
+    Before the first handshake a peer's level is unknown. Such a peer is assumed to be up to date,
+    so that a node that is down does not disable a feature. Where a wrong guess would do lasting
+    harm, pass `unknown=FeatureLevel.V0_1`.
+    """
+
+    __slots__ = ("_levels",)
+
+    def __init__(self, own_number: int) -> None:
+        self._levels = {own_number: CURRENT_LEVEL}
+
+    def record(self, node: int, level: FeatureLevel) -> None:
+        """Record the level that a peer announced. It is lower than before after a downgrade."""
+        self._levels[node] = level
+
+    def supports(self, node: int, feature: FeatureLevel) -> bool:
+        """Return whether one peer supports a feature."""
+        return self._levels.get(node, CURRENT_LEVEL) >= feature
+
+    def lacking(
+        self,
+        feature: FeatureLevel,
+        members: Iterable[Member],
+        *,
+        unknown: FeatureLevel = CURRENT_LEVEL,
+    ) -> list[str]:
+        """Return the ids of the members that do not support a feature.
+
+        Args:
+            feature: The feature that is about to be used.
+            members: The members that must support it.
+            unknown: The level to assume for a member that has not announced one.
+        """
+        levels = self._levels
+        return [member.id for member in members if levels.get(member.number, unknown) < feature]
