@@ -71,16 +71,19 @@ class Stream(Protocol):
     """The server side of a client's stream."""
 
     @property
-    def is_free(self) -> bool:
-        """Whether a message can be sent now without waiting, by calling `say`."""
+    def is_writable(self) -> bool:
+        """Whether a message can be sent now without waiting, by calling `write_nowait`."""
 
-    def say(self, message: bytes) -> None:
+    def write_nowait(self, message: bytes) -> None:
         """Send a message without waiting."""
 
     async def read(self) -> bytes | None:
         """Return the next message, or None after the last. Raise StreamEnded if the stream
         broke.
         """
+
+    async def read_each(self, handle: Callable[[bytes], object]) -> bool:
+        """Pass each message to `handle`; see `kvproto.stream.Stream.read_each`."""
 
     async def write(self, message: bytes) -> None:
         """Send a message; calls must not overlap. Raise StreamEnded if the stream broke."""
@@ -101,13 +104,13 @@ class _Gone(StreamEnded):
 class _Foreign:
     """Adapts a stream of the grpcio server to the `Stream` protocol."""
 
-    is_free = False
+    is_writable = False
     """Always False: grpcio cannot send without waiting, because every write must be awaited."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
 
-    def say(self, message: bytes) -> None:
+    def write_nowait(self, message: bytes) -> None:
         raise NotImplementedError
 
     async def read(self) -> bytes | None:
@@ -119,6 +122,12 @@ class _Foreign:
             return None
         assert isinstance(data, bytes)
         return data
+
+    async def read_each(self, handle: Callable[[bytes], object]) -> bool:
+        while (data := await self.read()) is not None:
+            if handle(data):
+                return True
+        return False
 
     async def write(self, message: bytes) -> None:
         try:

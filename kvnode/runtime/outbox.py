@@ -1,30 +1,34 @@
-"""One stream's outbox: when to flush decides between 2,000 and 30,000 operations a second.
+"""The send queue of one stream, which decides when queued messages are written as a frame.
 
-A frame costs far more than an operation, so operations wait for company, but not for long: the
-outbox is flushed when it holds half of all that is in flight on the stream, or after half of what
-an answer takes there just now, from 4 to 25 ms. Under load frames grow by themselves. Alone on its
-stream an operation leaves within the call that brings it. All others leave on the loop's next pass,
-which is later than all else that a turn does, and lets those join that come meanwhile.
+A frame costs far more than an operation, so batching makes the difference between 2,000 and 30,000
+operations a second. The queue is flushed when it holds half of the operations that are in flight on
+the stream, or else after a delay of half the stream's current response time, between 4 and 25 ms.
+Frames therefore grow with the load. If only one operation is in flight, there is nothing to wait
+for, and its message is written before `push` returns. Any other frame is written on the event
+loop's next pass, so that the rest of the turn's messages can join it.
 
-Why by answers: 4 ms are too short where a load is spread over many streams, and a longer wait costs
-lone operations as much where nothing is busy. Five nodes whose links are cut in halves again and
-again have 0.65 times the p99 that they have with 4 ms, and 0.9 of the CPU time an operation. Why no
-more than 25 ms: a peer that is stopped would have company waited for by its own lateness.
+The delay follows the response time because no fixed value fits. 4 ms is too short when the load is
+spread over many streams, and a longer delay would slow down a lightly loaded cluster. On five nodes
+under repeated network partitions, the adaptive delay gives 0.65 times the p99 latency of a fixed
+4 ms, and 0.9 times the CPU time per operation. The upper limit keeps the late responses of a
+stopped peer from delaying later requests.
 
-Laws: order is kept; one frame is written at a time; a frame holds at most the operations and bytes
-that the limits allow, a larger message travels alone. What is queued is bounded by its owner, who
-says less in the place of what there is no room for, and gives up a stream that `is_overfull`. What
-many streams share is held until it is written.
-Tests: tests/unit/runtime/test_outbox.py. Source: docs/internals/architecture.md.
+Invariants:
+- Messages keep their order, and only one frame is written at a time.
+- A frame stays within the limits on operations and bytes. A larger message gets its own frame.
+- The queue's owner bounds its size. The owner replaces a message that `offer` returns with a short
+  rejection, and ends a stream that `is_overfull`.
+- A message counts against the shared memory budget until it has been written.
+
+See docs/internals/architecture.md.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE
@@ -33,328 +37,333 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.runtime.memory_budget import MemoryBudget
 
-_ROOM_SHARE = 0.75
-"""Of what may be queued, for messages in whose place something short can be said. The rest is for
-that, and for what must be said: only who reads nothing, and asks on, comes to its end."""
+_OFFER_SHARE = 0.75
+"""The share of the queue that `offer` may fill.
 
-_FRESH = 4
-"""How many answers' times the average forgets after."""
+The rest is reserved for rejections and for messages that cannot be rejected. Only a receiver that
+keeps sending requests without reading the responses can exhaust it.
+"""
+
+_SMOOTHING = 4
+"""Each sample moves the average response time by the difference divided by this number."""
 
 MessageT = TypeVar("MessageT")
 
 
-class AnswerTime:
-    """How long operations take to be answered just now, from begin to end, in whatever order.
+class ResponseTime:
+    """Counts outstanding operations, and estimates how long they take to be answered.
 
-    One is followed at a time: it counts as answered once as many have been as had begun by then.
-    So a step costs a comparison, and an operation that is never answered only makes the others
-    seem to wait for one more answer.
+    One operation is sampled at a time. It counts as answered once there have been as many responses
+    as there were requests up to and including it, so responses may come in any order. An operation
+    that is never answered only makes each later sample wait for one more response.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.ms = 0.0
-        """A moving average."""
+        """The moving average of the samples."""
+        self.outstanding = 0
+        """The number of operations that have not been answered."""
         self._clock = clock
-        self._begun = self._ended = 0
-        self._followed = 0
-        """How many had begun with the one that is followed; 0: none is."""
-        self._since = 0.0
+        self._until_sample = 0
+        """The number of responses that complete the current sample, or 0 if there is none."""
+        self._sample_began = 0.0
 
     def begin(self, count: int) -> None:
-        """Note operations."""
-        self._begun += count
-        if count and not self._followed:
-            self._followed, self._since = self._begun, self._clock()
+        """Record the start of `count` operations."""
+        self.outstanding += count
+        if count and not self._until_sample:
+            self._until_sample, self._sample_began = self.outstanding, self._clock()
 
     def end(self, count: int) -> None:
-        """Note answers; one too many counts for nothing."""
-        self._ended = min(self._ended + count, self._begun)
-        if self._followed and self._ended >= self._followed:
-            took_ms = 1_000 * (self._clock() - self._since)
-            self.ms += (took_ms - self.ms) / _FRESH
-            self._followed = 0
+        """Record `count` responses. Responses beyond the outstanding operations are ignored."""
+        self.outstanding -= count if count < self.outstanding else self.outstanding
+        if count < self._until_sample:
+            self._until_sample -= count
+        elif self._until_sample:
+            self._until_sample = 0
+            self.ms += (1_000 * (self._clock() - self._sample_began) - self.ms) / _SMOOTHING
 
 
 class InFlight:
-    """What a pair has in flight: sent or received, and not yet answered.
+    """The unanswered requests between two nodes, in one direction.
 
-    `count` is of what brings company and waits for it: operations on the small stream. Apart, known
-    by their ids, are those on bulk (an answer may come on the other stream) and what no client
-    waits for: it may take long, and says nothing of how busy anybody is. An answer too many (to an
-    earlier stream's request, or the second under one id) counts for nothing.
+    Only client operations on the stream for small messages are worth waiting for when batching, and
+    `count` is their number. Requests on the bulk stream and background requests may take long
+    however idle the nodes are. They are tracked separately by id, because the response may arrive
+    on either stream. A surplus response, such as one to an earlier stream's request, is ignored.
     """
 
     def __init__(self) -> None:
         self.count = 0
-        self.answers = AnswerTime()
-        """Of those that are counted."""
-        self._apart: set[int] = set()
+        self.answers = ResponseTime()
+        """The response time of the operations in `count`."""
+        self._slow_ids: set[int] = set()
 
     @property
     def unanswered(self) -> int:
-        """How many there are in all."""
-        return self.count + len(self._apart)
+        """The number of all unanswered requests."""
+        return self.count + len(self._slow_ids)
 
     @property
     def is_empty(self) -> bool:
-        """Whether everything was answered."""
-        return not self.count and not self._apart
+        """Whether every request has been answered."""
+        return not self.count and not self._slow_ids
 
-    def begin(self, messages: Iterable[Any], *, is_bulk: bool) -> None:
-        """Note requests; those with id 0 are never answered."""
+    def begin(self, requests: Iterable[Any], *, is_bulk: bool) -> None:
+        """Record requests. Those with id 0 get no response, and are not tracked."""
         count = 0
-        for one in messages:
-            if is_bulk or one.id > OPERATION_ID_MAX:
-                self._apart.add(one.id)
-            elif one.id:
+        for request in requests:
+            if not (number := request.id):
+                continue
+            if is_bulk or number > OPERATION_ID_MAX:
+                self._slow_ids.add(number)
+            else:
                 count += 1
-        self._apart.discard(0)
-        self.count += count
-        self.answers.begin(count)
+        if count:
+            self.answers.begin(count)
+            self.count += count
 
-    def end(self, messages: Collection[Any]) -> None:
-        """Note answers."""
-        more = sum([one.more for one in messages if type(one) is ReplicaWriteReply])
-        ids = [one.id for one in messages]
-        if self._apart:
-            counted = [each for each in ids if each not in self._apart]
-            self._apart.difference_update(ids)
-            ids = counted
-        answered = more + sum(each <= OPERATION_ID_MAX for each in ids)
-        self.count = max(0, self.count - answered)
-        self.answers.end(answered)
+    def end(self, responses: Iterable[Any]) -> None:
+        """Record responses."""
+        count, slow_ids = 0, self._slow_ids
+        for response in responses:
+            if type(response) is ReplicaWriteReply:
+                count += response.more
+            if (number := response.id) in slow_ids:
+                slow_ids.remove(number)
+            elif number <= OPERATION_ID_MAX:
+                count += 1
+        if count:
+            self.answers.end(count)
+            self.count = self.answers.outstanding
 
 
-class Line(Protocol):
-    """A stream on which a frame may leave without being waited for."""
+class FrameWriter(Protocol):
+    """A stream that can sometimes accept a frame without making the caller wait."""
 
     @property
-    def is_free(self) -> bool:
-        """Whether it may now."""
+    def is_writable(self) -> bool:
+        """Whether `write_nowait` may be called now."""
 
-    def say(self, message: bytes) -> None:
-        """Send one."""
+    def write_nowait(self, message: bytes) -> None:
+        """Send a frame."""
 
 
 class Outgoing(Generic[MessageT]):
     """Queues messages and writes them as frames.
 
     Args:
-        encode: messages to the bytes of one frame.
-        size: a message's payload in bytes.
-        owed: how many operations the stream has in flight, the queued ones included.
-        answer_ms: how long operations of the stream take, ms.
-        limits: bounds of frames, and how long a message may wait.
-        budget: shared with other streams; None: what this one queues has a bound of its own alone.
+        encode: Serializes messages as one frame.
+        size: Returns the approximate size of a message in bytes.
+        outstanding: Returns the number of operations in flight on the stream, including those
+            whose messages are queued.
+        response_ms: Returns the stream's current response time in milliseconds.
+        limits: The limits on frames and on the queue, and the shortest batching delay.
+        budget: The memory that this queue shares with other streams, if any.
     """
 
     def __init__(
         self,
         encode: Callable[[Sequence[MessageT]], bytes],
         size: Callable[[MessageT], int],
-        owed: Callable[[], int],
-        answer_ms: Callable[[], float],
+        outstanding: Callable[[], int],
+        response_ms: Callable[[], float],
         limits: Limits,
         budget: MemoryBudget | None = None,
     ) -> None:
         self._encode = encode
         self._size = size
-        self._owed = owed
+        self._outstanding = outstanding
         self._limits = limits
-        self._answer_ms = answer_ms
+        self._response_ms = response_ms
         self._queue: deque[MessageT] = deque()
         self._bytes = 0
         self._more = 0
-        """How many more operations are answered than there are messages."""
-        self._room = int(_ROOM_SHARE * limits.outbox_bytes)
-        self._budget = budget or MemoryBudget(math.inf)
+        """The operations that the queued range acknowledgements answer, beyond one each."""
+        self._offer_bytes = int(_OFFER_SHARE * limits.outbox_bytes)
+        self._budget = budget
+        self._charged = 0
+        """The bytes of the queued messages that have been taken from the budget."""
         self.has_lost = False
-        """Whether it was closed with something queued, or in a write that did not end."""
+        """Whether the queue was closed with messages in it, or during an unfinished write."""
+        self.is_closed = False
+        """Whether the stream has been abandoned, so that messages are dropped."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._waiter: asyncio.Future[None] | None = None
-        self._line: Line | None = None
-        self._drained: asyncio.Future[None] | None = None
+        """The future on which `run` sleeps while no frame is due."""
+        self._writer: FrameWriter | None = None
+        self._progress: asyncio.Future[None] | None = None
+        """The future on which `finish` sleeps."""
         self._is_due = False
-        self._is_closed = False
         self._is_writing = False
-        self._has_news = False
+        self._must_send = False
+        """Whether a frame must be sent even if no message is queued."""
 
     @property
     def is_overfull(self) -> bool:
-        """Whether more is queued than the bound allows: the other side reads nothing."""
+        """Whether the queue exceeds its limit, which means that the receiver is not reading."""
         return self._bytes > self._limits.outbox_bytes
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the stream has been given up: nothing more is taken from it either."""
-        return self._is_closed
 
     @property
     def is_idle(self) -> bool:
         """Whether nothing is queued or being written."""
         return not self._queue and not self._is_writing
 
-    def push(self, messages: Sequence[MessageT]) -> None:
-        """Queue messages; they leave when the rule says so."""
-        self._add(messages, sum(map(self._size, messages)))
-
-    def offer(self, messages: Sequence[MessageT]) -> list[MessageT]:
-        """Queue messages as far as there is room; return the others.
-
-        While nothing waits or is being written there is room for one of any size: who reads is
-        never shut out by those who do not.
-        """
-        size = sum(map(self._size, messages))
-        if self._has_room(size) or self._is_closed:
-            self._add(messages, size)
-            return []
-        left = []
-        for message in messages:
-            size = self._size(message)
-            if self._has_room(size) or self.is_idle:
-                self._add((message,), size)
-            else:
-                left.append(message)
-        return left
-
-    def _has_room(self, size: int) -> bool:
-        is_within = self._bytes + size <= self._room
-        return is_within and self._budget.has_room(size, beside=self._bytes)
-
-    def _add(self, messages: Sequence[MessageT], size: int) -> None:
-        if self._is_closed:
+    def push(self, messages: Sequence[MessageT], size: int | None = None) -> None:
+        """Queue messages, even beyond the limit. Pass their total `size` if it is already known."""
+        if self.is_closed:
             return
         self._queue.extend(messages)
-        self._more += sum([one.more for one in messages if type(one) is ReplicaWriteReply])  # type: ignore[attr-defined]
-        self._bytes += size
-        self._budget.take(size)
-        self.look()
+        self._bytes += sum(map(self._size, messages)) if size is None else size
+        for message in messages:
+            if type(message) is ReplicaWriteReply:
+                self._more += message.more  # type: ignore[attr-defined]
+        self.poll()
+        # Charge the budget last, so that messages which were written at once never touch it.
+        if self._budget is not None and self._bytes > self._charged:
+            self._budget.take(self._bytes - self._charged)
+            self._charged = self._bytes
 
-    def look(self) -> None:
-        """Look again whether a frame is due: what is in flight may have shrunk."""
-        if not self._queue:
-            self._tell_drained()  # what was owed here may have been said on another stream
-            return
-        if self._is_due:
-            return
-        count, owed = len(self._queue) + self._more, self._owed()
-        if owed <= 1 and self._may_leave_now():
-            self._leave()
-        elif 2 * count >= owed or self._bytes >= self._limits.frame_bytes:
-            self.flush()
-        elif self._timer is None:
-            self._timer = self._loop.call_later(self._wait_ms() / 1_000, self.flush)
+    def offer(self, messages: Sequence[MessageT], size: int | None = None) -> list[MessageT]:
+        """Like `push`, but queue only the messages that fit, and return the others.
 
-    def _may_leave_now(self) -> bool:
-        """Say whether what is queued needs nobody who waits for the stream. What is large does."""
-        is_small = self._bytes <= self._limits.bulk_bytes
-        is_asleep = self._waiter is not None and not self._waiter.done()
-        return is_small and is_asleep and self._line is not None and self._line.is_free
+        An idle queue accepts one message of any size. A receiver that reads its responses therefore
+        makes progress even if others have used up the shared budget.
+        """
+        if size is None:
+            size = sum(map(self._size, messages))
+        is_idle = not self._queue and not self._is_writing
+        if (is_idle and len(messages) == 1) or self.is_closed or self._fits(size):
+            self.push(messages, size)
+            return []
+        if len(messages) == 1:
+            return [*messages]
+        return [left for message in messages for left in self.offer((message,))]
 
-    def _leave(self) -> None:
-        assert self._line is not None
-        self._forget_timer()
-        queued = self._bytes
-        frame = self._take()
-        self._budget.give_back(queued - self._bytes)
-        self._line.say(frame)
-        self._tell_drained()
+    def _fits(self, size: int) -> bool:
+        if self._bytes + size > self._offer_bytes:
+            return False
+        return self._budget is None or self._budget.has_room(size, beside=self._bytes)
+
+    def poll(self) -> None:
+        """Write or schedule a frame if one is due. Call this when responses have arrived."""
+        if self._queue and not self._is_due:
+            outstanding, limits = self._outstanding(), self._limits
+            waiter, writer = self._waiter, self._writer
+            if (
+                outstanding <= 1
+                # Only `run` writes a large frame, because it may have to wait for the stream.
+                and self._bytes <= limits.bulk_bytes
+                and waiter is not None
+                and not waiter.done()
+                and writer is not None
+                and writer.is_writable
+            ):
+                writer.write_nowait(self._encode(self._take()))
+                if self._charged:
+                    self._release()
+                if self._queue:
+                    self.flush()
+            elif (
+                2 * (len(self._queue) + self._more) >= outstanding
+                or self._bytes >= limits.frame_bytes
+            ):
+                self.flush()
+            elif self._timer is None:
+                delay_ms = min(FLUSH_SHARE * self._response_ms(), FLUSH_MS_MOST)
+                delay_ms = max(limits.flush_after_ms, delay_ms)
+                self._timer = self._loop.call_later(delay_ms / 1_000, self.flush)
+        # Even with an empty queue, the last response may just have been sent on another stream.
+        if self._progress is not None and not self._progress.done():
+            self._progress.set_result(None)
 
     def flush(self) -> None:
-        """Write what is queued as soon as the stream takes it."""
-        self._forget_timer()
+        """Write the queued messages as soon as the stream accepts them."""
         self._is_due = True
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def notice(self) -> None:
-        """Write a frame even if it carries no message: its head has news."""
-        self._has_news = True
+    def force_frame(self) -> None:
+        """Write a frame even if no message is queued, in order to deliver the frame's header."""
+        self._must_send = True
         self.flush()
 
     async def finish(self) -> None:
-        """Wait until nothing is owed any more: the other side has said its last word."""
-        while (self._queue or self._is_writing or self._owed() > 0) and not self._is_closed:
-            self._drained = self._loop.create_future()
-            await self._drained
+        """Wait until every outstanding operation has been answered, or the queue is closed."""
+        while (not self.is_idle or self._outstanding() > 0) and not self.is_closed:
+            self._progress = self._loop.create_future()
+            await self._progress
 
     def close(self) -> None:
-        """Drop what is queued and end `run` once the frame that is being written is."""
+        """Drop the queued messages, and make `run` return after the frame that it is writing."""
         self.has_lost |= not self.is_idle
-        self._is_closed = True
-        self._has_news = False
+        self.is_closed = True
         self._queue.clear()
-        self._budget.give_back(self._bytes)
         self._bytes = 0
+        self._take()
+        self._release()
         self.flush()
-        self._tell_drained()
+        self.poll()
 
-    def _wait_ms(self) -> float:
-        """Return how long company is worth waiting for: little of what an answer takes anyway."""
-        return max(self._limits.flush_after_ms, min(FLUSH_SHARE * self._answer_ms(), FLUSH_MS_MOST))
+    async def run(
+        self, write: Callable[[bytes], Awaitable[Any]], writer: FrameWriter | None = None
+    ) -> None:
+        """Write frames until the queue is closed or `write` raises.
 
-    def _forget_timer(self) -> None:
+        Args:
+            write: Sends a frame, and waits while the receiver applies backpressure.
+            writer: The same stream, if it can also send without waiting.
+        """
+        self._writer = writer
+        while not self.is_closed:
+            if self._is_due and (self._queue or self._must_send):
+                await self._write_frame(write)
+                continue
+            self._is_due = False
+            self.poll()
+            if not self._is_due:
+                self._waiter = self._loop.create_future()
+                await self._waiter
+
+    async def _write_frame(self, write: Callable[[bytes], Awaitable[Any]]) -> None:
+        messages = self._take()
+        # The frame keeps its part of the budget until it is written, even if the queue is closed.
+        held = self._charged - self._bytes if self._charged else 0
+        self._charged -= held
+        self._is_writing = True
+        try:
+            await write(self._encode(messages))
+        finally:
+            if self._budget is not None:
+                self._budget.give_back(held)
+        self._is_writing = False
+
+    def _release(self) -> None:
+        """Return the bytes of the messages that have left the queue to the budget."""
+        if self._budget is not None and self._charged > self._bytes:
+            self._budget.give_back(self._charged - self._bytes)
+            self._charged = self._bytes
+
+    def _take(self) -> list[MessageT]:
+        """Remove the messages of the next frame from the queue: all that fit, but at least one."""
+        queue, limits = self._queue, self._limits
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-    async def run(self, write: Callable[[bytes], Awaitable[Any]], line: Line | None = None) -> None:
-        """Write frames until closed; whatever `write` raises ends it. `line`: the same stream, if
-        it can be spoken on at once."""
-        self._line = line
-        while not self._is_closed:
-            while self._is_due and (self._queue or self._has_news):
-                await self._write_one(write)
-            self._is_due = False
-            self.look()
-            if not self._is_due and not self._is_closed:
-                await self._wait()
-
-    async def _write_one(self, write: Callable[[bytes], Awaitable[Any]]) -> None:
-        queued = self._bytes
-        frame = self._take()
-        taken = queued - self._bytes
-        self._is_writing = True
-        try:
-            await write(frame)
-        finally:
-            self._budget.give_back(taken)
-        self._is_writing = False
-        self._tell_drained()
-
-    def _tell_drained(self) -> None:
-        if self._drained is not None and not self._drained.done():
-            self._drained.set_result(None)
-
-    async def _wait(self) -> None:
-        self._waiter = self._loop.create_future()
-        try:
-            await self._waiter
-        finally:
-            self._waiter = None
-
-    def _take(self) -> bytes:
-        """Return the next frame: as much as it may hold, at least one message."""
-        queue, limits = self._queue, self._limits
-        self._more = 0  # what is left, if anything, is much by itself
-        self._has_news = False
+        self._more = 0  # any messages that remain are due anyway
+        self._must_send = False
         if len(queue) <= limits.frame_operations and self._bytes <= limits.frame_bytes:
             messages = list(queue)
             queue.clear()
             self._bytes = 0
-        else:
-            messages = self._take_some()
-        return self._encode(messages)
-
-    def _take_some(self) -> list[MessageT]:
-        messages: list[MessageT] = []
-        taken = 0
-        while self._queue and len(messages) < self._limits.frame_operations:
-            size = self._size(self._queue[0])
-            if messages and taken + size > self._limits.frame_bytes:
+            return messages
+        messages, taken = [], 0
+        while queue and len(messages) < limits.frame_operations:
+            size = self._size(queue[0])
+            if messages and taken + size > limits.frame_bytes:
                 break
-            messages.append(self._queue.popleft())
+            messages.append(queue.popleft())
             taken += size
         self._bytes -= taken
         return messages

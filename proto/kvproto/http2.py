@@ -102,9 +102,9 @@ class Connection:
         """The bytes that the caller must send, in order."""
         self.unsent: list[memoryview] = []
         """The data that is waiting for the peer's flow-control windows."""
-        self.is_met = False
+        self.has_settings = False
         """Whether the peer's settings have arrived, which proves that it uses HTTP/2."""
-        self.is_heard_out = False
+        self.has_peer_ended = False
         """Whether the peer has ended its side of the stream."""
         self.headers: dict[str, str] | None = None
         """The first headers received: the request's on a server, the response's on a client."""
@@ -121,17 +121,17 @@ class Connection:
         self._rest = b""
         """The bytes received so far of a frame that is still incomplete."""
         self._messages = Messages()
-        self._lacking = 0
+        self._frame_missing = 0
         """The number of bytes that are still missing from the partly received DATA frame."""
-        self._ends_with_it = False
+        self._frame_ends_stream = False
         self._block: bytes | None = None
         """The start of an incomplete header block."""
         self._block_flags = 0
         self._decoder = HeaderDecoder()
         self._taken = 0
-        self._frame_most = _FRAME_FIRST
+        self._frame_max = _FRAME_FIRST
         self._window_start = _WINDOW_FIRST
-        self._window = self._window_all = _WINDOW_FIRST
+        self._window = self._connection_window = _WINDOW_FIRST
         """The bytes that flow control still allows us to send, on the stream and on the connection.
 
         A SETTINGS frame can make the stream's window negative.
@@ -139,7 +139,7 @@ class Connection:
 
     # ---- sending ----
 
-    def greet(self) -> None:
+    def send_settings(self) -> None:
         """Send the initial settings."""
         values = {
             HEADER_TABLE: 0,
@@ -152,7 +152,7 @@ class Connection:
         self.out.append(settings_frame(values))
         self._send_window_update(_WINDOW_MOST - _WINDOW_FIRST, 0)
 
-    def ask(
+    def open_request(
         self,
         path: str,
         authority: str,
@@ -174,7 +174,7 @@ class Connection:
         """
         self._is_client = True
         self.out.append(PREFACE)
-        self.greet()
+        self.send_settings()
         headers = {
             ":method": "POST",
             ":scheme": "https" if is_secured else "http",
@@ -202,13 +202,13 @@ class Connection:
         size = length + MESSAGE_HEAD.size
         if (
             size <= self._window
-            and size <= self._window_all
-            and size <= self._frame_most
+            and size <= self._connection_window
+            and size <= self._frame_max
             and not self.unsent
         ):
             # The common case: the whole message fits in one frame.
             self._window -= size
-            self._window_all -= size
+            self._connection_window -= size
             self.out.append(_heads.pack(size << 8, 0, _STREAM, 0, length) + message)
             return
         check_message_size(length)
@@ -252,12 +252,12 @@ class Connection:
         """Send as much buffered data as the flow-control windows allow."""
         while self.unsent:
             part = self.unsent[0]
-            size = min(len(part), self._frame_most, self._window, self._window_all)
+            size = min(len(part), self._frame_max, self._window, self._connection_window)
             if size <= 0:
                 return
             self.out += (HEAD.pack(size << 8, 0, _STREAM), part[:size])
             self._window -= size
-            self._window_all -= size
+            self._connection_window -= size
             if size == len(part):
                 del self.unsent[0]
             else:
@@ -275,8 +275,8 @@ class Connection:
             ProtocolError: The input is invalid. The connection cannot be used afterwards.
         """
         messages: list[bytes] = []
-        if self._lacking:
-            data = self._take_lacking(data, messages)
+        if self._frame_missing:
+            data = self._take_rest_of_frame(data, messages)
             if self.status is not None:
                 return messages
         if self._rest:
@@ -288,7 +288,7 @@ class Connection:
             if size > FRAME_BYTES_MAX:
                 # A peer that sends text instead of HTTP/2 appears to announce such a huge frame.
                 raise ProtocolError(
-                    f"a frame of {size:,} bytes is too large" if self.is_met else _FOREIGN
+                    f"a frame of {size:,} bytes is too large" if self.has_settings else _FOREIGN
                 )
             begin, at_next = at + HEAD_BYTES, at + HEAD_BYTES + size
             if kind == _DATA and stream == _STREAM and (at_next <= end or not flags & PADDED):
@@ -314,7 +314,7 @@ class Connection:
         """Process a DATA frame, or the part of it that has arrived."""
         if self.headers is None and not self._is_client:
             raise ProtocolError("data before the request's headers")
-        if self.is_heard_out:
+        if self.has_peer_ended:
             raise ProtocolError("data after the end of the stream")
         size = end - begin
         self._taken += size
@@ -330,17 +330,17 @@ class Connection:
                 return
         payload = data[begin:end]
         messages += self._messages.take(unpadded(payload) if flags & PADDED else payload)
-        self._lacking = max(0, end - len(data))
-        self._ends_with_it = bool(flags & END_STREAM)
-        if self._ends_with_it and not self._lacking:
+        self._frame_missing = max(0, end - len(data))
+        self._frame_ends_stream = bool(flags & END_STREAM)
+        if self._frame_ends_stream and not self._frame_missing:
             self._on_end_of_stream({})
 
-    def _take_lacking(self, data: bytes, messages: list[bytes]) -> bytes:
+    def _take_rest_of_frame(self, data: bytes, messages: list[bytes]) -> bytes:
         """Process the rest of the current DATA frame, and return the bytes after it."""
-        payload = data[: self._lacking]
-        self._lacking -= len(payload)
+        payload = data[: self._frame_missing]
+        self._frame_missing -= len(payload)
         messages += self._messages.take(payload)
-        if self._ends_with_it and not self._lacking:
+        if self._frame_ends_stream and not self._frame_missing:
             self._on_end_of_stream({})
         return data[len(payload) :]
 
@@ -374,16 +374,16 @@ class Connection:
             self.out.append(frame(Kind.PING, ACK, 0, payload))
 
     def _take_settings(self, values: dict[int, int]) -> None:
-        self.is_met = True
+        self.has_settings = True
         window = _checked_window(values.get(INITIAL_WINDOW, self._window_start))
         self._window = _checked_window(self._window + window - self._window_start)
         self._window_start = window
-        frame_most = values.get(MAX_FRAME, self._frame_most)
-        if frame_most < _FRAME_FIRST:
+        frame_max = values.get(MAX_FRAME, self._frame_max)
+        if frame_max < _FRAME_FIRST:
             raise ProtocolError(
-                f"the peer's maximum frame size of {frame_most:,} bytes is too small"
+                f"the peer's maximum frame size of {frame_max:,} bytes is too small"
             )
-        self._frame_most = min(frame_most, FRAME_BYTES_MAX)
+        self._frame_max = min(frame_max, FRAME_BYTES_MAX)
         self.out.append(frame(Kind.SETTINGS, ACK, 0))
         self._send_more()
 
@@ -391,7 +391,7 @@ class Connection:
         if stream:
             self._window = _checked_window(self._window + count)
         else:
-            self._window_all = _checked_window(self._window_all + count)
+            self._connection_window = _checked_window(self._connection_window + count)
         self._send_more()
 
     def _take_headers(self, kind: int, flags: int, payload: bytes) -> None:
@@ -427,7 +427,7 @@ class Connection:
 
     def _on_end_of_stream(self, headers: dict[str, str]) -> None:
         """Handle the end of the peer's stream. A server's trailers contain the status."""
-        self.is_heard_out = True
+        self.has_peer_ended = True
         code = _CODES.get(headers.get("grpc-status", ""), Code.UNKNOWN)
         if not self._messages.is_between and (code is Code.OK or not self._is_client):
             raise ProtocolError("the last message is truncated")
@@ -436,13 +436,13 @@ class Connection:
             self._set_status(Status(code, unquote(headers.get("grpc-message", default))))
 
     def _set_status(self, status: Status) -> None:
-        self.is_heard_out = True
+        self.has_peer_ended = True
         if self.status is None:
             self.status = status
 
 
 _FOREIGN = "the peer does not speak HTTP/2; check the address and port"
-_NO_GRPC_STATUS = "the peer speaks HTTP/2, but returned no gRPC status"
+_NO_GRPC_STATUS = "the peer protocol HTTP/2, but returned no gRPC status"
 CLUSTER_HEADER = "kvnode-cluster"
 """The gRPC metadata key under which a unary call sends the id of its target cluster."""
 _KIND = "application/grpc"

@@ -36,7 +36,7 @@ class Messages:
     fragments.
     """
 
-    __slots__ = ("_head", "_missing", "_parts", "kept")
+    __slots__ = ("_head", "_missing", "_parts", "is_between", "kept")
 
     def __init__(self) -> None:
         self._head = b""
@@ -45,11 +45,8 @@ class Messages:
         self._parts: list[bytearray | memoryview] = []
         self.kept = 0
         """The number of bytes received so far of the incomplete message."""
-
-    @property
-    def is_between(self) -> bool:
+        self.is_between = True
         """Whether the stream is at a message boundary, with no message partly received."""
-        return self._missing == _IN_ITS_HEAD and not self._head
 
     def take(self, piece: bytes) -> list[bytes]:
         """Return the messages that a fragment completes, or raise ProtocolError."""
@@ -59,6 +56,7 @@ class Messages:
             if self._missing == _IN_ITS_HEAD:
                 at = self._take_head(piece, at)
                 if self._missing == _IN_ITS_HEAD:
+                    self.is_between = not self._head
                     return whole
             part = view[at : at + self._missing]
             at += len(part)
@@ -66,6 +64,7 @@ class Messages:
             self._keep(part)
             if self._missing:
                 self.kept += len(part)
+                self.is_between = False
                 return whole
             whole.append(b"".join(self._parts))
             self._parts.clear()

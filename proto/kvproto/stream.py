@@ -19,7 +19,9 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import copy_context
 from fcntl import ioctl
+from functools import partial
 from ipaddress import ip_address
 from termios import TIOCOUTQ
 from typing import cast
@@ -63,9 +65,15 @@ class Stream(asyncio.Protocol):
         self._is_full = False
         self._status: Status | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
+        self._reader: asyncio.Future[bool] | None = None
+        """The future on which `read_each` sleeps. Messages are handled only while it is pending."""
+        self._handle: Callable[[bytes], object]
+        self._handler_error: Exception | None = None
         self._quiet_s = quiet_s
-        self._heard_at = self._asked_at = 0.0
-        self._watch: asyncio.TimerHandle | None = None
+        self.received_at = 0.0
+        """The loop time at which data was last received, even part of a message."""
+        self._pinged_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self.on_partial: Callable[[int, bool], None] | None = None
         """A callback for changes in the number of buffered bytes of a partly received message.
 
@@ -78,16 +86,44 @@ class Stream(asyncio.Protocol):
         failed.
         """
         while not self._unread:
-            if self._status is not None and self._status.code != Code.OK:
-                raise StreamEnded(*self._status)
-            if self._status is not None or self._connection.is_heard_out:
+            if self._has_ended():
                 return None
-            await self._change()
+            await self._wait_for_change()
         message = self._unread.popleft()
         self._unread_bytes -= len(message) + _MESSAGE_BYTES
         if self._is_paused and self._unread_bytes < _UNREAD_BYTES_MAX // 2:
             self._resume_reading()
         return message
+
+    async def read_each(self, handle: Callable[[bytes], object]) -> bool:
+        """Pass each message to `handle`, until it returns a true value or the stream ends.
+
+        This is cheaper than calling `read` in a loop, because `handle` is called as soon as the
+        bytes arrive, without waking a task. It runs with the caller's context variables, and is not
+        called again once the caller has been cancelled.
+
+        Returns:
+            True if `handle` stopped the reading, and False at the normal end of the stream.
+
+        Raises:
+            StreamEnded: The stream failed.
+            Exception: `handle` raised it.
+        """
+        self._handle = partial(copy_context().run, handle)  # type: ignore[call-arg]
+        try:
+            while self._unread or not self._has_ended():
+                self._reader = reader = self._loop.create_future()
+                self._deliver(reader)
+                if self._status is not None and not reader.done():
+                    continue
+                if await reader or self._handler_error is not None:
+                    return True
+            return False
+        finally:
+            del self._handle
+            error, self._handler_error, self._reader = self._handler_error, None, None
+            if error is not None:
+                raise error
 
     async def write(self, message: bytes) -> None:
         """Send a message, and wait while the peer applies backpressure.
@@ -97,19 +133,19 @@ class Stream(asyncio.Protocol):
         Raises:
             StreamEnded: The stream has ended.
         """
-        if not self.is_free:
+        if not self.is_writable:
             await self._wait_writable()  # a cancelled earlier write may have left unsent data
-        self.say(message)
+        self.write_nowait(message)
         if self._is_full or self._connection.unsent:
             await self._wait_writable()
 
     @property
-    def is_free(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether a message can be sent now without waiting."""
         return not (self._is_full or self._connection.unsent or self._status is not None)
 
-    def say(self, message: bytes) -> None:
-        """Send a message without waiting. Call this only if the stream `is_free`."""
+    def write_nowait(self, message: bytes) -> None:
+        """Send a message without waiting. Call this only if the stream `is_writable`."""
         self._connection.send(message)
         self._flush()
 
@@ -119,25 +155,20 @@ class Stream(asyncio.Protocol):
         if self._status is None:
             self._flush()
         while self._connection.pong < number:
-            await self._news()
+            await self._wait_while_open()
 
-    def nudge(self) -> None:
-        """Ping the peer without waiting. The acknowledgement updates `heard_at`."""
+    def ping_nowait(self) -> None:
+        """Ping the peer without waiting. The acknowledgement updates `received_at`."""
         if self._status is None:
             self._connection.ping()
             self._flush()
 
-    @property
-    def heard_at(self) -> float:
-        """The loop time at which data was last received, even part of a message."""
-        return self._heard_at
-
-    def untaken(self) -> int:
+    def unacknowledged_bytes(self) -> int:
         """Return the number of written bytes that the peer's kernel has not acknowledged yet."""
         if self._status is not None:
             return 0
         kept = sum(map(len, self._connection.unsent)) + self._transport.get_write_buffer_size()
-        return kept + _untaken(self._transport.get_extra_info("socket"))
+        return kept + _kernel_queue_bytes(self._transport.get_extra_info("socket"))
 
     def cancel(self) -> None:
         """Abort the stream at once."""
@@ -148,12 +179,12 @@ class Stream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport, and start the keepalive timer."""
         self._transport = cast("asyncio.Transport", transport)
-        self._heard_at = self._loop.time()
-        self._watch = self._loop.call_later(self._quiet_s, self._check_keepalive)
+        self.received_at = self._loop.time()
+        self._timer = self._loop.call_later(self._quiet_s, self._check_keepalive)
 
     def data_received(self, data: bytes) -> None:
         """Process incoming bytes."""
-        self._heard_at = self._loop.time()
+        self.received_at = self._loop.time()
         if self._status is not None:
             return
         connection = self._connection
@@ -165,9 +196,6 @@ class Stream(asyncio.Protocol):
         if messages:
             self._unread.extend(messages)
             self._unread_bytes += sum(map(len, messages)) + _MESSAGE_BYTES * len(messages)
-            if self._unread_bytes > _UNREAD_BYTES_MAX and not self._is_paused:
-                self._is_paused = True
-                self._transport.pause_reading()
         if connection.status is not None:
             self._lose(connection.status)
             return
@@ -177,7 +205,13 @@ class Stream(asyncio.Protocol):
                 self._lose(Status(Code.INTERNAL, "the peer does not read its responses"))
         if connection.partial_bytes != self._partial_bytes:
             self._report_partial(is_new=bool(messages))
-        self._wake_waiters()
+        if self._reader is not None:
+            self._deliver(self._reader)
+        if self._unread_bytes > _UNREAD_BYTES_MAX and not self._is_paused and self._status is None:
+            self._is_paused = True
+            self._transport.pause_reading()
+        if self._waiters:
+            self._wake_waiters()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End the stream, because the connection has closed."""
@@ -197,6 +231,27 @@ class Stream(asyncio.Protocol):
 
     # ---- internals ----
 
+    def _has_ended(self) -> bool:
+        """Return whether no more messages will arrive. Raise StreamEnded if the stream failed."""
+        if self._status is not None and self._status.code != Code.OK:
+            raise StreamEnded(*self._status)
+        return self._status is not None or self._connection.has_peer_ended
+
+    def _deliver(self, reader: asyncio.Future[bool]) -> None:
+        """Pass the unread messages to the handler, and wake `read_each` if it has to return."""
+        unread, should_stop = self._unread, False
+        while unread and not should_stop and not reader.done():
+            message = unread.popleft()
+            self._unread_bytes -= len(message) + _MESSAGE_BYTES
+            try:
+                should_stop = bool(self._handle(message))
+            except Exception as error:  # noqa: BLE001 (`read_each` raises it)
+                self._handler_error, should_stop = error, True
+        if self._is_paused and self._unread_bytes < _UNREAD_BYTES_MAX // 2:
+            self._resume_reading()
+        if (should_stop or self._connection.has_peer_ended) and not reader.done():
+            reader.set_result(should_stop)
+
     def _flush(self) -> None:
         out = self._connection.out
         if out:
@@ -209,17 +264,17 @@ class Stream(asyncio.Protocol):
     async def _wait_writable(self) -> None:
         """Wait until more can be sent, or raise StreamEnded."""
         while self._status is None and (self._is_full or self._connection.unsent):
-            await self._change()
+            await self._wait_for_change()
         if self._status is not None:
             raise StreamEnded(*self._status)
 
-    async def _news(self) -> None:
+    async def _wait_while_open(self) -> None:
         """Wait for the next change of state. Raise StreamEnded if the stream has already ended."""
         if self._status is not None:
             raise StreamEnded(*self._status)
-        await self._change()
+        await self._wait_for_change()
 
-    async def _change(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait for the next change of state."""
         waiter = self._loop.create_future()
         self._waiters[waiter] = None
@@ -246,6 +301,8 @@ class Stream(asyncio.Protocol):
             self._connection.discard_input()
             self._report_partial(is_new=False)
             self._wake_waiters()
+            if self._reader is not None and not self._reader.done():
+                self._reader.set_result(False)
 
     def _report_partial(self, *, is_new: bool) -> None:
         self._partial_bytes = self._connection.partial_bytes
@@ -253,8 +310,8 @@ class Stream(asyncio.Protocol):
             self.on_partial(self._partial_bytes, is_new)
 
     def _cancel_timer(self) -> None:
-        if self._watch is not None:
-            self._watch.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _lose(self, status: Status) -> None:
         self._end(status)
@@ -266,18 +323,18 @@ class Stream(asyncio.Protocol):
     def _check_keepalive(self) -> None:
         """Ping a silent peer, and disconnect one that did not answer the last ping."""
         now = self._loop.time()
-        wait_s = self._heard_at + self._quiet_s - now
+        wait_s = self.received_at + self._quiet_s - now
         if wait_s <= 0:
-            if self._asked_at > self._heard_at and not self._is_paused:
+            if self._pinged_at > self.received_at and not self._is_paused:
                 self._lose(Status(Code.UNAVAILABLE, "the peer does not answer pings"))
                 return
             # While reading is paused we cannot see the reply, but the ping still shows the peer
             # that this end is alive.
-            self._asked_at = now
+            self._pinged_at = now
             self._connection.ping()
             self._flush()
             wait_s = self._quiet_s / 2
-        self._watch = self._loop.call_later(wait_s, self._check_keepalive)
+        self._timer = self._loop.call_later(wait_s, self._check_keepalive)
 
 
 class ClientEnd(Stream):
@@ -302,7 +359,7 @@ class ClientEnd(Stream):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the request headers."""
         super().connection_made(transport)
-        self._connection.ask(
+        self._connection.open_request(
             self._path,
             self._authority,
             within_ms=self._within_ms,
@@ -312,13 +369,13 @@ class ClientEnd(Stream):
         )
         self._flush()
 
-    async def met(self) -> None:
+    async def wait_for_settings(self) -> None:
         """Wait for the server's HTTP/2 settings, or raise StreamEnded."""
-        while not self._connection.is_met:
-            await self._news()
+        while not self._connection.has_settings:
+            await self._wait_while_open()
 
     @property
-    def is_told(self) -> bool:
+    def has_status(self) -> bool:
         """Whether the server has reported the stream's final status."""
         return self._connection.status is not None
 
@@ -335,13 +392,13 @@ class ServerEnd(Stream):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the initial settings."""
         super().connection_made(transport)
-        self._connection.greet()
+        self._connection.send_settings()
         self._flush()
 
     async def path(self) -> str:
         """Wait for the request headers and return the method's path, or raise StreamEnded."""
         while self._connection.headers is None:
-            await self._news()
+            await self._wait_while_open()
         return self._connection.headers.get(":path", "")
 
     @property
@@ -369,7 +426,7 @@ class ServerEnd(Stream):
             # Closing with unread data would reset the connection, and could lose the status.
             if self._is_paused:
                 self._resume_reading()
-            self._watch = self._loop.call_later(self._quiet_s, self._transport.abort)
+            self._timer = self._loop.call_later(self._quiet_s, self._transport.abort)
 
 
 def _shut(own: socket.socket) -> None:
@@ -379,7 +436,7 @@ def _shut(own: socket.socket) -> None:
         same.shutdown(socket.SHUT_RDWR)
 
 
-def _untaken(own: socket.socket) -> int:
+def _kernel_queue_bytes(own: socket.socket) -> int:
     """Return the bytes in the kernel's send queue: unsent or unacknowledged."""
     with suppress(OSError):  # not supported on every system
         return int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
@@ -425,17 +482,17 @@ async def dial(
             tls=tls,
             cluster_id=cluster_id,
         )
-        speaks: asyncio.Protocol = stream
+        protocol: asyncio.Protocol = stream
         if tls is not None:
-            speaks = TlsTransport(stream, tls.context(), host=tls.host or name)
+            protocol = TlsTransport(stream, tls.context(), host=tls.host or name)
         try:
-            await asyncio.get_running_loop().create_connection(lambda: speaks, host, int(port))
+            await asyncio.get_running_loop().create_connection(lambda: protocol, host, int(port))
         except BaseException:
             # If cancelled just as it connects, uvloop closes the socket without a callback.
             stream.connection_lost(None)
             raise
         try:
-            await stream.met()
+            await stream.wait_for_settings()
         except BaseException:
             stream.cancel()
             raise
@@ -533,7 +590,7 @@ async def ask(
         kind = StreamEnded if stream is None else Unanswered
         raise kind(Code.DEADLINE_EXCEEDED, "timed out waiting for a response") from error
     except StreamEnded as ended:
-        if stream is None or stream.is_told:
+        if stream is None or stream.has_status:
             raise
         raise Unanswered(*ended.status) from ended
     if answer is None:

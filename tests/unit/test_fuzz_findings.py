@@ -24,7 +24,7 @@ MESSAGE = b"\0\0\0\0\x01x"
 
 def requesting_client():
     client = Connection()
-    client.ask("/test.T/Call", "node:1")
+    client.open_request("/test.T/Call", "node:1")
     return client
 
 

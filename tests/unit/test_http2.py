@@ -63,8 +63,8 @@ def said(connection: Connection) -> bytes:
 def met() -> tuple[Connection, Connection]:
     """Return a client with an open stream and its server, after they have exchanged settings."""
     client, server = Connection(), Connection()
-    client.ask(PATH, "n1:7400")
-    server.greet()
+    client.open_request(PATH, "n1:7400")
+    server.send_settings()
     server.receive(said(client).removeprefix(PREFACE))
     client.receive(said(server))
     assert server.receive(said(client)) == []
@@ -139,7 +139,7 @@ def test_message_of_the_maximum_size_arrives() -> None:
 def test_receive_window_is_replenished(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "_WINDOW_AGAIN", 200)
     client, server = met()
-    before = client._window, client._window_all
+    before = client._window, client._connection_window
     client.send(bytes(95))
     server.receive(said(client))
     assert said(server) == b""
@@ -148,7 +148,7 @@ def test_receive_window_is_replenished(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = said(server)
     assert answer == opening(0, 200) + opening(1, 200)
     client.receive(answer)
-    assert (client._window, client._window_all) == before == (MOST, MOST)
+    assert (client._window, client._connection_window) == before == (MOST, MOST)
 
 
 # --- windows --------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ def test_sending_fills_but_never_exceeds_the_windows(
     wanted: list[bytes], first: int, steps: list[tuple[str, int]]
 ) -> None:
     client = Connection()
-    client.ask(PATH, "n1:7400")
+    client.open_request(PATH, "n1:7400")
     client.receive(setting(INITIAL_WINDOW, first))
     said(client)
     stream, everything, sent = first, FIRST_WINDOW, b""
@@ -278,7 +278,7 @@ def test_server_receives_the_path_and_sends_headers_before_data() -> None:
 def test_client_can_receive_after_ending_its_side(last: bytes) -> None:
     client, server = met()
     assert server.receive(last) == [b"last"] * (b"last" in last)
-    assert server.is_heard_out
+    assert server.has_peer_ended
     assert server.status is None
     server.send(b"answer")
     assert client.receive(said(server)) == [b"answer"]
@@ -288,7 +288,7 @@ def test_server_sees_the_end_of_the_request_stream() -> None:
     client, server = met()
     client.finish()
     assert server.receive(said(client)) == []
-    assert server.is_heard_out
+    assert server.has_peer_ended
 
 
 @pytest.mark.parametrize(
@@ -309,7 +309,7 @@ def test_server_sees_the_end_of_the_request_stream() -> None:
 def test_stream_ended_without_a_status_is_an_error(last: bytes, code: int) -> None:
     client, _ = met()
     client.receive(last)
-    assert client.is_heard_out
+    assert client.has_peer_ended
     assert client.status is not None
     assert client.status.code == code
 
@@ -355,8 +355,8 @@ def test_status_reencoded_by_a_proxy_is_decoded(table: bytes) -> None:
 
 def test_both_ends_announce_a_header_table_size_of_0() -> None:
     client, server = Connection(), Connection()
-    client.ask(PATH, "n1:7400")
-    server.greet()
+    client.open_request(PATH, "n1:7400")
+    server.send_settings()
     for data in (said(client).removeprefix(PREFACE), said(server)):
         first, *_ = frames(data)
         assert http2.settings(first.payload)[1] == 0
@@ -416,7 +416,7 @@ def test_unknown_and_empty_frames_are_ignored(odd: bytes) -> None:
     client.send(b"message")
     assert server.receive(odd + said(client) + odd) == [b"message"]
     assert server.status is None
-    assert not server.is_heard_out
+    assert not server.has_peer_ended
 
 
 def test_padding_is_skipped() -> None:
@@ -564,7 +564,7 @@ def test_random_header_block_is_refused_or_decoded(block: bytes) -> None:
 
 def first_bytes(*, is_single: bool) -> bytes:
     client = Connection(is_single=is_single)
-    client.ask(PATH, "n1:7400")
+    client.open_request(PATH, "n1:7400")
     return said(client)
 
 

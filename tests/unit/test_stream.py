@@ -13,6 +13,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from struct import pack
 from typing import Any, TypeAlias, cast
 
@@ -514,8 +515,8 @@ def test_dial_cancelled_just_as_it_connects_leaves_no_timer(
             with pytest.raises(asyncio.CancelledError):
                 await dialling
             (end,) = made
-            assert end._watch is not None
-            assert end._watch.cancelled()
+            assert end._timer is not None
+            assert end._timer.cancelled()
             assert (await ended(end)).code == Code.UNAVAILABLE
 
     run(act)
@@ -547,7 +548,7 @@ def test_slow_reader_applies_backpressure_to_the_writer(run: Callable[[Act], Non
     run(act)
 
 
-def test_untaken_reports_the_bytes_that_the_peer_has_not_accepted(
+def test_unacknowledged_bytes_are_those_that_the_peer_has_not_accepted(
     run: Callable[[Act], None],
 ) -> None:
     async def act() -> None:
@@ -567,12 +568,12 @@ def test_untaken_reports_the_bytes_that_the_peer_has_not_accepted(
             writing = asyncio.create_task(write(client))
             await until(lambda: ends[0]._is_paused and client._is_full)
             # More than the loop buffers: the kernel has accepted bytes that it cannot send.
-            assert client.untaken() > client._transport.get_write_buffer_size() > 0
+            assert client.unacknowledged_bytes() > client._transport.get_write_buffer_size() > 0
             may_read.set()
             await writing
-            await until(lambda: client.untaken() == 0)
+            await until(lambda: client.unacknowledged_bytes() == 0)
             client.cancel()
-            assert client.untaken() == 0
+            assert client.unacknowledged_bytes() == 0
 
     run(act)
 
@@ -640,18 +641,18 @@ def test_silent_peer_is_pinged_and_then_disconnected(monkeypatch: pytest.MonkeyP
     run_in(asyncio.new_event_loop, act)
 
 
-def test_nudge_updates_heard_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ping_nowait_updates_received_at(monkeypatch: pytest.MonkeyPatch) -> None:
     async def act() -> None:
         async with served(echo) as (address, _):
             clock = Clock(monkeypatch)
             client = await call(address)
             await turns()
             clock.now += 1.0
-            assert client.heard_at < clock.now
-            client.nudge()
-            await until(lambda: client.heard_at == clock.now)
+            assert client.received_at < clock.now
+            client.ping_nowait()
+            await until(lambda: client.received_at == clock.now)
             client.cancel()
-            client.nudge()
+            client.ping_nowait()
 
     run_in(asyncio.new_event_loop, act)
 
@@ -670,7 +671,7 @@ def test_backpressure_is_not_mistaken_for_a_silent_peer(monkeypatch: pytest.Monk
             await until(lambda: client._is_paused and ends[0]._is_full)
             for step_s in (QUIET_S, QUIET_S / 2, QUIET_S / 2, QUIET_S / 2):
                 clock.now += step_s
-                await until(lambda: ends[0]._heard_at == clock.now)
+                await until(lambda: ends[0].received_at == clock.now)
                 await turns()
             for _ in range(count):
                 assert await client.read() == PATTERN[:size]
@@ -781,7 +782,7 @@ def test_client_may_send_its_settings_before_its_request(run: Callable[[Act], No
             host, port = address.split(":")
             _, writer = await asyncio.open_connection(host, int(port))
             writer.write(frames.PREFACE + SETTINGS)
-            await until(lambda: ends and ends[0]._connection.is_met)
+            await until(lambda: ends and ends[0]._connection.has_settings)
             asking = asyncio.create_task(ends[0].path())
             await turns()
             assert not asking.done()
@@ -906,5 +907,138 @@ def test_messages_received_before_the_end_can_be_read_after_it(run: Callable[[Ac
             await turns()
             assert await client.read() == PATTERN[:MIB]
             assert (await ended(client)).code == Code.CANCELLED
+
+    run(act)
+
+
+# ---- reading with a handler ----
+
+WHO: ContextVar[str] = ContextVar("who", default="nobody")
+
+
+@asynccontextmanager
+async def connected() -> AsyncIterator[tuple[ClientEnd, Entered]]:
+    """Yield both ends of a stream whose server does nothing by itself."""
+
+    async def wait(end: ServerEnd) -> None:
+        await until(lambda: end._status is not None)
+
+    async with served(wait) as (address, ends):
+        client = await dial(address, "/test/Each", timeout_s=10, quiet_s=QUIET_S)
+        try:
+            await until(lambda: ends[0].has_request)
+            yield client, ends[0]
+        finally:
+            client.cancel()
+
+
+def data(*messages: bytes) -> bytes:
+    return b"".join(frame(Kind.DATA, 0, 1, pack(">BI", 0, len(one)) + one) for one in messages)
+
+
+def test_read_each_handles_messages_on_arrival_with_the_readers_context(
+    run: Callable[[Act], None],
+) -> None:
+    async def act() -> None:
+        seen = []
+
+        async def read() -> bool:
+            WHO.set("reader")
+            return await server.read_each(lambda message: seen.append((message, WHO.get())))
+
+        async with connected() as (client, server):
+            server.data_received(data(b"early"))
+            reading = asyncio.create_task(read())
+            await turns()
+            server.data_received(data(b"a", b"b"))
+            assert seen == [(b"early", "reader"), (b"a", "reader"), (b"b", "reader")]
+            client.finish()
+            assert await reading is False
+
+    run(act)
+
+
+def test_read_each_keeps_the_messages_after_the_one_that_stops_it(
+    run: Callable[[Act], None],
+) -> None:
+    async def act() -> None:
+        async with connected() as (_, server):
+            reading = asyncio.create_task(server.read_each(lambda message: message == b"stop"))
+            await turns()
+            server.data_received(data(b"a", b"stop", b"b"))
+            server.data_received(data(b"c"))
+            assert await reading is True
+            assert [await server.read(), await server.read()] == [b"b", b"c"]
+
+    run(act)
+
+
+@pytest.mark.parametrize("cancels_stream", [False, True])
+def test_read_each_raises_the_handlers_error_and_handles_nothing_after_it(
+    run: Callable[[Act], None], cancels_stream: bool
+) -> None:
+    async def act() -> None:
+        def handle(message: bytes) -> None:
+            if cancels_stream:
+                server.cancel()
+            raise ValueError(message)
+
+        async with connected() as (_, server):
+            reading = asyncio.create_task(server.read_each(handle))
+            await turns()
+            server.data_received(data(b"first", b"second"))
+            with pytest.raises(ValueError, match="first"):
+                await reading
+
+    run(act)
+
+
+def test_read_each_handles_nothing_once_its_task_is_cancelled(run: Callable[[Act], None]) -> None:
+    async def act() -> None:
+        seen: list[bytes] = []
+        async with connected() as (_, server):
+            reading = asyncio.create_task(server.read_each(seen.append))
+            await turns()
+            reading.cancel()
+            server.data_received(data(b"late"))
+            await turns()
+            assert reading.cancelled()
+            assert seen == []
+
+    run(act)
+
+
+def test_read_each_handles_the_last_messages_before_it_reports_a_failure(
+    run: Callable[[Act], None],
+) -> None:
+    async def act() -> None:
+        seen: list[bytes] = []
+        async with connected() as (_, server):
+            reading = asyncio.create_task(server.read_each(seen.append))
+            await turns()
+            server.data_received(data(b"last") + frame(Kind.RST_STREAM, 0, 1, pack(">I", 8)))
+            with pytest.raises(StreamEnded, match="aborted"):
+                await reading
+            assert seen == [b"last"]
+
+    run(act)
+
+
+def test_socket_is_paused_while_read_each_is_stopped_and_resumes_with_it(
+    run: Callable[[Act], None],
+) -> None:
+    async def act() -> None:
+        async with connected() as (_, server):
+            reading = asyncio.create_task(server.read_each(bool))
+            await turns()
+            server.data_received(data(*[bytes(MIB // 8)] * 12))
+            assert await reading is True
+            assert not server._transport.is_reading()
+            seen: list[bytes] = []
+            reading = asyncio.create_task(server.read_each(seen.append))
+            await turns()
+            assert len(seen) == 11
+            assert server._transport.is_reading()
+            reading.cancel()
 
     run(act)

@@ -369,7 +369,7 @@ class NodeStream:
         is_bulk_active = bulk_at > own_at or self.connection.has_outstanding_large
         if is_bulk_active and max(own_at, self._asked_at) <= latest_asked_at:
             self._asked_at = now
-            self._stream.nudge()
+            self._stream.ping_nowait()
         return own_at, bulk_at
 
     async def _probe_until_responsive(self) -> None:
@@ -386,7 +386,7 @@ class NodeStream:
     async def _answers(self, timeout_s: float) -> bool:
         if (stream := self._stream) is None:
             return False
-        heard_at = stream.heard_at
+        heard_at = stream.received_at
         try:
             async with asyncio.timeout(timeout_s):
                 await stream.ping()
@@ -394,7 +394,7 @@ class NodeStream:
             return False
         except TimeoutError:
             # On a slow link, a late reply to an earlier ping also counts.
-            return stream.heard_at > heard_at
+            return stream.received_at > heard_at
         return True
 
     async def _reset(self) -> None:

@@ -18,11 +18,11 @@ class Connection(Protocol):
     """The part of a kvproto stream that progress tracking needs."""
 
     @property
-    def heard_at(self) -> float:
+    def received_at(self) -> float:
         """When data was last received."""
         ...
 
-    def untaken(self) -> int:
+    def unacknowledged_bytes(self) -> int:
         """Return the number of written bytes that the peer has not accepted yet."""
         ...
 
@@ -48,7 +48,7 @@ class TransferProgress:
     async def write(self, message: bytes) -> None:
         """Send a message, or raise StreamEnded."""
         if len(message) > self._large_bytes:
-            self._left = self._stream.untaken() + len(message)
+            self._left = self._stream.unacknowledged_bytes() + len(message)
             self._behind = 0
         else:
             self._behind += len(message)
@@ -59,8 +59,8 @@ class TransferProgress:
         polling.
         """
         if self._left:
-            left = max(0, self._stream.untaken() - self._behind)
+            left = max(0, self._stream.unacknowledged_bytes() - self._behind)
             if left < self._left:
                 self._taken_at = now
             self._left = left
-        return max(self._stream.heard_at, self._taken_at)
+        return max(self._stream.received_at, self._taken_at)

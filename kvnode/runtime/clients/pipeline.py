@@ -32,7 +32,7 @@ from kvnode.core.messages import (
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.latencies import Latencies, PendingOperations
 from kvnode.runtime.memory_budget import MemoryBudget
-from kvnode.runtime.outbox import AnswerTime, Outgoing
+from kvnode.runtime.outbox import Outgoing, ResponseTime
 
 _FASTEST_MS = 1_000
 """What was fastest is looked for in so long, and in so long before that something came. What waited
@@ -93,7 +93,7 @@ class ClientStream:
         self.wants_bulk = False
         """Whether it was missed."""
         self._bulk_bytes = limits.bulk_bytes
-        self._answers = AnswerTime()
+        self._answers = ResponseTime()
         self.outgoing: Outgoing[Result] = Outgoing(
             self._encode, payload, self._in_flight, lambda: self._answers.ms, limits, answers
         )
@@ -173,7 +173,7 @@ class ClientStream:
         if not self.is_owing:
             return False
         if self._frames == self._frames_at_beat:
-            self.outgoing.notice()
+            self.outgoing.force_frame()
         self._frames_at_beat = self._frames
         return True
 

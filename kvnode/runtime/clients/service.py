@@ -187,7 +187,7 @@ class ClientService:
         self.is_draining = True
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
-                session.outgoing.notice()
+                session.outgoing.force_frame()
 
     def end_streams(self) -> None:
         """End every stream, because the requests buffered in them may be arbitrarily old."""
@@ -278,7 +278,7 @@ class ClientService:
         if not has_questions and not request.bulk:
             # Send an empty response, so that the client still learns the topology and this node's
             # id.
-            stream.outgoing.notice()
+            stream.outgoing.force_frame()
         keyspaces = list(request.keyspaces)
         if request.digests.id:
             asked = self.validator.decode_digests(request.digests, keyspaces, epoch=request.epoch)

@@ -168,7 +168,7 @@ class Link:
         """Send a heartbeat now. The peer answers it immediately, however slow its disk is."""
         self._owes_beat = True
         if self.outgoing is not None:
-            self.outgoing.notice()
+            self.outgoing.force_frame()
 
     def end(self) -> None:
         """End the stream even if requests are in flight. It then reconnects."""

@@ -209,7 +209,7 @@ class Peer:
         owes = not self.in_flight.is_empty
         self._links.report(self._detector.on_answered(self.number, now_us(), owes=owes))
         if self.link.outgoing is not None:
-            self.link.outgoing.look()
+            self.link.outgoing.poll()
 
     def begin_beat(self) -> int:
         """Return the sequence number for a heartbeat that is being sent now."""

@@ -108,7 +108,7 @@ class InboundLink:
     def answer_heartbeat(self) -> None:
         """Send a heartbeat reply immediately."""
         self.owes_heartbeat = True
-        self.outgoing.notice()
+        self.outgoing.force_frame()
 
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)

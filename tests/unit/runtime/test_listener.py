@@ -334,7 +334,7 @@ def test_slow_client_receives_buffered_output_before_the_listener_closes() -> No
 
 def test_client_that_never_reads_its_response_is_disconnected() -> None:
     asked = http2.Connection(is_single=False)
-    asked.ask("/test.Echo/Much", "here")
+    asked.open_request("/test.Echo/Much", "here")
     asked.send(b"")
     asked.finish()
 

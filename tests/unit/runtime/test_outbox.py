@@ -1,4 +1,4 @@
-"""When a frame leaves, what it holds, and how an outbox ends."""
+"""A stream's send queue: when frames are written, what they contain, and how the queue ends."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from kvnode.core.messages import ReplicaWriteReply, Status
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime.outbox import AnswerTime, InFlight, Outgoing
+from kvnode.runtime.outbox import InFlight, Outgoing, ResponseTime
 from tests.unit.runtime.builders import run
 
 NEVER_MS = 3_600_000
-"""No test waits for so long: what leaves sooner was due."""
+"""A batching delay that no test reaches."""
 
 
 class Message(NamedTuple):
@@ -31,9 +31,14 @@ class Rig:
     """An outbox whose frames are lists of ids, with a reader that may be stopped."""
 
     def __init__(
-        self, *, owed: int = 0, answer_ms: float = 0, is_free: bool = False, **limits: Any
+        self,
+        *,
+        outstanding: int = 0,
+        response_ms: float = 0,
+        is_writable: bool = False,
+        **limits: Any,
     ) -> None:
-        self.owed = owed
+        self.outstanding = outstanding
         self.frames: list[list[int]] = []
         self.reads = asyncio.Event()
         self.reads.set()
@@ -42,16 +47,16 @@ class Rig:
         self.outgoing: Outgoing[Message] = Outgoing(
             self._encode,
             lambda message: getattr(message, "size", 10),
-            lambda: self.owed,
-            lambda: answer_ms,
+            lambda: self.outstanding,
+            lambda: response_ms,
             Limits(**settings),
         )
-        self.is_free = is_free
+        self.is_writable = is_writable
         self.task = asyncio.create_task(self.outgoing.run(self._write, self))
 
-    def say(self, frame: bytes) -> None:
-        """Take a frame within the call that brings it."""
-        assert self.is_free
+    def write_nowait(self, frame: bytes) -> None:
+        """Accept a frame without waiting."""
+        assert self.is_writable
         self.frames.append(list(frame))
 
     def push(self, *ids: int, size: int = 10) -> None:
@@ -63,7 +68,7 @@ class Rig:
             await asyncio.sleep(0)
 
     def _encode(self, messages: Sequence[Message]) -> bytes:
-        self.owed -= len(messages)
+        self.outstanding -= len(messages)
         return bytes(message.id for message in messages)
 
     async def _write(self, frame: bytes) -> None:
@@ -72,9 +77,9 @@ class Rig:
         self.frames.append(list(frame))
 
 
-def test_alone_a_message_leaves_at_once() -> None:
+def test_only_outstanding_message_is_sent_without_delay() -> None:
     async def test() -> None:
-        rig = Rig(owed=1)
+        rig = Rig(outstanding=1)
         rig.push(1)
         await rig.settle()
         assert rig.frames == [[1]]
@@ -82,13 +87,13 @@ def test_alone_a_message_leaves_at_once() -> None:
     run(test)
 
 
-def test_alone_on_its_stream_a_message_leaves_within_the_call_that_brings_it() -> None:
+def test_only_outstanding_message_is_written_before_push_returns() -> None:
     async def test() -> None:
-        rig = Rig(owed=1, is_free=True)
+        rig = Rig(outstanding=1, is_writable=True)
         await rig.settle()
         rig.push(1)
         assert rig.frames == [[1]]
-        rig.owed = 3
+        rig.outstanding = 3
         rig.push(2, 3)
         assert rig.frames == [[1]]  # the third may come before the next pass
         rig.push(4)
@@ -98,15 +103,15 @@ def test_alone_on_its_stream_a_message_leaves_within_the_call_that_brings_it() -
     run(test)
 
 
-def test_what_is_large_or_finds_the_stream_taken_is_waited_for() -> None:
+def test_writer_task_sends_a_large_message_and_any_message_on_a_busy_stream() -> None:
     async def test() -> None:
-        rig = Rig(owed=1, is_free=True, bulk_bytes=1_000)
+        rig = Rig(outstanding=1, is_writable=True, bulk_bytes=1_000)
         await rig.settle()
         rig.push(1, size=1_001)
         assert rig.frames == []
         await rig.settle()
         assert rig.frames == [[1]]
-        rig.is_free, rig.owed = False, 1
+        rig.is_writable, rig.outstanding = False, 1
         rig.push(2)
         await rig.settle()
         assert rig.frames == [[1], [2]]
@@ -114,13 +119,13 @@ def test_what_is_large_or_finds_the_stream_taken_is_waited_for() -> None:
     run(test)
 
 
-def test_nothing_leaves_before_what_is_being_written() -> None:
+def test_message_does_not_overtake_a_frame_that_is_being_written() -> None:
     async def test() -> None:
-        rig = Rig(owed=1)
+        rig = Rig(outstanding=1)
         rig.reads.clear()
         rig.push(1)
         await rig.began.wait()
-        rig.is_free, rig.owed = True, 1
+        rig.is_writable, rig.outstanding = True, 1
         rig.push(2)
         rig.reads.set()
         await rig.settle()
@@ -129,9 +134,9 @@ def test_nothing_leaves_before_what_is_being_written() -> None:
     run(test)
 
 
-def test_messages_leave_when_they_are_half_of_what_is_in_flight() -> None:
+def test_queue_is_flushed_when_it_holds_half_of_the_outstanding_operations() -> None:
     async def test() -> None:
-        rig = Rig(owed=6)
+        rig = Rig(outstanding=6)
         rig.push(1)
         rig.push(2)
         await rig.settle()
@@ -143,10 +148,10 @@ def test_messages_leave_when_they_are_half_of_what_is_in_flight() -> None:
     run(test)
 
 
-def test_less_than_half_leaves_after_a_while_and_not_sooner() -> None:
+def test_less_than_half_of_the_outstanding_operations_is_flushed_after_a_delay() -> None:
     async def test() -> None:
         loop = asyncio.get_running_loop()
-        rig = Rig(owed=1_000, flush_after_ms=5)
+        rig = Rig(outstanding=1_000, flush_after_ms=5)
         before = loop.time()
         rig.push(1)
         await rig.began.wait()
@@ -155,10 +160,10 @@ def test_less_than_half_leaves_after_a_while_and_not_sooner() -> None:
     run(test)
 
 
-def test_while_answers_take_long_company_is_waited_for_longer() -> None:
+def test_batching_delay_grows_with_the_response_time() -> None:
     async def test() -> None:
         loop = asyncio.get_running_loop()
-        rig = Rig(owed=1_000, answer_ms=20, flush_after_ms=0)
+        rig = Rig(outstanding=1_000, response_ms=20, flush_after_ms=0)
         before = loop.time()
         rig.push(1)
         await rig.began.wait()
@@ -167,10 +172,10 @@ def test_while_answers_take_long_company_is_waited_for_longer() -> None:
     run(test)
 
 
-def test_however_long_answers_take_company_is_waited_for_no_longer_than_its_bound() -> None:
+def test_batching_delay_has_an_upper_limit() -> None:
     async def test() -> None:
         loop = asyncio.get_running_loop()
-        rig = Rig(owed=1_000, answer_ms=1e6, flush_after_ms=0)
+        rig = Rig(outstanding=1_000, response_ms=1e6, flush_after_ms=0)
         before = loop.time()
         rig.push(1)
         await rig.began.wait()
@@ -179,9 +184,9 @@ def test_however_long_answers_take_company_is_waited_for_no_longer_than_its_boun
     run(test)
 
 
-def test_many_bytes_leave_whatever_is_in_flight() -> None:
+def test_full_frame_is_flushed_however_many_operations_are_outstanding() -> None:
     async def test() -> None:
-        rig = Rig(owed=1_000, frame_bytes=64 << 10)
+        rig = Rig(outstanding=1_000, frame_bytes=64 << 10)
         rig.push(1, size=64 << 10)
         await rig.settle()
         assert rig.frames == [[1]]
@@ -189,21 +194,21 @@ def test_many_bytes_leave_whatever_is_in_flight() -> None:
     run(test)
 
 
-def test_when_less_is_in_flight_a_look_lets_the_rest_leave() -> None:
+def test_poll_flushes_the_queue_once_fewer_operations_are_outstanding() -> None:
     async def test() -> None:
-        rig = Rig(owed=100)
+        rig = Rig(outstanding=100)
         rig.push(1)
-        rig.owed = 2
-        rig.outgoing.look()
+        rig.outstanding = 2
+        rig.outgoing.poll()
         await rig.settle()
         assert rig.frames == [[1]]
 
     run(test)
 
 
-def test_a_frame_holds_at_most_the_operations_that_it_may_and_order_is_kept() -> None:
+def test_frames_respect_the_operation_limit_and_keep_the_order() -> None:
     async def test() -> None:
-        rig = Rig(owed=5, frame_operations=2)
+        rig = Rig(outstanding=5, frame_operations=2)
         rig.push(1, 2, 3, 4, 5)
         await rig.settle()
         assert rig.frames == [[1, 2], [3, 4], [5]]
@@ -211,7 +216,7 @@ def test_a_frame_holds_at_most_the_operations_that_it_may_and_order_is_kept() ->
     run(test)
 
 
-def test_a_frame_holds_at_most_its_bytes_and_a_larger_message_travels_alone() -> None:
+def test_frames_respect_the_byte_limit_and_a_larger_message_gets_its_own() -> None:
     async def test() -> None:
         rig = Rig(frame_bytes=64 << 10)
         rig.outgoing.push([Message(1), Message(2, 100 << 10), Message(3), Message(4)])
@@ -221,7 +226,7 @@ def test_a_frame_holds_at_most_its_bytes_and_a_larger_message_travels_alone() ->
     run(test)
 
 
-def test_what_comes_during_a_write_travels_together_after_it() -> None:
+def test_messages_queued_during_a_write_share_the_next_frame() -> None:
     async def test() -> None:
         rig = Rig()
         rig.reads.clear()
@@ -236,22 +241,22 @@ def test_what_comes_during_a_write_travels_together_after_it() -> None:
     run(test)
 
 
-def test_news_makes_a_frame_of_its_own_and_rides_on_one_that_is_due() -> None:
+def test_forced_frame_is_sent_empty_or_with_the_queued_messages() -> None:
     async def test() -> None:
-        rig = Rig(owed=1)
-        rig.outgoing.notice()
+        rig = Rig(outstanding=1)
+        rig.outgoing.force_frame()
         await rig.settle()
         rig.push(1)
-        rig.outgoing.notice()
+        rig.outgoing.force_frame()
         await rig.settle()
         assert rig.frames == [[], [1]]
 
     run(test)
 
 
-def test_it_is_idle_only_when_nothing_is_queued_or_being_written() -> None:
+def test_queue_is_idle_only_when_nothing_is_queued_or_being_written() -> None:
     async def test() -> None:
-        rig = Rig(owed=10)
+        rig = Rig(outstanding=10)
         seen = [rig.outgoing.is_idle]
         rig.reads.clear()
         rig.push(1)
@@ -266,7 +271,7 @@ def test_it_is_idle_only_when_nothing_is_queued_or_being_written() -> None:
     run(test)
 
 
-def test_what_is_unsent_beyond_the_bound_is_overfull_until_it_is_sent() -> None:
+def test_queue_above_its_limit_is_overfull_until_it_is_sent() -> None:
     async def test() -> None:
         rig = Rig(outbox_bytes=1 << 20)
         rig.reads.clear()
@@ -283,7 +288,7 @@ def test_what_is_unsent_beyond_the_bound_is_overfull_until_it_is_sent() -> None:
     run(test)
 
 
-def test_what_there_is_no_room_for_comes_back_to_be_said_in_fewer_words() -> None:
+def test_offer_returns_the_messages_that_do_not_fit() -> None:
     async def test() -> None:
         rig = Rig(outbox_bytes=1 << 20)
         rig.reads.clear()
@@ -301,7 +306,7 @@ def test_what_there_is_no_room_for_comes_back_to_be_said_in_fewer_words() -> Non
     run(test)
 
 
-def test_an_empty_queue_has_room_for_one_message_of_any_size() -> None:
+def test_idle_queue_accepts_one_message_of_any_size() -> None:
     async def test() -> None:
         rig = Rig(outbox_bytes=1 << 20)
         large = [Message(number, 2 << 20) for number in (1, 2)]
@@ -312,14 +317,14 @@ def test_an_empty_queue_has_room_for_one_message_of_any_size() -> None:
     run(test)
 
 
-def test_closing_drops_what_is_queued_and_takes_no_more() -> None:
+def test_close_drops_queued_and_later_messages() -> None:
     async def test() -> None:
         rig = Rig()
         rig.reads.clear()
         rig.push(1)
         await rig.began.wait()
         rig.push(2)
-        rig.outgoing.notice()
+        rig.outgoing.force_frame()
         rig.outgoing.close()
         rig.push(3)
         rig.reads.set()
@@ -330,7 +335,7 @@ def test_closing_drops_what_is_queued_and_takes_no_more() -> None:
     run(test)
 
 
-def test_what_a_write_raises_ends_the_run() -> None:
+def test_write_error_ends_the_writer_task() -> None:
     async def test() -> None:
         async def broken(frame: bytes) -> None:
             raise OSError(frame)
@@ -345,9 +350,9 @@ def test_what_a_write_raises_ends_the_run() -> None:
     run(test)
 
 
-def test_finishing_waits_for_what_is_owed_and_sent() -> None:
+def test_finish_waits_until_all_responses_are_written() -> None:
     async def test() -> None:
-        rig = Rig(owed=2)
+        rig = Rig(outstanding=2)
         finishing = asyncio.create_task(rig.outgoing.finish())
         rig.push(1)
         await rig.settle()
@@ -363,12 +368,12 @@ def test_finishing_waits_for_what_is_owed_and_sent() -> None:
     run(test)
 
 
-def test_finishing_ends_when_what_was_owed_was_said_on_another_stream() -> None:
+def test_finish_returns_when_the_last_response_was_sent_on_another_stream() -> None:
     async def test() -> None:
-        rig = Rig(owed=1)
+        rig = Rig(outstanding=1)
         finishing = asyncio.create_task(rig.outgoing.finish())
         await rig.settle()
-        rig.owed = 0
+        rig.outstanding = 0
         rig.outgoing.push([])
         await finishing
         assert rig.frames == []
@@ -376,9 +381,9 @@ def test_finishing_ends_when_what_was_owed_was_said_on_another_stream() -> None:
     run(test)
 
 
-def test_closing_notes_whether_something_was_not_sent() -> None:
+def test_close_records_whether_messages_were_lost() -> None:
     async def test() -> None:
-        sent, queued, broken = Rig(), Rig(owed=10), Rig()
+        sent, queued, broken = Rig(), Rig(outstanding=10), Rig()
         for rig in (sent, queued):
             rig.push(1)
             await rig.settle()
@@ -395,9 +400,9 @@ def test_closing_notes_whether_something_was_not_sent() -> None:
     run(test)
 
 
-def test_finishing_ends_when_the_stream_is_given_up() -> None:
+def test_finish_returns_when_the_queue_is_closed() -> None:
     async def test() -> None:
-        rig = Rig(owed=2)
+        rig = Rig(outstanding=2)
         finishing = asyncio.create_task(rig.outgoing.finish())
         await rig.settle()
         assert not finishing.done()
@@ -407,55 +412,55 @@ def test_finishing_ends_when_the_stream_is_given_up() -> None:
     run(test)
 
 
-def boxes(*ids: int) -> list[Message]:
+def messages(*ids: int) -> list[Message]:
     return [Message(number) for number in ids]
 
 
-def test_in_flight_is_what_began_and_did_not_end() -> None:
+def test_in_flight_counts_unanswered_requests() -> None:
     flight = InFlight()
-    flight.begin(boxes(1, 2, 3), is_bulk=False)
-    flight.end(boxes(2))
+    flight.begin(messages(1, 2, 3), is_bulk=False)
+    flight.end(messages(2))
     assert flight.count == 2
 
 
-def test_what_is_never_answered_is_not_in_flight() -> None:
+def test_request_that_expects_no_response_is_not_in_flight() -> None:
     flight = InFlight()
-    flight.begin(boxes(0, 1, 0), is_bulk=False)
+    flight.begin(messages(0, 1, 0), is_bulk=False)
     assert flight.count == 1
-    flight.end(boxes(1))
+    flight.end(messages(1))
     over = TakeOver(OPERATION_ID_MAX + 7, Partition(3), b"", is_proven=True)
     for is_bulk in (False, True):
         flight.begin([over], is_bulk=is_bulk)
         assert flight.is_empty
 
 
-def test_answers_count_on_whichever_stream_they_come() -> None:
+def test_response_may_arrive_on_either_stream() -> None:
     flight = InFlight()
-    flight.begin(boxes(1, 2), is_bulk=False)
-    flight.begin(boxes(8, 9), is_bulk=True)
-    flight.end(boxes(8, 1))
+    flight.begin(messages(1, 2), is_bulk=False)
+    flight.begin(messages(8, 9), is_bulk=True)
+    flight.end(messages(8, 1))
     assert flight.count == 1
-    flight.end(boxes(9))
+    flight.end(messages(9))
     assert flight.count == 1
-    flight.end(boxes(2))
+    flight.end(messages(2))
     assert flight.count == 0
 
 
-def test_what_no_client_waits_for_is_in_flight_and_no_company() -> None:
+def test_background_request_is_in_flight_but_does_not_delay_batching() -> None:
     flight = InFlight()
     background = OPERATION_ID_MAX + 1
-    flight.begin(boxes(background, 1), is_bulk=False)
+    flight.begin(messages(background, 1), is_bulk=False)
     assert flight.count == 1
-    flight.end(boxes(1))
+    flight.end(messages(1))
     assert (flight.count, flight.is_empty) == (0, False)
-    flight.end(boxes(background))
+    flight.end(messages(background))
     assert flight.is_empty
 
 
-def test_the_second_answer_under_one_id_of_the_background_answers_no_operation() -> None:
+def test_repeated_background_response_does_not_answer_a_client_operation() -> None:
     flight = InFlight()
-    background = boxes(OPERATION_ID_MAX + 1)
-    flight.begin(boxes(1, 2), is_bulk=False)
+    background = messages(OPERATION_ID_MAX + 1)
+    flight.begin(messages(1, 2), is_bulk=False)
     for _ in range(2):  # one conflict's losers are logged, and pruned before all have answered
         flight.begin(background, is_bulk=False)
     for _ in range(2):
@@ -463,15 +468,15 @@ def test_the_second_answer_under_one_id_of_the_background_answers_no_operation()
     assert flight.count == 2
 
 
-def test_an_answer_too_many_counts_for_nothing() -> None:
+def test_surplus_responses_do_not_reduce_the_in_flight_count() -> None:
     flight = InFlight()
-    flight.end(boxes(5, 6, 7))
-    flight.begin(boxes(1, 2), is_bulk=False)
+    flight.end(messages(5, 6, 7))
+    flight.begin(messages(1, 2), is_bulk=False)
     assert flight.count == 2
 
 
 class Clock:
-    """A clock that stands until it is told to go on."""
+    """A clock that advances only when the test sets it."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -480,21 +485,21 @@ class Clock:
         return self.now_s
 
 
-def test_what_answers_take_is_averaged_over_the_last_ones() -> None:
+def test_response_time_is_a_moving_average_that_excludes_idle_time() -> None:
     clock = Clock()
-    answers = AnswerTime(clock)
+    answers = ResponseTime(clock)
     assert answers.ms == 0
     for _ in range(50):
         answers.begin(3)
         clock.now_s += 0.04
         answers.end(3)
-        clock.now_s += 1  # idle: nobody waits
+        clock.now_s += 1  # idle time, with no request outstanding
     assert answers.ms == pytest.approx(40, rel=0.01)
 
 
-def test_an_answer_that_never_comes_makes_others_seem_to_wait_for_one_more() -> None:
+def test_unanswered_operation_makes_each_sample_wait_for_one_more_response() -> None:
     clock = Clock()
-    answers = AnswerTime(clock)
+    answers = ResponseTime(clock)
     answers.begin(1)  # this one is never answered
     for _ in range(50):
         answers.begin(2)
@@ -503,9 +508,9 @@ def test_an_answer_that_never_comes_makes_others_seem_to_wait_for_one_more() -> 
     assert answers.ms == pytest.approx(20, rel=0.1)
 
 
-def test_answers_too_many_are_no_answers_to_what_comes_later() -> None:
+def test_surplus_responses_do_not_complete_a_later_sample() -> None:
     clock = Clock()
-    answers = AnswerTime(clock)
+    answers = ResponseTime(clock)
     answers.end(10)
     answers.begin(1)
     clock.now_s += 0.02
@@ -514,17 +519,17 @@ def test_answers_too_many_are_no_answers_to_what_comes_later() -> None:
     assert answers.ms == pytest.approx(5)
 
 
-def test_one_answer_to_several_writes_is_as_many_answers() -> None:
+def test_range_acknowledgement_counts_once_for_each_write() -> None:
     reply = ReplicaWriteReply(1, Status.DONE, Encoded(b""), 3)
     flight = InFlight()
-    flight.begin(boxes(1, 2, 3, 4, 5), is_bulk=False)
+    flight.begin(messages(1, 2, 3, 4, 5), is_bulk=False)
     flight.end([reply])
     assert flight.count == 1
 
     async def test() -> None:
-        rig = Rig(owed=5)
+        rig = Rig(outstanding=5)
         rig.outgoing.push([reply._replace(record=Encoded(b""))])  # type: ignore[list-item]
         await rig.settle()
-        assert rig.frames == [[1]]  # it is more than half of what is owed
+        assert rig.frames == [[1]]  # it is more than half of the outstanding operations
 
     run(test)

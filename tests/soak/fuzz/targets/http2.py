@@ -15,16 +15,16 @@ from tests.soak.fuzz.inputs import pieces
 def _end(*, is_client):
     connection = Connection()
     if is_client:
-        connection.ask("/kvnode.v1.KV/Pipeline", "node:1", authorization="Basic YTpi")
+        connection.open_request("/kvnode.v1.KV/Pipeline", "node:1", authorization="Basic YTpi")
         connection.send(bytes(70_000))  # more than the first window, so that updates have an effect
     else:
-        connection.greet()
+        connection.send_settings()
     return connection
 
 
 def seeds():
     client, server = Connection(), _end(is_client=False)
-    client.ask("/kvnode.v1.KV/Pipeline", "node:1", within_ms=5, cluster_id=b"c")
+    client.open_request("/kvnode.v1.KV/Pipeline", "node:1", within_ms=5, cluster_id=b"c")
     client.send(b"request")
     client.ping()
     opening = b"".join(client.out).removeprefix(frames.PREFACE)
@@ -53,7 +53,13 @@ def _receive(is_client, parts):
     except ProtocolError:
         return None
     assert sum(map(len, messages)) <= sum(map(len, parts))
-    return messages, connection.headers, connection.status, connection.is_heard_out, connection.pong
+    return (
+        messages,
+        connection.headers,
+        connection.status,
+        connection.has_peer_ended,
+        connection.pong,
+    )
 
 
 def check(data):

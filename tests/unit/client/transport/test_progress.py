@@ -20,17 +20,17 @@ class FakeConnection:
     """A stream whose written bytes stay unaccepted until the test lowers `kept`."""
 
     def __init__(self) -> None:
-        self.heard_at = 0.0
+        self.received_at = 0.0
         self.kept = 0
         self.nudges = 0
 
-    def untaken(self) -> int:
+    def unacknowledged_bytes(self) -> int:
         return self.kept
 
     async def write(self, message: bytes, /) -> None:
         self.kept += len(message)
 
-    def nudge(self) -> None:
+    def ping_nowait(self) -> None:
         self.nudges += 1
 
 
@@ -77,7 +77,7 @@ def test_accepted_bytes_of_small_messages_do_not_count_as_activity() -> None:
 def test_received_bytes_count_as_activity() -> None:
     stream = FakeConnection()
     signs = written(stream)
-    stream.heard_at = 7.0
+    stream.received_at = 7.0
     assert signs.last_at(9.0) == 7.0
 
 
@@ -88,17 +88,17 @@ def test_main_stream_is_pinged_while_only_the_bulk_stream_is_active() -> None:
         connection, first, beside = stream.connection, FakeConnection(), FakeConnection()
         assert connection.listen(1.0) == (0.0, 0.0)
         stream._stream, stream._progress = first, TransferProgress(first, large_bytes=1_000)  # type: ignore[assignment]
-        stream._bulk = SimpleNamespace(last_sign_at=lambda _: beside.heard_at)  # type: ignore[assignment]
+        stream._bulk = SimpleNamespace(last_sign_at=lambda _: beside.received_at)  # type: ignore[assignment]
         connection.queue(Operation("default", b"k", is_put=False), 1.0)
         connection.listen(1.15)
         assert first.nudges == 0  # with a small request outstanding, the node sends heartbeats
-        beside.heard_at = 1.2
+        beside.received_at = 1.2
         assert connection.listen(1.21) == (0.0, 1.2)
         connection.listen(1.25)
         assert first.nudges == 1
         connection.listen(1.32)
         assert first.nudges == 2
-        first.heard_at = 1.33
+        first.received_at = 1.33
         connection.listen(1.43)
         assert first.nudges == 2
 
@@ -109,7 +109,7 @@ def test_main_stream_is_pinged_while_only_the_bulk_stream_is_active() -> None:
 def test_probe_accepts_the_reply_to_an_earlier_ping(comes: bool) -> None:
     class Slow(FakeConnection):
         async def ping(self) -> None:
-            self.heard_at += comes
+            self.received_at += comes
             await asyncio.Event().wait()
 
     async def test() -> None:

@@ -219,7 +219,7 @@ def test_who_says_his_last_word_before_a_large_answer_left_on_bulk_hears_the_end
             stream = site.clients._pairs.streams[pair][False]
             stream.owe(1)
             await small.call.done_writing()
-            while stream.outgoing._drained is None:
+            while stream.outgoing._progress is None:
                 await turns()
             stream.beat()  # As on a slow machine.
             await turns()
