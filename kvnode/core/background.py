@@ -45,7 +45,7 @@ class Convergence:
     unproven: tuple[Partition, ...]
     unknown: tuple[Partition, ...]
     """Partitions whose trees are being rebuilt."""
-    under_way: int
+    in_flight: int
     """Exchanges and keys that are being mended, here or for others."""
     roots: dict[tuple[NodeNumber, Partition], int] = field(default_factory=dict)
     """For each other owner and partition: the root of what both own."""
@@ -57,16 +57,16 @@ class Background:
     __slots__ = (
         "_replica",
         "_rows",
-        "answers",
         "cleanup",
         "holdings",
         "log_handoff",
-        "mender",
         "pruner",
-        "reaping",
-        "rebuilding",
+        "reaper",
+        "rebuilder",
+        "repairer",
+        "responder",
         "schedule",
-        "settling",
+        "settler",
     )  # fmt: skip
 
     def __init__(
@@ -81,26 +81,26 @@ class Background:
             replica.proving,
             lambda: replica.topology,
         )
-        self.mender = KeyRepairer(
+        self.repairer = KeyRepairer(
             replica.number,
             replica.questions,
             window=limits.exchange_window,
             per_s=limits.exchange_keys_per_s,
         )
-        self.reaping = Reaper(replica, self.holdings, limits)
-        self.answers = ExchangeResponder(self.holdings, self._on_peer_floors, replica.peer_levels)
+        self.reaper = Reaper(replica, self.holdings, limits)
+        self.responder = ExchangeResponder(self.holdings, self._on_peer_floors, replica.peer_levels)
         self.schedule = ExchangeSchedule(
-            self.holdings, self.mender, limits, self._on_peer_floors, replica.questions
+            self.holdings, self.repairer, limits, self._on_peer_floors, replica.questions
         )
         self.pruner = Pruner(replica, limits)
-        self.settling = Settler(replica, limits, is_healthy)
+        self.settler = Settler(replica, limits, is_healthy)
         self.log_handoff = LogHandoff(replica, is_healthy)
         self.cleanup = KeyspaceCleanup(replica)
         self.schedule.former.give_up = self._give_up
         self.schedule.exchanges.copies.store = partial(take_copy, replica)
         self._rows = OwnershipEpochs(replica.topology)
         self.schedule.changed_after = self._rows.changed_after
-        self.rebuilding = TreeRebuilder(replica)
+        self.rebuilder = TreeRebuilder(replica)
 
     def note_topology(self) -> Set[Partition]:
         """Record the replica's new topology. Return the partitions whose replicas have changed."""
@@ -110,16 +110,24 @@ class Background:
 
     def asked_for(self, event: BackgroundRequests) -> list[StorageKey]:
         """Return the records that the turn which answers must see."""
-        return [ask.key for ask in event.asks if isinstance(ask, StateRequest | LogLosers | Prune)]
+        return [
+            request.key
+            for request in event.requests
+            if isinstance(request, StateRequest | LogLosers | Prune)
+        ]
 
     def told_of(self, event: BackgroundResponses) -> list[StorageKey]:
         """Return the records that the turn which hears it must see."""
-        copies = (tell for tell in event.tells if isinstance(tell, KeysResponse) and tell.records)
-        return [key for tell in copies for key in tell.keys]
+        copies = (
+            response
+            for response in event.responses
+            if isinstance(response, KeysResponse) and response.records
+        )
+        return [key for response in copies for key in response.keys]
 
     # ---- for people ----------------------------------------------------------------------
 
-    def standing(self) -> Convergence:
+    def convergence(self) -> Convergence:
         """Return how this node stands. Costs O(partitions)."""
         replica = self._replica
         roots = {}
@@ -131,15 +139,15 @@ class Background:
         return Convergence(
             replica.proving.unproven,
             replica.trees.unknown,
-            self.schedule.exchanges.under_way + self.mender.under_way + self.answers.under_way,
+            self.schedule.exchanges.in_flight + self.repairer.in_flight + self.responder.in_flight,
             roots,
         )
 
     # ---- within --------------------------------------------------------------------------
 
     def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
-        self.reaping.proof.on_report(peer, view.partition, heard)
+        self.reaper.proof.on_report(peer, view.partition, heard)
 
     def _give_up(self, partition: Partition) -> None:
         self.cleanup.give_up(partition)
-        self.reaping.on_given_up(partition)
+        self.reaper.on_given_up(partition)

@@ -145,7 +145,7 @@ class TakeOver(NamedTuple):
     (summary of seen writes) that the initiator had when the exchange began.
     """
 
-    question: int
+    roots_id: int
     """The id of the RootsRequest that began the exchange. The receiver ignores this message if it
     has restarted or discarded its node clock since that request.
     """
@@ -252,39 +252,39 @@ class PrunedResponse(NamedTuple):
     is_done: bool
 
 
-Ask = RootsRequest | HashesRequest | KeysRequest | TakeOver
-Tell = RootsResponse | HashesResponse | KeysResponse
-ASKS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, SliceRequest)
-TELLS = (RootsResponse, HashesResponse, KeysResponse, SliceResponse)
-SettleAsk = StateRequest | LogLosers | Prune | KeepLosers
-SettleTell = StateResponse | LoggedResponse | PrunedResponse
-BackgroundRequest = Ask | SettleAsk | SliceRequest
-BackgroundResponse = Tell | SettleTell | SliceResponse
+ExchangeRequest = RootsRequest | HashesRequest | KeysRequest | TakeOver
+ExchangeResponse = RootsResponse | HashesResponse | KeysResponse
+EXCHANGE_REQUESTS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, SliceRequest)
+EXCHANGE_RESPONSES = (RootsResponse, HashesResponse, KeysResponse, SliceResponse)
+SettleRequest = StateRequest | LogLosers | Prune | KeepLosers
+SettleResponse = StateResponse | LoggedResponse | PrunedResponse
+BackgroundRequest = ExchangeRequest | SettleRequest | SliceRequest
+BackgroundResponse = ExchangeResponse | SettleResponse | SliceResponse
 SETTLE_REQUESTS = (StateRequest, LogLosers, Prune, KeepLosers)
-SETTLE_TELLS = (StateResponse, LoggedResponse, PrunedResponse)
+SETTLE_RESPONSES = (StateResponse, LoggedResponse, PrunedResponse)
 
 
-def refuse(ask: BackgroundRequest) -> BackgroundResponse | None:
+def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
     """Return the response that refuses a request, or None for a message that has no response."""
-    match ask:
+    match request:
         case RootsRequest(number, _):
             return RootsResponse(number, ())
         case HashesRequest():
-            return HashesResponse(ask.id, is_known=False, hashes=())
+            return HashesResponse(request.id, is_known=False, hashes=())
         case KeysRequest():
-            return KeysResponse(ask.id, False, (), (), is_last=False, covered=b"")
+            return KeysResponse(request.id, False, (), (), is_last=False, covered=b"")
         case TakeOver():
             return None
         case StateRequest():
-            return StateResponse(ask.id, is_known=False, actor=0, is_same=False, record=b"")
+            return StateResponse(request.id, is_known=False, actor=0, is_same=False, record=b"")
         case LogLosers() | KeepLosers():
-            return LoggedResponse(ask.id, is_done=False)
+            return LoggedResponse(request.id, is_done=False)
         case Prune():
-            return PrunedResponse(ask.id, is_done=False)
+            return PrunedResponse(request.id, is_done=False)
         case SliceRequest():
-            return refuse_slice(ask, Status.REFUSED_EPOCH)
+            return refuse_slice(request, Status.REFUSED_EPOCH)
         case _:
-            assert_never(ask)
+            assert_never(request)
 
 
 @dataclass(slots=True)
@@ -292,7 +292,7 @@ class BackgroundRequests:
     """An event: a peer's requests for anti-entropy, conflict settlement or scans."""
 
     sender: int
-    asks: Sequence[BackgroundRequest]
+    requests: Sequence[BackgroundRequest]
 
 
 @dataclass(slots=True)
@@ -300,4 +300,4 @@ class BackgroundResponses:
     """An event: a peer's responses to this node's background requests."""
 
     sender: int
-    tells: Sequence[BackgroundResponse]
+    responses: Sequence[BackgroundResponse]

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from kvnode.core.batch import Family
 from kvnode.core.constants import TURN_BYTES, TURN_OPERATIONS
-from kvnode.core.event_split import part, pieces
+from kvnode.core.event_split import pieces, split
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Event, Instant
 from kvnode.core.turns.prefetch import PrefetchKeys
@@ -95,15 +95,15 @@ class Backlog:
         load = _Load(self._read)
         older = [self._waiting.popleft() for _ in range(min(len(self._waiting), TURN_OPERATIONS))]
         is_whole = load.add(needs)
-        heard = fresh
+        ready = fresh
         if not is_whole:
-            heard, later = part(fresh, self._lacks(load))
+            ready, later = split(fresh, self._lacks(load))
             self.put(later, now)
         if older:
-            heard = [*heard, *self._take_older(older, load)]
-        tombstones = needs.tombstones if is_whole and not older else self._plan(heard).tombstones
+            ready = [*ready, *self._take_older(older, load)]
+        tombstones = needs.tombstones if is_whole and not older else self._plan(ready).tombstones
         kept = self._read(Family.TOMBSTONES, tombstones) if tombstones else {}
-        return Portion(heard, load.records, load.hints, kept)
+        return Portion(ready, load.records, load.hints, kept)
 
     def _take_older(self, older: list[tuple[Instant, Event]], load: _Load) -> list[Event]:
         """Return the queued events that fit into this turn, and put the others back."""
@@ -111,14 +111,14 @@ class Backlog:
         if load.add(self._plan(events)):
             return events
         load.add_all(self._plan(pieces(events[0])[:1]))
-        heard: list[Event] = []
+        ready: list[Event] = []
         rest: list[tuple[Instant, Event]] = []
         for since, event in older:
-            now, later = part([event], self._lacks(load))
-            heard += now
+            now, later = split([event], self._lacks(load))
+            ready += now
             rest += [(since, one) for one in later]
         self._waiting.extendleft(reversed(rest))
-        return heard
+        return ready
 
     def _lacks(self, load: _Load) -> Callable[[Event], bool]:
         return lambda event: not load.has(self._plan([event]))

@@ -21,7 +21,7 @@ from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.messages import ClientOps, Event, PeerReplies, PeerRequests, Scanned
 
 
-def part(
+def split(
     events: Iterable[Event], waits: Callable[[Event], bool]
 ) -> tuple[list[Event], list[Event]]:
     """Return what can be decided now, and what has to wait.
@@ -61,8 +61,8 @@ def pieces(event: Event) -> list[Event]:
             ones = [PeerReplies(sender, writes=(write,)) for write in writes]
             ones += [PeerReplies(sender, reads=(read,)) for read in reads]
             ones += [PeerReplies(sender, forwards=(result,)) for result in forwards]
-        case BackgroundRequests(sender, asks):
-            ones = [BackgroundRequests(sender, (ask,)) for ask in asks]
+        case BackgroundRequests(sender, requests):
+            ones = [BackgroundRequests(sender, (request,)) for request in requests]
         case Scanned(number, pairs) if pairs:
             ones = [Scanned(number, [pair], is_cut=True) for pair in pairs]
         case _:

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, NewType
 
 from kvnode.core.background_messages import (
-    Ask,
     BackgroundRequests,
     BackgroundResponses,
-    SettleAsk,
-    SettleTell,
-    Tell,
+    ExchangeRequest,
+    ExchangeResponse,
+    SettleRequest,
+    SettleResponse,
 )
 from kvnode.core.batch import Family
 from kvnode.core.clients.results import Detail as Detail
@@ -173,10 +173,10 @@ PeerMessage = (
     | ClientPut
     | PutResult
     | Failure
-    | Ask
-    | Tell
-    | SettleAsk
-    | SettleTell
+    | ExchangeRequest
+    | ExchangeResponse
+    | SettleRequest
+    | SettleResponse
     | SliceRequest
     | SliceResponse
     | Ballot

@@ -82,7 +82,7 @@ from kvnode.core.scan_messages import ClientLists, SliceRequest, SliceResponse
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.turns.background_scheduler import BackgroundScheduler
-from kvnode.core.turns.misrouted_writes import without_strays
+from kvnode.core.turns.misrouted_writes import reject_misrouted
 from kvnode.core.turns.prefetch import PrefetchKeys, PrefetchPlanner
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
@@ -121,7 +121,7 @@ class Node:
         trees: HashTrees | None = None,
         proving: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
-        agreement: Proposer | None = None,
+        proposer: Proposer | None = None,
         job_failures: JobFailures | None = None,
         peer_levels: PeerLevels | None = None,
     ) -> None:
@@ -133,30 +133,30 @@ class Node:
             trees=trees, proving=proving, conflicts=conflicts, peer_levels=self.peer_levels,
         )  # fmt: skip
         self.hints = hints
-        self.stand_in = Fallback(self.replica, hints)
+        self.fallback = Fallback(self.replica, hints)
         self.handoff = handoff = Handoff(
-            hints, limits, self.stand_in.owners_of, self.replica.questions, number=number
+            hints, limits, self.fallback.owners_of, self.replica.questions, number=number
         )
-        handoff.is_dropped, handoff.is_moving = self.replica.is_dropped, self.stand_in.is_moving
+        handoff.is_dropped, handoff.is_moving = self.replica.is_dropped, self.fallback.is_moving
         self.integrity = Integrity(self.replica, limits)
         first_id = actor & 0xFFFF_FFFF
         self.coordinator = BatchingCoordinator(
-            self.replica, self.stand_in, limits, cluster_key=cluster_key, first_id=first_id
+            self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id
         )
         self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
         self.background = behind = Background(self.replica, limits, self.coordinator.is_healthy)
-        behind.schedule.hints_for, behind.answers.keeps_for = hints.pending_for, self._keeps_for
-        self.agreement = agreement or Proposer(number, actor, topology, self.peer_levels)
+        behind.schedule.hints_for, behind.responder.keeps_for = hints.pending_for, self._keeps_for
+        self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
         is_proven = self.replica.proving.has_all
-        self.moving = Rebalancer(
-            number, topology, self.agreement, is_proven=is_proven, keeps=self._keeps
+        self.rebalancer = Rebalancer(
+            number, topology, self.proposer, is_proven=is_proven, keeps=self._keeps
         )
-        jobs = all_jobs(self.replica, self.integrity, self.moving, handoff, behind)
+        jobs = all_jobs(self.replica, self.integrity, self.rebalancer, handoff, behind)
         self.jobs = Supervisor(self.replica, jobs, job_failures or {})
-        self._upkeep = BackgroundScheduler(self.replica, self.agreement, self.jobs)
+        self._upkeep = BackgroundScheduler(self.replica, self.proposer, self.jobs)
         self._skews = ClockSkews(max_skew_ms=limits.max_skew_ms)
         self._planner = PrefetchPlanner(
-            self.coordinator, self.stand_in, self.integrity, behind, self.jobs
+            self.coordinator, self.fallback, self.integrity, behind, self.jobs
         )
         self._now, self._served_at = Instant(0), Instant(-SERVED_US)
         """The latter: when a client last asked for something, here or through another node."""
@@ -180,7 +180,7 @@ class Node:
 
     def take_alarms(self) -> list[str]:
         """Return what people should hear of the turns so far, once."""
-        replica, handoff, answers = self.replica, self.handoff, self.background.answers
+        replica, handoff, answers = self.replica, self.handoff, self.background.responder
         if not (replica.alarms or handoff.alarms or answers.alarms):
             return []  # nearly always
         alarms = [*replica.alarms, *handoff.alarms, *answers.alarms]
@@ -206,7 +206,7 @@ class Node:
         """Return the keys that the turn must see."""
         return self._planner.plan(events)
 
-    def hear(self, event: PeerReplies, now: Instant, wall_ms: int) -> Outbox | None:
+    def apply_acks(self, event: PeerReplies, now: Instant, wall_ms: int) -> Outbox | None:
         """Hear an event without a turn, if it needs none: it is about no record, and nothing comes
         of it but answers. For a driver with whom no event waits, nor a batch. Returns what is to be
         sent; None: it was not heard."""
@@ -272,7 +272,7 @@ class Node:
                 self.pages.on_lists(event)
             case SyncedUpTo(turn):
                 self.replica.on_synced(turn)
-                self.stand_in.on_synced(turn)
+                self.fallback.on_synced(turn)
             case _:
                 self._upkeep.want()
                 self._on_news(event, Tick(now, wall_ms, out))
@@ -286,24 +286,24 @@ class Node:
             case PeerClock():
                 self._skews.on_clock(event)
                 self.coordinator.clock_is_off = self._skews.is_off
-            case BackgroundRequests(sender, asks):
-                self._on_asks(sender, asks, tick)
-            case BackgroundResponses(sender, tells):
-                self._on_tells(sender, tells, tick)
+            case BackgroundRequests(sender, requests):
+                self._on_background_requests(sender, requests, tick)
+            case BackgroundResponses(sender, responses):
+                self._on_background_responses(sender, responses, tick)
             case Scanned(number) if is_slice(number):
                 self.pages.slices.on_scanned(event, out)
             case Scanned():
                 self.jobs.on_scanned(event, tick)
             case PeerBallots(sender, ballots):
-                self.agreement.on_ballots(sender, ballots, self.replica.batch, out)
+                self.proposer.on_ballots(sender, ballots, self.replica.batch, out)
             case PeerStatus(sender, standing):
-                self.jobs.run(JobName.REBALANCING, self.moving.on_standing, sender, standing)
+                self.jobs.run(JobName.REBALANCING, self.rebalancer.on_status, sender, standing)
             case ConflictsRestored():
                 restore(self.replica, event, out)
             case TopologyChanged(topology) if topology.epoch < self.topology.epoch:
                 pass  # a newer one is in force since, and comes next
             case TopologyChanged(topology):
-                self.agreement.follow(topology)
+                self.proposer.follow(topology)
                 self.replica.follow(topology)
                 self.coordinator.follow()
                 self.pages.follow()
@@ -317,13 +317,13 @@ class Node:
                 self._skews.on_up(node)
                 self.coordinator.on_peer_up(node)
                 self.jobs.on_up(node, tick)
-                self.agreement.on_up(node)
+                self.proposer.on_up(node)
             case PeerDown(node):
                 self._skews.on_down(node)
                 self.coordinator.on_peer_down(node)
                 self.pages.on_silent()
                 self.jobs.on_down(node, tick)
-                self.agreement.on_down(node)
+                self.proposer.on_down(node)
             case PeerSuspect(node):
                 self.coordinator.on_peer_silent(node)
                 self.pages.on_silent()
@@ -333,21 +333,23 @@ class Node:
                 assert_never(event)
         self.coordinator.clock_is_off = self._skews.is_off
 
-    def _on_asks(self, sender: NodeNumber, asks: Sequence[BackgroundRequest], tick: Tick) -> None:
-        for ask in asks:
-            if isinstance(ask, SliceRequest):
-                self.pages.slices.on_ask(sender, ask, tick.out)
-            else:
-                self.jobs.on_request(sender, ask, tick)
-
-    def _on_tells(
-        self, sender: NodeNumber, tells: Sequence[BackgroundResponse], tick: Tick
+    def _on_background_requests(
+        self, sender: NodeNumber, requests: Sequence[BackgroundRequest], tick: Tick
     ) -> None:
-        for tell in tells:
-            if is_list(tell.id) or isinstance(tell, SliceResponse):
-                self.pages.on_tell(sender, tell)
+        for request in requests:
+            if isinstance(request, SliceRequest):
+                self.pages.slices.on_ask(sender, request, tick.out)
             else:
-                self.jobs.on_response(sender, tell, tick)
+                self.jobs.on_request(sender, request, tick)
+
+    def _on_background_responses(
+        self, sender: NodeNumber, responses: Sequence[BackgroundResponse], tick: Tick
+    ) -> None:
+        for response in responses:
+            if is_list(response.id) or isinstance(response, SliceResponse):
+                self.pages.on_tell(sender, response)
+            else:
+                self.jobs.on_response(sender, response, tick)
 
     def _on_client_ops(self, event: ClientOps) -> None:
         coordinator = self.coordinator
@@ -364,7 +366,7 @@ class Node:
             one.id <= OPERATION_ID_MAX for box in (event.writes, event.reads) for one in box
         ):
             self._served_at = now
-        event = without_strays(replica, event, out)
+        event = reject_misrouted(replica, event, out)
         as_ranges = len(event.writes) > 1 and self.peer_levels.supports(
             sender, FeatureLevel.ACK_RANGES
         )
@@ -402,7 +404,7 @@ class Node:
         self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant
     ) -> None:
         if write.stand_in_for:
-            reply = self.stand_in.on_write(write, now)
+            reply = self.fallback.on_write(write, now)
             durable = reply.status is Status.DONE
         else:
             reply = self.replica.on_write(write, now)
@@ -411,7 +413,7 @@ class Node:
             out.send(sender, reply, durable=durable)
 
     def _serve_read(self, sender: NodeNumber, read: ReplicaRead, out: Outbox, now: Instant) -> None:
-        holder = self.stand_in if read.is_stand_in else self.replica
+        holder = self.fallback if read.is_stand_in else self.replica
         out.send(sender, holder.on_read(read, now), durable=holder.is_dirty(read.key))
 
     def _on_replies(self, event: PeerReplies, out: Outbox, now: Instant, wall_ms: int) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvnode.core.background_messages import (
     SETTLE_REQUESTS,
-    SETTLE_TELLS,
+    SETTLE_RESPONSES,
     BackgroundRequests,
     BackgroundResponses,
     KeysResponse,
@@ -51,7 +51,7 @@ def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
     if kind is PeerRequests or kind is PeerReplies:
         return len(event.writes) + len(event.reads) + len(event.forwards)
     if isinstance(event, BackgroundResponses):
-        slices = (len(one.records) for one in event.tells if isinstance(one, KeysResponse))
+        slices = (len(one.records) for one in event.responses if isinstance(one, KeysResponse))
         return max(1, sum(slices))
     return 1
 
@@ -89,7 +89,7 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
         )
     if asks := [one for kind in (*SETTLE_REQUESTS, SliceRequest) for one in boxes.get(kind, ())]:
         events.append(BackgroundRequests(sender, asks))
-    if tells := [one for kind in (*SETTLE_TELLS, SliceResponse) for one in boxes.get(kind, ())]:
+    if tells := [one for kind in (*SETTLE_RESPONSES, SliceResponse) for one in boxes.get(kind, ())]:
         events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))

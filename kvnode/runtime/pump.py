@@ -45,7 +45,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.scan_messages import ListResult
-from kvnode.core.turns.precompute import foresee
+from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads
@@ -117,7 +117,7 @@ class Pump:
         self.on_blocked: Callable[[], None] = _ignore
         """Hears that it has become so."""
         self.cold_reads = ColdReads(engine, node.plan, submit=self._hear_again, on_crash=self.fail)
-        self.cold_reads.foresee = partial(foresee, node.replica)
+        self.cold_reads.foresee = partial(precompute, node.replica)
         self._backlog = Backlog(node.plan, self._fetch)
         self._unreadable: set[bytes] = set()
         """Keys of which this turn's reads failed."""
@@ -166,7 +166,7 @@ class Pump:
         if self._inbox or self.scheduler.is_scheduled or self._stalled is not None or self._is_over:
             return False
         try:
-            if (out := self._node.hear(event, now_us(), wall_ms())) is None:
+            if (out := self._node.apply_acks(event, now_us(), wall_ms())) is None:
                 return False
             self._send(out)
         except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
@@ -290,7 +290,7 @@ class Pump:
         self._send(turn.out)
         for alarm in self._node.take_alarms():
             self._on_alarm(alarm)
-        if (decided := self._node.agreement.take_decided()) is not None:
+        if (decided := self._node.proposer.take_decided()) is not None:
             self.on_decided(decided)
         self._scans.extend(turn.out.scans)
         self._scan_on()

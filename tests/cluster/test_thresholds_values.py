@@ -18,7 +18,7 @@ from kvnode.cli.exports import importing
 from kvnode.core import constants
 from kvnode.core.batch import Family
 from kvnode.core.settings import Limits
-from kvnode.core.turns.precompute import FORESEEN_FROM
+from kvnode.core.turns.precompute import PRECOMPUTE_FROM
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
@@ -34,7 +34,7 @@ BOUNDARIES = {
     constants.CORE_WILL_DO_BYTES,
     BLOB_BYTES,
     CHUNK_BYTES,
-    FORESEEN_FROM,
+    PRECOMPUTE_FROM,
     LARGE_BYTES,
     LIMITS.bulk_bytes,
     BOUNDS.bulk_bytes,

@@ -112,9 +112,9 @@ def _messages_in(event: Event) -> list[Any]:
         case PeerRequests() | PeerReplies():
             return [*event.writes, *event.reads]
         case BackgroundRequests():
-            return [*event.asks]
+            return [*event.requests]
         case BackgroundResponses():
-            return [*event.tells]
+            return [*event.responses]
     return []
 
 

@@ -22,7 +22,7 @@ def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
     wiped_at = -100_000_000
     for _ in range(chance.randrange(300, 900)):
         what, number = chance.random(), chance.choice([*council.seats])
-        is_up = council.seats[number].agreement is not None
+        is_up = council.seats[number].proposer is not None
         if what < 0.7 and council.letters:
             letter = council.letters.pop(chance.randrange(len(council.letters)))
             if chance.random() < 0.05:
@@ -36,8 +36,10 @@ def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
             council.tell(number, chance.choice([*council.seats]))
         elif what < 0.93 and is_up:
             changes += 1
-            outcomes += [council.wish(number, b"%d" % changes, CreateKeyspace(f"k{changes}", {}))]
-        elif what < 0.96 and sum(s.agreement is None for s in council.seats.values()) < 2:
+            outcomes += [
+                council.propose(number, b"%d" % changes, CreateKeyspace(f"k{changes}", {}))
+            ]
+        elif what < 0.96 and sum(s.proposer is None for s in council.seats.values()) < 2:
             council.stop(number)
         elif what < 0.965 and council.now > wiped_at + 30_000_000 and council.all_vote:
             # Wipe one store at a time. With two lost at once, no node may know their promises, and
@@ -47,10 +49,10 @@ def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
         elif not is_up:
             council.start(number)
     for number, seat in council.seats.items():
-        if seat.agreement is None:
+        if seat.proposer is None:
             council.start(number)
     council.settle(8)
-    last = council.wish(1, b"last", CreateKeyspace("last", {}))
+    last = council.propose(1, b"last", CreateKeyspace("last", {}))
     council.settle(8)
     assert [one.fate for one in last] == [ProposalResult.MADE]
     newest = max((seat.topology for seat in council.seats.values()), key=lambda each: each.epoch)

@@ -44,7 +44,7 @@ class Store:
         match step:
             case "ask" if self.asked is None:
                 if self.sums.told(ROOM) is None or self.sums.are_wanted:
-                    self.asked = self.sums.next().ask()
+                    self.asked = self.sums.next().next_range()
             case "read" if self.asked is not None and self.slice is None:
                 start, end = self.asked
                 found = sorted(key for key in self.records if start <= key < end)

@@ -103,7 +103,7 @@ def test_tree_rebuilt_during_writes_matches_a_full_scan(
     regrowth = TreeRebuild(trees, Partition(0))
     is_last = False
     while not is_last:
-        start, end = regrowth.ask()
+        start, end = regrowth.next_range()
         for change in history.pop() if history else []:
             apply(trees, records, change)
         # The slice is read at some instant between two changes.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
-from kvnode.core.event_split import part
+from kvnode.core.event_split import split
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     Event,
@@ -38,7 +38,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
-from kvnode.core.turns.precompute import foresee
+from kvnode.core.turns.precompute import precompute
 from kvnode.runtime.events import as_events
 from kvnode.storage.port import (
     ReadFailure,
@@ -180,7 +180,7 @@ class Driver:
         if self._inbox or self._is_due or self._stalled is not None:
             return False
         assert self.life is not None
-        out = self.life.hear(event, Instant(self._world.now_us), self.wall_ms)
+        out = self.life.apply_acks(event, Instant(self._world.now_us), self.wall_ms)
         if out is None:
             return False
         self._post(out)
@@ -304,11 +304,11 @@ class Driver:
         """Defer the events that need uncached records, and return the others."""
         life, world = self.life, self._world
         assert life is not None
-        now, later = part(events, lambda event: not cold.isdisjoint(life.plan([event]).records))
+        now, later = split(events, lambda event: not cold.isdisjoint(life.plan([event]).records))
         keys = [StorageKey(key) for key in sorted(cold)]
         for key, held in zip(keys, self.disk.multi_get(Family.RECORDS, keys), strict=True):
             if not isinstance(held, ReadFailure):
-                foresee(life.replica, later, key, held, least=0)
+                precompute(life.replica, later, key, held, least=0)
         delay_us = world.chance(f"cold {self.slot}").randrange(world.cold_us)
         self.later(delay_us, lambda: self._hear_again(later))
         return now
@@ -359,7 +359,7 @@ class Driver:
                 front.on_page(session, page)
         if alarms := life.take_alarms():
             self.alarms = [*self.alarms, *alarms][-_ALARMS:]
-        if (decided := life.agreement.take_decided()) is not None:
+        if (decided := life.proposer.take_decided()) is not None:
             self.on_decided(decided)
         for scan in turn.out.scans:
             self._scan(scan)

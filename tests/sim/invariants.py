@@ -403,9 +403,9 @@ def busy(cluster: Cluster) -> str:
         for what, count in (
             ("operations", life.coordinator.in_flight),
             ("requests", links.unanswered() if not life.replica.conflicts.open else 0),
-            ("hints under way", life.handoff.under_way),
+            ("hints under way", life.handoff.in_flight),
             ("hints", life.hints.pending),
-            ("conflicts", 0 if life.replica.conflicts.open else life.background.settling.under_way),
+            ("conflicts", 0 if life.replica.conflicts.open else life.background.settler.in_flight),
         ):
             if count:
                 return f"node {number} holds {count} {what} long after all has healed"

@@ -384,7 +384,7 @@ class Links:
             return
         votes, number, life = self._world.votes, self._identity.number, self.host.life
         votes.on_ballots(number, told)
-        own = life.moving.view.standings.get(number) if life is not None else None
+        own = life.rebalancer.view.standings.get(number) if life is not None else None
         is_asking = any(ballot.kind is BallotKind.PREPARE for ballots in told for ballot in ballots)
         if is_asking and own is not None:
             # it proposes by its own status, even if no peer has that yet
@@ -491,7 +491,7 @@ class Links:
                 self.host.hear(requests)
         if asks is not None:
             self.reply(number, list(self._identity.reject_stale(frame, asks)))
-            if asks.asks:
+            if asks.requests:
                 self._take_asks(number, asks)
         if failures:
             self.reply(number, list(failures))
@@ -499,8 +499,8 @@ class Links:
             self.host.hear(letter)
 
     def _take_asks(self, number: NodeNumber, asks: BackgroundRequests) -> None:
-        self._world.note_messages(number, self._identity.number, asks.asks)
-        for ask in asks.asks:
+        self._world.note_messages(number, self._identity.number, asks.requests)
+        for ask in asks.requests:
             if type(ask) is LogLosers:
                 self._world.on_settling(ask.key)
         self.host.hear(asks)
@@ -527,10 +527,10 @@ class Links:
             self._on_answered(peer, replies)
             self.host.hear(replies)
         if (tells := codec.tells(peer.number, frame)) is not None:
-            peer.in_flight.end(tells.tells)
+            peer.in_flight.end(tells.responses)
             owes = not peer.in_flight.is_empty
             self._tell(self.detector.on_answered(peer.number, self._now, owes=owes))
-            self._world.note_messages(peer.number, self._identity.number, tells.tells)
+            self._world.note_messages(peer.number, self._identity.number, tells.responses)
             self.host.hear(tells)
 
     def _on_answered(self, peer: Peer, replies: PeerReplies) -> None:

@@ -125,7 +125,7 @@ class Operator:
     def can_decide(self, lost: tuple[str, ...] = ()) -> bool:
         """Return whether, without `lost`, a majority of voters still remember their promises."""
         lives = {
-            number: host.life.agreement.voter.life
+            number: host.life.proposer.voter.life
             for number, host in self._world.hosts.items()
             if host.life is not None
         }

@@ -99,7 +99,7 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     assert host.identity is not None
     member = host.identity.topology.by_number(3)
     assert member is not None
-    assert member.voter == host.life.agreement.voter.life != 0
+    assert member.voter == host.life.proposer.voter.life != 0
     for number in (1, 2):
         cluster.hosts[number].kill()
     outcomes = cluster.change(3, b"id", CARTS)

@@ -72,7 +72,7 @@ def writes_go_by_one_set_of_numbers() -> Sequence[Place]:
 
 def what_waited_is_stored() -> Sequence[Place]:
     """A write that waits at a node is taken after the copy that it is for has gone."""
-    return [(core, "without_strays", lambda replica, event, out: event)]
+    return [(core, "reject_misrouted", lambda replica, event, out: event)]
 
 
 # ---- plans ---------------------------------------------------------------------------------------

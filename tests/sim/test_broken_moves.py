@@ -152,7 +152,7 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     partition = cluster.partition_of(NAME)
 
     def is_known() -> bool:
-        told = [host.life.moving.view.standings.get(newcomer) for host in others if host.life]
+        told = [host.life.rebalancer.view.standings.get(newcomer) for host in others if host.life]
         return all(each is not None and partition in each.proven for each in told)
 
     assert cluster.run(S, until=is_known)

@@ -121,7 +121,7 @@ def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
     assert away.life is not None
     counts = [away.life.replica.proving.is_proven(each) for each in map(Partition, range(8))]
     assert counts == [not is_wiped] * 8, "nobody who is left knows of its earlier life"
-    assert (away.life.agreement.voter.life != 0) == is_wiped
+    assert (away.life.proposer.voter.life != 0) == is_wiped
     world.run(10 * S)
     assert away.life.replica.is_proven
     assert Client(world, 1).get(KEY).value == b"v"

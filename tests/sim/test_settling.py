@@ -74,7 +74,7 @@ def is_settled(cluster: Cluster) -> bool:
 def settling_of(cluster: Cluster, node: NodeNumber) -> Settler:
     life = cluster.hosts[node].life
     assert life is not None
-    return life.background.settling
+    return life.background.settler
 
 
 def is_prune(message: PeerMessage) -> bool:
@@ -106,7 +106,7 @@ def test_losing_sibling_moves_to_the_conflict_logs_and_reads_are_unchanged(seed:
     for node in owners:
         life = cluster.hosts[node].life
         assert life is not None
-        assert (life.replica.conflicts.open, life.background.settling.under_way) == (0, 0)
+        assert (life.replica.conflicts.open, life.background.settler.in_flight) == (0, 0)
 
 
 def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(seed: int) -> None:

@@ -64,13 +64,13 @@ def items_of(events: Iterable[Event]) -> int:
             case ClientOps():
                 count += len(event.gets) + len(event.puts) + len(event.digests)
             case BackgroundRequests():
-                count += len(event.asks)
+                count += len(event.requests)
                 # Each losing sibling becomes a log entry, and a record may hold many.
-                count += sum(len(ask.losers) for ask in event.asks if type(ask) is LogLosers)
+                count += sum(len(ask.losers) for ask in event.requests if type(ask) is LogLosers)
             case BackgroundResponses():
-                count += len(event.tells)
+                count += len(event.responses)
                 count += sum(
-                    len(tell.records) for tell in event.tells if type(tell) is KeysResponse
+                    len(tell.records) for tell in event.responses if type(tell) is KeysResponse
                 )
             case Scanned(number, pairs):
                 # Handed-off conflict log entries that the scan does not find are written.
@@ -149,11 +149,11 @@ def check_queues(life: Node, *, nodes: int, seed: int) -> None:
     for what, size, bound in (
         ("operations", life.coordinator.in_flight, limits.operations_in_flight),
         ("bytes of hints", in_hints, limits.hint_bytes),
-        ("hints under way", life.handoff.under_way, limits.hint_window * nodes),
-        ("keys that are mended", len(upkeep.mender._jobs), limits.exchange_window),
-        ("conflicts that are settled", upkeep.settling.under_way, limits.settle_window),
-        ("conflicts watched", len(upkeep.settling._agreed), SETTLING_KEYS_MAX),
-        ("own writes", len(life.stand_in._last_own), OWN_WRITES_MAX),
+        ("hints under way", life.handoff.in_flight, limits.hint_window * nodes),
+        ("keys that are mended", len(upkeep.repairer._jobs), limits.exchange_window),
+        ("conflicts that are settled", upkeep.settler.in_flight, limits.settle_window),
+        ("conflicts watched", len(upkeep.settler._agreed), SETTLING_KEYS_MAX),
+        ("own writes", len(life.fallback._last_own), OWN_WRITES_MAX),
         ("bytes of the conflict log", life.replica.conflicts.bytes, limits.conflict_log_bytes),
     ):
         if size > bound:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
+from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
 from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
@@ -22,7 +22,15 @@ from kvnode.runtime.peers.identity import NodeIdentity
 from kvproto import peer_pb2
 
 REQUESTS = frozenset(
-    (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
+    (
+        ReplicaWrite,
+        ReplicaRead,
+        ClientPut,
+        Ballot,
+        MemberStatus,
+        *EXCHANGE_REQUESTS,
+        *SETTLE_REQUESTS,
+    )
 )
 """The messages sent on the stream that their sender dialled. All others use the receiver's."""
 

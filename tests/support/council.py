@@ -45,7 +45,7 @@ class Seat:
         self.rows: dict[bytes, bytes] = {}
         self.lives = 0
         self.peer_levels = PeerLevels(number)
-        self.agreement: Proposer | None = None
+        self.proposer: Proposer | None = None
 
 
 class Council:
@@ -68,7 +68,7 @@ class Council:
         seat.peer_levels = PeerLevels(number)
         voter = Acceptor()
         voter.load(seat.rows.get(VOTER), seat.rows.get(BALLOT))
-        seat.agreement = Proposer(
+        seat.proposer = Proposer(
             number,
             1_000 * number + seat.lives,
             seat.topology,
@@ -77,32 +77,32 @@ class Council:
             encode=pickle.dumps,
             decode=pickle.loads,
         )
-        seat.agreement.recovery.load(seat.rows.get(RECOVERY))
+        seat.proposer.recovery.load(seat.rows.get(RECOVERY))
         for other in self.seats.values():
-            if other.agreement is not None and other is not seat:
+            if other.proposer is not None and other is not seat:
                 self.meet(seat, other)
                 self.meet(other, seat)
 
     def meet(self, here: Seat, there: Seat) -> None:
         """Notify the member `here` that `there` is connected and can vote."""
-        assert here.agreement is not None
-        assert there.agreement is not None
+        assert here.proposer is not None
+        assert there.proposer is not None
         here.peer_levels.record(there.number, CURRENT_LEVEL)
-        here.agreement.on_up(there.number)
+        here.proposer.on_up(there.number)
 
     def stop(self, number: NodeNumber) -> None:
         """Stop a member, and keep its store."""
-        self.seats[number].agreement = None
+        self.seats[number].proposer = None
         for seat in self.seats.values():
-            if seat.agreement is not None:
-                seat.agreement.on_down(number)
+            if seat.proposer is not None:
+                seat.proposer.on_down(number)
 
     def wipe(self, number: NodeNumber) -> None:
         """Restart a member with an empty store, as a node that knows it has lost an earlier one."""
         self.stop(number)
         seat = self.seats[number]
         seat.rows, batch = {}, WriteBatch()
-        Acceptor().begin_anew(1_000 * number + seat.lives + 1, batch)
+        Acceptor().reset(1_000 * number + seat.lives + 1, batch)
         self._keep(seat, batch)
         self.start(number)
 
@@ -118,15 +118,15 @@ class Council:
                 return False
         return True
 
-    def wish(
+    def propose(
         self, number: NodeNumber, change_id: bytes, *changes: Change, epoch: int = 0, s: float = 5.0
     ) -> list[ProposalOutcome]:
         """Propose changes at one member, and return the list that will receive the outcome."""
         outcomes: list[ProposalOutcome] = []
-        agreement = self.seats[number].agreement
-        assert agreement is not None
+        proposer = self.seats[number].proposer
+        assert proposer is not None
         ends_at = Instant(self.now + int(1e6 * s))
-        agreement.wish(Proposal(change_id, changes, ends_at, outcomes.append, epoch))
+        proposer.submit(Proposal(change_id, changes, ends_at, outcomes.append, epoch))
         return outcomes
 
     def turn(
@@ -134,18 +134,18 @@ class Council:
     ) -> None:
         """Run one turn of a member, if it is running: handle the message and any due timers."""
         seat = self.seats[number]
-        if seat.agreement is None:
+        if seat.proposer is None:
             return
         batch, out = WriteBatch(), Outbox()
         if ballot is not None:
-            seat.agreement.on_ballots(sender, [ballot], batch, out)
-        seat.agreement.on_time(self.now, out)
+            seat.proposer.on_ballots(sender, [ballot], batch, out)
+        seat.proposer.on_time(self.now, out)
         self._keep(seat, batch)
         for box in (out.peers, out.held_peers):
             for target, messages in box.items():
                 check_sendable(messages)
                 self.letters += [(number, target, one) for one in messages]  # type: ignore[misc]
-        if (decided := seat.agreement.take_decided()) is not None:
+        if (decided := seat.proposer.take_decided()) is not None:
             self.install(seat, decided)
 
     def install(self, seat: Seat, data: bytes) -> None:
@@ -155,8 +155,8 @@ class Council:
             return
         assert self.decided.setdefault(topology.epoch, data) == data, topology.epoch
         seat.topology = topology
-        if seat.agreement is not None:
-            seat.agreement.follow(topology)
+        if seat.proposer is not None:
+            seat.proposer.follow(topology)
 
     def tell(self, source: NodeNumber, target: NodeNumber) -> None:
         """Pass the topology of `source` to `target`, as any peer frame would."""
@@ -183,7 +183,7 @@ class Council:
                     break
                 del due[0]
                 source, target, ballot = self.letters.pop(0)
-                if heard(ballot) and self.seats[source].agreement is not None:
+                if heard(ballot) and self.seats[source].proposer is not None:
                     self.tell(source, target)
                     self.turn(target, source, ballot)
                     self.tell(target, source)  # The reply updates a stale sender.

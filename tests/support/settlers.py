@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
-from kvnode.core.background_messages import SETTLE_REQUESTS, SETTLE_TELLS
+from kvnode.core.background_messages import SETTLE_REQUESTS, SETTLE_RESPONSES
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
@@ -142,15 +142,15 @@ class Settlers:
     def deliver_one(self, frame: Frame) -> None:
         source, target, message = frame
         owner = self.owners[target]
-        if isinstance(message, (*SETTLE_REQUESTS, *SETTLE_TELLS)):
+        if isinstance(message, (*SETTLE_REQUESTS, *SETTLE_RESPONSES)):
             self.seen.append(frame)
 
         def act(out: Outbox) -> None:
             settling = owner.settling
             if isinstance(message, SETTLE_REQUESTS):
-                owner.pruner.on_ask(source, message, self.wall_ms, out)
-            elif isinstance(message, SETTLE_TELLS):
-                settling.on_tell(source, message, self.now, self.wall_ms, out)
+                owner.pruner.on_request(source, message, self.wall_ms, out)
+            elif isinstance(message, SETTLE_RESPONSES):
+                settling.on_response(source, message, self.now, self.wall_ms, out)
             elif isinstance(message, ReplicaWriteReply):
                 settling.on_write_reply(source, message, self.now, out)
             else:

@@ -16,7 +16,7 @@ from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID
 from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
 from kvnode.core.antientropy.responder import ANSWER_ID, ExchangeResponder, Holdings, PeerClocks
 from kvnode.core.antientropy.schedule import ExchangeSchedule
-from kvnode.core.background_messages import ASKS, TELLS
+from kvnode.core.background_messages import EXCHANGE_REQUESTS, EXCHANGE_RESPONSES
 from kvnode.core.batch import Family
 from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
@@ -92,13 +92,13 @@ class Side:
             lambda: self.topology,
         )
         questions = RequestIdAllocator(1_000 + number)
-        self.mender = KeyRepairer(
+        self.repairer = KeyRepairer(
             number, questions, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
         )
         self.peer_levels = PeerLevels(number)
         self.answers = ExchangeResponder(self.holdings, self.on_peer_floors, self.peer_levels)
         self.schedule = ExchangeSchedule(
-            self.holdings, self.mender, limits, self.on_peer_floors, questions
+            self.holdings, self.repairer, limits, self.on_peer_floors, questions
         )
         self.schedule.former.give_up = self.give_up
         self.schedule.exchanges.copies.store = self.copy
@@ -170,15 +170,15 @@ class Side:
                 out.send(sender, self._merge(message))
             case ReplicaReadReply():
                 assert message.id & _KIND == MEND_ID
-                self.mender.on_read_reply(sender, message, now, out)
+                self.repairer.on_read_reply(sender, message, now, out)
             case ReplicaWriteReply():
                 assert message.id & _KIND == MEND_ID
-                self.mender.on_write_reply(sender, message, now, out)
-            case _ if isinstance(message, ASKS):
-                self.answers.on_ask(sender, message, out)
+                self.repairer.on_write_reply(sender, message, now, out)
+            case _ if isinstance(message, EXCHANGE_REQUESTS):
+                self.answers.on_request(sender, message, out)
             case _:
-                assert isinstance(message, TELLS)
-                self.schedule.on_tell(sender, message, now, out)
+                assert isinstance(message, EXCHANGE_RESPONSES)
+                self.schedule.on_response(sender, message, now, out)
 
     def on_scanned(self, scan: Scan, now: Instant, out: Outbox) -> None:
         if scan.id & _KIND == ANSWER_ID:
@@ -191,7 +191,7 @@ class Side:
         """Compute the collection digests that an exchange needs, each in a single step."""
         sums = self.trees.sums
         while sums.are_wanted:
-            start, end = sums.next().ask()
+            start, end = sums.next().next_range()
             held = {key: data for key, data in self.records.items() if start <= key < end}
             prints = {key: fingerprint(key, data) for key, data in held.items()}
             sums.next().on_slice(prints, covered=None)
@@ -258,7 +258,7 @@ class Sides:
         for here, there in ((a, b), (b, a)):
             out = Outbox()
             self.sides[here].schedule.on_down(there)
-            self.sides[here].mender.on_down(there, self.now, out)
+            self.sides[here].repairer.on_down(there, self.now, out)
         self._mail = deque(each for each in self._mail if {each[0], each[1]} != {a, b})
 
     def run(self, seconds: float) -> None:
@@ -273,7 +273,7 @@ class Sides:
             self.now = max(Instant(self.now + 1), min(wakes))
 
     def _wake_of(self, side: Side) -> Instant | None:
-        both = (side.schedule.next_wake(), side.mender.next_wake(self.now))
+        both = (side.schedule.next_wake(), side.repairer.next_wake(self.now))
         return min((at for at in both if at is not None), default=None)
 
     def _deliver_all(self) -> None:
@@ -297,7 +297,7 @@ class Sides:
         for number, side in self.sides.items():
             out = Outbox()
             side.schedule.on_time(self.now, out)
-            side.mender.on_time(self.now, out)
+            side.repairer.on_time(self.now, out)
             side.sum_up()
             self._post(number, out)
 

@@ -248,7 +248,7 @@ def exchange(
         if differing and is_patient:
             spots.append(_Spot(at, after, differing))
         elif differing:
-            is_complete &= yield from _mend(differing, tally)
+            is_complete &= yield from _repair(differing, tally)
         if sum(len(spot.suspects) for spot in spots) >= _SUSPECTS:
             is_complete &= yield from _look_again(spots, tally)
             spots = []
@@ -336,12 +336,12 @@ def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[R
     )
     if not groups:
         return []
-    told: Sequence[int] = yield FetchHashes(groups)
+    received: Sequence[int] = yield FetchHashes(groups)
     mine = trees.leaves(partition, least_n, 0, LEAVES)
     other = list(mine)
     for at, group in enumerate(groups):
         first = group * GROUP_LEAVES
-        other[first : first + GROUP_LEAVES] = told[at * GROUP_LEAVES : (at + 1) * GROUP_LEAVES]
+        other[first : first + GROUP_LEAVES] = received[at * GROUP_LEAVES : (at + 1) * GROUP_LEAVES]
     return [trees.leaf_bounds(partition, *run) for run in runs_of(mine, other)]
 
 
@@ -378,7 +378,7 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
 
     Returns whether every key is now equal on both nodes or repaired.
     """
-    is_mended = True
+    is_repaired = True
     for _ in range(_LOOKS):
         yield Pause()
         restless: list[_Spot] = []
@@ -386,7 +386,7 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
             now, covered = _differences(*(yield FetchKeys(spot.start, spot.end, _WIDE * PAGE)))
             steady = {key: pair for key, pair in spot.suspects.items() if now.get(key) == pair}
             if steady:
-                is_mended &= yield from _mend(steady, tally)
+                is_repaired &= yield from _repair(steady, tally)
             # A key that is now equal on both nodes needs no repair. A key beyond the end of the
             # listed page has not been rechecked, so it stays in the list.
             left = {
@@ -397,12 +397,12 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
             if left:
                 restless.append(spot._replace(suspects=left))
         if not restless:
-            return is_mended
+            return is_repaired
         spots = restless
     return False
 
 
-def _mend(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, bool]:
+def _repair(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, bool]:
     tally.differing += len(differing)
     mended: int = yield RepairKeys(
         tuple((key, pair[0] != 0) for key, pair in sorted(differing.items()))

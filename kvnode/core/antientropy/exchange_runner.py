@@ -57,7 +57,7 @@ class _Run:
     """The state of one running or paused exchange."""
 
     begun: ExchangeStart
-    talk: Conversation
+    conversation: Conversation
     tally: ExchangeStats
     due_at: Instant
     """When the pause ends, or when the outstanding request times out."""
@@ -73,7 +73,7 @@ class _Run:
     limit: int = 0
     expected: int = 0
     """The number of Merkle hashes that the peer's response must contain."""
-    mending: int = 0
+    repairing: int = 0
     mended: int = 0
 
 
@@ -85,24 +85,36 @@ class ExchangeRunner:
     """The queue of exchanges that this node initiates, and the state of those in progress."""
 
     __slots__ = (
-        "_by_id", "_holdings", "_is_busy", "_limits", "_mender", "_now", "_on_end", "_out",
-        "_questions", "_queue", "_rests_until", "_runs", "_together", "copies",
-        "on_room",
+        "_by_id",
+        "_holdings",
+        "_ids",
+        "_is_busy",
+        "_limits",
+        "_now",
+        "_on_end",
+        "_out",
+        "_queue",
+        "_repairer",
+        "_rests_until",
+        "_runs",
+        "_together",
+        "copies",
+        "on_capacity",
     )  # fmt: skip
 
     def __init__(
         self,
         holdings: Holdings,
-        mender: KeyRepairer,
+        repairer: KeyRepairer,
         limits: Limits,
         on_end: OnEnd,
         questions: RequestIdAllocator,
     ) -> None:
         self._holdings = holdings
-        self._mender = mender
+        self._repairer = repairer
         self._limits = limits
         self._on_end = on_end
-        self._questions = questions
+        self._ids = questions
         self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
         self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
@@ -117,17 +129,17 @@ class ExchangeRunner:
         the node serves clients.
         """
         self.copies = StreamReceiver(limits.transfer_bytes_per_s)
-        self.on_room: Callable[[Instant], None] = lambda _: None
+        self.on_capacity: Callable[[Instant], None] = lambda _: None
         """Called when a key repair finishes, to wake the scheduler: another exchange may now be
         able to run, and no other event would signal that.
         """
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of exchanges that are running, paused or queued."""
         return len(self._runs) + len(self._queue)
 
-    def is_under_way(self, peer: NodeNumber, partition: Partition) -> bool:
+    def is_in_flight(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange of this partition with the peer is in progress or queued."""
         return (peer, partition) in self._runs or (peer, partition) in self._queue
 
@@ -160,27 +172,27 @@ class ExchangeRunner:
         """Abort the running and queued exchanges of these partitions."""
         self._drop([name for name in (*self._queue, *self._runs) if name[1] in partitions])
 
-    def on_tell(
-        self, sender: NodeNumber, tell: HashesResponse | KeysResponse, now: Instant, out: Outbox
+    def on_response(
+        self, sender: NodeNumber, response: HashesResponse | KeysResponse, now: Instant, out: Outbox
     ) -> None:
         """Handle a peer's response."""
-        run = self._run_of(tell.id, sender)
+        run = self._run_of(response.id, sender)
         if run is None:
             return
         self._now, self._out = now, out
-        if not tell.is_known:
+        if not response.is_known:
             self._end(run, is_complete=False)
-        elif isinstance(tell, HashesResponse):
-            if len(tell.hashes) == run.expected:
-                self._resume(run, tell.hashes)
+        elif isinstance(response, HashesResponse):
+            if len(response.hashes) == run.expected:
+                self._resume(run, response.hashes)
             else:
                 self._end(run, is_complete=False)
         elif isinstance(run.step, StreamRecords):
-            self._take_copies(run, tell)
+            self._take_copies(run, response)
         elif isinstance(run.step, FetchDigests):
-            self._resume(run, _page_in(tell))
+            self._resume(run, _page_in(response))
         else:
-            run.theirs = _page_in(tell)
+            run.theirs = _page_in(response)
             self._compare_if_both(run)
 
     def on_scanned(
@@ -208,14 +220,14 @@ class ExchangeRunner:
         for run in due:
             if not run.is_pausing:
                 self._end(run, is_complete=False)
-            elif self._has_room:
+            elif self._has_capacity:
                 self._resume(run, run.answer)
-        while self._queue and self._has_room and len(self._runs) < _OPEN_MAX:
+        while self._queue and self._has_capacity and len(self._runs) < _OPEN_MAX:
             self._start(self._queue.pop(next(iter(self._queue))))
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        at = self._room_at
+        at = self._capacity_at
         if self._queue and at is not None and len(self._runs) < _OPEN_MAX:
             return at
         # If all slots are taken, a paused exchange resumes when another ends, not on a timer.
@@ -226,7 +238,7 @@ class ExchangeRunner:
         return min((*ends, *goes_on), default=None)
 
     @property
-    def _room_at(self) -> Instant | None:
+    def _capacity_at(self) -> Instant | None:
         """The earliest time at which another exchange may run, or None if a running one must end or
         pause first.
         """
@@ -242,8 +254,8 @@ class ExchangeRunner:
         return self._together if self._is_busy else max(self._together, _RUNNING_MAX)
 
     @property
-    def _has_room(self) -> bool:
-        return self._room_at == self._now
+    def _has_capacity(self) -> bool:
+        return self._capacity_at == self._now
 
     def _rest(self, run: _Run) -> None:
         """Delay the next exchange after one has ended or paused, to leave time for client requests.
@@ -262,10 +274,12 @@ class ExchangeRunner:
             return
         tally, trees = ExchangeStats(), self._holdings.trees
         is_patient = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
-        talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy)
-        run = _Run(begun, talk, tally, Instant(self._now + ANSWER_US), self._now)
+        conversation = exchange(
+            trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy
+        )
+        run = _Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
-        self._carry_out(run, next(talk))
+        self._execute(run, next(conversation))
 
     def _resume(self, run: _Run, answer: Any) -> None:
         """Pass the result of a step to the exchange, and execute its next step."""
@@ -275,13 +289,13 @@ class ExchangeRunner:
         if run.is_pausing:
             run.is_pausing, run.answer, run.since = False, None, self._now
         try:
-            step = run.talk.send(answer)
+            step = run.conversation.send(answer)
         except StopIteration as stop:
             self._end(run, is_complete=stop.value)
         else:
-            self._carry_out(run, step)
+            self._execute(run, step)
 
-    def _carry_out(self, run: _Run, step: Step) -> None:
+    def _execute(self, run: _Run, step: Step) -> None:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.step, run.due_at = step, Instant(self._now + ANSWER_US)
         match step:
@@ -292,20 +306,20 @@ class ExchangeRunner:
                 self._list(run, step)
             case FetchDigests(collection):
                 # On the wire, a request for digests is a request for keys with a limit of 0.
-                ask = KeysRequest(self._id_for(run, peer), partition, collection, b"", 0)
-                self._out.send(peer, ask)
+                request = KeysRequest(self._id_for(run, peer), partition, collection, b"", 0)
+                self._out.send(peer, request)
             case StreamRecords(start, end):
                 limit = self.copies.limit(is_busy=self._is_busy)
                 wanted = (partition, start, end or b"", limit)
-                ask = KeysRequest(self._id_for(run, peer), *wanted, wants_records=True)
+                request = KeysRequest(self._id_for(run, peer), *wanted, wants_records=True)
                 # Request the next batch of records only once the previous batch is durable.
-                self._out.send(peer, ask, durable=True)
+                self._out.send(peer, request, durable=True)
             case Pause():
                 run.is_pausing = True
                 self._rest(run)
                 run.due_at = Instant(self._now + 1_000 * self._limits.exchange_grace_ms)
             case RepairKeys(keys):
-                self._mend(run, keys)
+                self._repair(run, keys)
             case _:
                 assert_never(step)
 
@@ -313,48 +327,48 @@ class ExchangeRunner:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.ours = run.theirs = None
         run.limit = step.limit
-        ask = KeysRequest(
+        request = KeysRequest(
             self._id_for(run, peer), partition, step.start, step.end or b"", step.limit
         )
-        self._out.send(peer, ask)
+        self._out.send(peer, request)
         scan_id = self._id_for(run, self._holdings.number)
         self._out.scans.append(Scan(scan_id, Family.RECORDS, step.start, step.end, step.limit))
 
-    def _take_copies(self, run: _Run, tell: KeysResponse) -> None:
+    def _take_copies(self, run: _Run, response: KeysResponse) -> None:
         """Store a batch of streamed records, and let other exchanges run before the next batch."""
-        run.tally.copied += len(tell.records)
-        free_at = self.copies.take(tell, self._now)
+        run.tally.copied += len(response.records)
+        free_at = self.copies.take(response, self._now)
         if free_at is None:
             self._end(run, is_complete=False)
-        elif tell.is_last or len(tell.records) < len(tell.keys):
+        elif response.is_last or len(response.records) < len(response.keys):
             self._resume(run, None)
         else:
             self._together, run.is_pausing = 1, True
-            run.answer, run.due_at = tell.covered, free_at
+            run.answer, run.due_at = response.covered, free_at
             self._rest(run)
 
     def _compare_if_both(self, run: _Run) -> None:
         if run.ours is not None and run.theirs is not None:
             self._resume(run, (run.ours, run.theirs))
 
-    def _mend(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
-        run.mending, run.mended = len(keys), 0
+    def _repair(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
+        run.repairing, run.mended = len(keys), 0
         # Extend the timeout by the time that these repairs can take under the rate limit, which all
         # exchanges share.
         most = 1_000_000 * _RUNNING_MAX * len(keys) // self._limits.exchange_keys_per_s
         run.due_at = Instant(self._now + ANSWER_US + 2 * most)
 
-        def on_mended(is_mended: bool, now: Instant, out: Outbox) -> None:
-            run.mending -= 1
-            run.mended += is_mended
-            if not run.mending and self._runs.get(_name(run)) is run:
+        def on_repaired(is_repaired: bool, now: Instant, out: Outbox) -> None:
+            run.repairing -= 1
+            run.mended += is_repaired
+            if not run.repairing and self._runs.get(_name(run)) is run:
                 self._now, self._out = now, out
                 self._resume(run, run.mended)
-                self.on_room(now)
+                self.on_capacity(now)
 
-        peer, only_gives = run.begun.peer, run.begun.view.guest != 0
+        peer, is_one_way = run.begun.peer, run.begun.view.guest != 0
         for key, is_held in keys:
-            self._mender.mend(key, peer, on_mended, is_held=is_held, only_gives=only_gives)
+            self._repairer.repair(key, peer, on_repaired, is_held=is_held, is_one_way=is_one_way)
 
     def _drop(self, names: Sequence[tuple[NodeNumber, Partition]]) -> None:
         for name in names:
@@ -366,7 +380,7 @@ class ExchangeRunner:
     def _end(self, run: _Run, *, is_complete: bool) -> None:
         for request in [each for each, known in self._by_id.items() if known[0] == _name(run)]:
             del self._by_id[request]
-        run.talk.close()
+        run.conversation.close()
         if not run.is_pausing:
             self._rest(run)
         del self._runs[_name(run)]
@@ -375,23 +389,23 @@ class ExchangeRunner:
         is_valid = is_complete and self.is_valid(run.begun)
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)
 
-    def _run_of(self, request: int, answerer: NodeNumber) -> _Run | None:
+    def _run_of(self, request: int, responder: NodeNumber) -> _Run | None:
         """Return the exchange that waits for this response, or None for a duplicate response."""
         name, awaited = self._by_id.get(request, (None, 0))
-        if name is None or awaited != answerer:
+        if name is None or awaited != responder:
             return None
         del self._by_id[request]
         return self._runs.get(name)
 
-    def _id_for(self, run: _Run, answerer: NodeNumber) -> int:
-        number = self._questions.next(EXCHANGE_ID)
-        self._by_id[number] = (_name(run), answerer)
+    def _id_for(self, run: _Run, responder: NodeNumber) -> int:
+        number = self._ids.next(EXCHANGE_ID)
+        self._by_id[number] = (_name(run), responder)
         return number
 
 
-def _page_in(tell: KeysResponse) -> KeyPage:
-    hashes = dict(zip(tell.keys, tell.hashes, strict=True))
-    return KeyPage(hashes, None if tell.is_last else tell.covered)
+def _page_in(response: KeysResponse) -> KeyPage:
+    hashes = dict(zip(response.keys, response.hashes, strict=True))
+    return KeyPage(hashes, None if response.is_last else response.covered)
 
 
 def _name(run: _Run) -> tuple[NodeNumber, Partition]:

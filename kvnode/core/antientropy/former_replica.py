@@ -99,8 +99,8 @@ class FormerReplica:
         topology = self._holdings.topology()
         return [
             partition
-            for partition, heard in self._copies.items()
-            if heard.get(owner) != self.root(partition) != 0
+            for partition, confirmed in self._copies.items()
+            if confirmed.get(owner) != self.root(partition) != 0
             and topology.transfer(partition) is None
             and owner in topology.row(partition, topology.replicas)
         ]
@@ -113,11 +113,11 @@ class FormerReplica:
         """Record that `owner` has received all the records of a partition that this node held when
         its Merkle root hash was `root`.
         """
-        heard = self._copies.get(partition)
-        if heard is None:
+        confirmed = self._copies.get(partition)
+        if confirmed is None:
             return
-        heard[owner] = root
-        if self._is_known(partition, heard):
+        confirmed[owner] = root
+        if self._is_known(partition, confirmed):
             self._end(partition)
 
     def _end(self, partition: Partition) -> None:
@@ -134,12 +134,12 @@ class FormerReplica:
     def _is_empty(self, partition: Partition) -> bool:
         return self._holdings.trees.is_known(partition) and not self.root(partition)
 
-    def _is_known(self, partition: Partition, heard: dict[NodeNumber, int]) -> bool:
+    def _is_known(self, partition: Partition, confirmed: dict[NodeNumber, int]) -> bool:
         """Return whether, in every keyspace, at least w owners have all the local records."""
         topology, root = self._holdings.topology(), self.root(partition)
         for keyspace in topology.keyspaces:
             row = topology.row(partition, keyspace.n)
-            have = sum(heard.get(owner) == root for owner in row)
+            have = sum(confirmed.get(owner) == root for owner in row)
             if have < min(keyspace.w, len(row)):
                 return False
         return self._holdings.trees.is_known(partition)

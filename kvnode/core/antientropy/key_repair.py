@@ -56,7 +56,7 @@ class _Job:
     gives_up_at: Instant
     holder: NodeNumber
     """The node whose response is outstanding."""
-    only_gives: bool = False
+    is_one_way: bool = False
     turns: int = 0
 
 
@@ -67,7 +67,7 @@ class _Waiting(NamedTuple):
     peer: NodeNumber
     done: Done
     is_held: bool
-    only_gives: bool
+    is_one_way: bool
 
 
 class KeyRepairer:
@@ -76,9 +76,9 @@ class KeyRepairer:
     __slots__ = (
         "_earned_at",
         "_here",
+        "_ids",
         "_jobs",
         "_per_s",
-        "_questions",
         "_tokens",
         "_waiting",
         "_window",
@@ -89,7 +89,7 @@ class KeyRepairer:
     ) -> None:
         """Repair at most `window` keys at a time, and start at most `per_s` repairs a second."""
         self._here = here
-        self._questions = questions
+        self._ids = questions
         self._window = window
         self._per_s = per_s
         self._jobs: dict[int, _Job] = {}
@@ -98,18 +98,18 @@ class KeyRepairer:
         self._earned_at = Instant(0)
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of keys that are being repaired or are queued."""
         return len(self._jobs) + len(self._waiting)
 
-    def mend(
+    def repair(
         self,
         key: StorageKey,
         peer: NodeNumber,
         done: Done,
         *,
         is_held: bool,
-        only_gives: bool = False,
+        is_one_way: bool = False,
     ) -> None:
         """Queue a key for repair with a peer.
 
@@ -118,9 +118,9 @@ class KeyRepairer:
             peer: The other node.
             done: Called when the repair has succeeded or failed.
             is_held: Whether this node has a record for the key.
-            only_gives: Send the local record, but do not merge the peer's.
+            is_one_way: Send the local record, but do not merge the peer's.
         """
-        self._waiting.append(_Waiting(key, peer, done, is_held, only_gives))
+        self._waiting.append(_Waiting(key, peer, done, is_held, is_one_way))
 
     def on_time(self, now: Instant, out: Outbox) -> None:
         """Start as many repairs as the limits allow, and fail those that have timed out."""
@@ -129,7 +129,7 @@ class KeyRepairer:
         for job_id, job in [*self._jobs.items()]:
             if now < job.gives_up_at:
                 break  # All jobs have the same timeout, so they expire in order.
-            self._end(job_id, now, out, is_mended=False)
+            self._end(job_id, now, out, is_repaired=False)
         elapsed = now - self._earned_at
         self._tokens = min(float(self._window), self._tokens + elapsed * self._per_s / 1e6)
         self._earned_at = now
@@ -152,12 +152,12 @@ class KeyRepairer:
         if job is None or sender != job.holder:
             return
         if reply.status not in (Status.DONE, Status.UNPROVEN):
-            self._end(reply.id, now, out, is_mended=False)
+            self._end(reply.id, now, out, is_repaired=False)
         elif not reply.record:
             # The record has disappeared since it was listed. If this node reaped it, the peer's
             # record has not been merged here. Reporting success would make our node clock treat
             # that record as superseded.
-            self._end(reply.id, now, out, is_mended=job.holder != job.here)
+            self._end(reply.id, now, out, is_repaired=job.holder != job.here)
         else:
             self._send(reply.id, job, reply.record, now, out)
 
@@ -171,9 +171,9 @@ class KeyRepairer:
         if job is None or sender != job.holder:
             return
         if reply.status is not Status.DONE or job.turns >= _TURNS_MAX:
-            self._end(reply.id, now, out, is_mended=False)
-        elif not reply.record or job.only_gives:
-            self._end(reply.id, now, out, is_mended=True)
+            self._end(reply.id, now, out, is_repaired=False)
+        elif not reply.record or job.is_one_way:
+            self._end(reply.id, now, out, is_repaired=True)
         else:
             self._send(reply.id, job, reply.record, now, out)
 
@@ -187,14 +187,14 @@ class KeyRepairer:
                 self._waiting.append(entry)
         for job_id, job in [*self._jobs.items()]:
             if job.peer == peer:
-                self._end(job_id, now, out, is_mended=False)
+                self._end(job_id, now, out, is_repaired=False)
 
-    def _begin(self, wish: _Waiting, now: Instant, out: Outbox) -> None:
-        key, peer, done, is_held, only_gives = wish
+    def _begin(self, waiting: _Waiting, now: Instant, out: Outbox) -> None:
+        key, peer, done, is_held, is_one_way = waiting
         holder = self._here if is_held else peer
         gives_up_at = Instant(now + _TIMEOUT_US)
-        job_id = self._questions.next(MEND_ID)
-        job = _Job(key, self._here, peer, done, gives_up_at, holder, only_gives)
+        job_id = self._ids.next(MEND_ID)
+        job = _Job(key, self._here, peer, done, gives_up_at, holder, is_one_way)
         self._jobs[job_id] = job
         out.send(holder, ReplicaRead(job_id, key, gives_up_at, b""))
 
@@ -204,5 +204,5 @@ class KeyRepairer:
         deadline = Instant(now + _TIMEOUT_US)
         out.send(job.holder, ReplicaWrite(job_id, job.key, record, deadline, WriteKind.REPAIR, 0))
 
-    def _end(self, job_id: int, now: Instant, out: Outbox, *, is_mended: bool) -> None:
-        self._jobs.pop(job_id).done(is_mended, now, out)
+    def _end(self, job_id: int, now: Instant, out: Outbox, *, is_repaired: bool) -> None:
+        self._jobs.pop(job_id).done(is_repaired, now, out)

@@ -37,20 +37,20 @@ class LegacyGuard:
         """
         self._reported: set[NodeNumber] = set()
 
-    def must_refuse(self, peer: NodeNumber, ask: KeysRequest) -> bool:
+    def must_refuse(self, peer: NodeNumber, request: KeysRequest) -> bool:
         """Count a request for keys, and return whether answering it could crash the peer."""
         is_upgraded = self._peer_levels.supports(peer, FeatureLevel.LARGE_COLLECTION_EXCHANGES)
-        if is_upgraded or ask.wants_records or ask.limit != _PAGE_KEYS:
+        if is_upgraded or request.wants_records or request.limit != _PAGE_KEYS:
             return False
-        previous = self._pages.pop((peer, ask.partition), None)
-        if not is_storage_key(ask.start):
+        previous = self._pages.pop((peer, request.partition), None)
+        if not is_storage_key(request.start):
             # The request starts at a ring token, not at a key, so it is the first page of a range.
             return False
         # Each page starts right after the last key of the previous page. So when a request first
         # starts inside a collection, the peer is already on its second page of that collection.
-        collection = room_of(StorageKey(ask.start))
+        collection = room_of(StorageKey(request.start))
         page = previous[1] + 1 if previous is not None and previous[0] == collection else 2
-        self._pages[peer, ask.partition] = (collection, page)
+        self._pages[peer, request.partition] = (collection, page)
         return page >= _FATAL_PAGE
 
     def alarms_for(self, peer: NodeNumber) -> list[str]:

@@ -72,7 +72,7 @@ class RangeCursor:
         """
         self._narrowed[room] = None
         at, end = self._left.pop()
-        behind = end_of(room)
-        if end is None or behind < end:
-            self._left.append((behind, end))
+        after = end_of(room)
+        if end is None or after < end:
+            self._left.append((after, end))
         self._left += [(max(at, start), to) for start, to in reversed(ranges) if to > at]

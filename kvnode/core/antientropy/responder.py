@@ -21,7 +21,7 @@ from typing import NamedTuple, assert_never
 from kvnode.core.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
     HashesRequest,
     HashesResponse,
     KeysRequest,
@@ -137,7 +137,7 @@ class ExchangeStart(NamedTuple):
     """How many times this node had discarded the partition's node clock when the comparison began.
     If the count changes, the comparison is invalid.
     """
-    question: int = 0
+    roots_id: int = 0
     """The id of the RootsRequest that started the comparison."""
     root: int = 0
     """If this node is a former owner of the partition, the Merkle root hash of all its records
@@ -156,7 +156,7 @@ class ExchangeStart(NamedTuple):
         return bool(self.doubt or self.since)
 
 
-OnHeard = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
+OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 
 
 class ExchangeResponder:
@@ -175,7 +175,7 @@ class ExchangeResponder:
     )
 
     def __init__(
-        self, holdings: Holdings, on_peer_floors: OnHeard, peer_levels: PeerLevels
+        self, holdings: Holdings, on_peer_floors: OnPeerClock, peer_levels: PeerLevels
     ) -> None:
         self._holdings = holdings
         self._on_peer_floors = on_peer_floors
@@ -193,7 +193,7 @@ class ExchangeResponder:
         """Whether this node is currently serving client requests."""
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of scans in flight."""
         return len(self._scans)
 
@@ -202,24 +202,24 @@ class ExchangeResponder:
         for name in [name for name in self._compared if name[1] in changed]:
             del self._compared[name]
 
-    def on_ask(self, peer: NodeNumber, ask: Ask, out: Outbox) -> None:
+    def on_request(self, peer: NodeNumber, request: ExchangeRequest, out: Outbox) -> None:
         """Handle a peer's request."""
-        match ask:
+        match request:
             case RootsRequest():
-                answers = tuple(self._compare(peer, ask.id, line) for line in ask.lines)
+                answers = tuple(self._compare(peer, request.id, line) for line in request.lines)
                 epoch = self._holdings.topology().epoch
-                told = RootsResponse(ask.id, answers, not self.keeps_for(peer), epoch)
-                out.send(peer, told, durable=True)
+                response = RootsResponse(request.id, answers, not self.keeps_for(peer), epoch)
+                out.send(peer, response, durable=True)
             case HashesRequest():
-                view = self._holdings.compared(peer, ask.partition)
-                hashes = HashesResponse(ask.id, *self._hashes(view, ask))
+                view = self._holdings.compared(peer, request.partition)
+                hashes = HashesResponse(request.id, *self._hashes(view, request))
                 out.send(peer, hashes, durable=_is_visited(view))
             case KeysRequest():
-                self._scan(peer, ask, out)
+                self._scan(peer, request, out)
             case TakeOver():
-                self._take_over(peer, ask)
+                self._take_over(peer, request)
             case _:
-                assert_never(ask)
+                assert_never(request)
 
     def on_scanned(
         self, scan_id: int, pairs: Sequence[tuple[bytes, bytes]] | None, out: Outbox
@@ -228,32 +228,32 @@ class ExchangeResponder:
         found = self._scans.pop(scan_id, None)
         if found is None:
             return
-        peer, ask, view = found
+        peer, request, view = found
         if pairs is None:
-            self._refuse(peer, ask, out)
+            self._refuse(peer, request, out)
             return
-        if ask.wants_records:
-            out.send(peer, self._copies(ask, view, pairs), durable=True)
+        if request.wants_records:
+            out.send(peer, self._copies(request, view, pairs), durable=True)
             return
-        page = page_of(pairs, self._holdings.trees, view, limit=_limit(ask))
-        told = KeysResponse(
-            ask.id,
+        page = page_of(pairs, self._holdings.trees, view, limit=_limit(request))
+        response = KeysResponse(
+            request.id,
             is_known=True,
             keys=tuple(page.hashes),
             hashes=tuple(page.hashes.values()),
             is_last=page.covered is None,
             covered=page.covered or b"",
         )
-        out.send(peer, told, durable=_is_visited(view))
+        out.send(peer, response, durable=_is_visited(view))
 
     def _copies(
-        self, ask: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
+        self, request: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
     ) -> KeysResponse:
         """Return a batch of records to stream, as stored. The receiver verifies their checksums."""
-        is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(ask))
+        is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(request))
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
         return KeysResponse(
-            ask.id,
+            request.id,
             is_known=True,
             keys=tuple([StorageKey(key) for key, _ in shown]),
             hashes=(),
@@ -263,7 +263,7 @@ class ExchangeResponder:
             is_busy=self.is_busy,
         )
 
-    def _compare(self, peer: NodeNumber, question: int, line: PartitionRoot) -> RootResult:
+    def _compare(self, peer: NodeNumber, roots_id: int, line: PartitionRoot) -> RootResult:
         holdings = self._holdings
         view = holdings.compared(peer, line.partition)
         if view is None:
@@ -275,7 +275,7 @@ class ExchangeResponder:
         # A digest of 0 means that the peer only wants our node clock and is not comparing.
         if line.digest:
             drops = holdings.floors.drops_of(view.partition)
-            self._compared[peer, view.partition] = (question, drops)
+            self._compared[peer, view.partition] = (roots_id, drops)
         mine = holdings.line(view)
         report = holdings.floors.report(view.partition)
         if mine.digest == line.digest:
@@ -286,67 +286,73 @@ class ExchangeResponder:
         return RootResult(view.partition, verdict, mine.is_proven, report)
 
     def _hashes(
-        self, view: SharedRanges | None, ask: HashesRequest
+        self, view: SharedRanges | None, request: HashesRequest
     ) -> tuple[bool, tuple[int, ...]]:
         trees = self._holdings.trees
-        if view is None or len(ask.groups) > GROUPS or not all(0 <= g < GROUPS for g in ask.groups):
+        if (
+            view is None
+            or len(request.groups) > GROUPS
+            or not all(0 <= g < GROUPS for g in request.groups)
+        ):
             return False, ()
-        if not ask.groups:
+        if not request.groups:
             return True, tuple(trees.groups(view.partition, view.least_n))
         leaves = trees.leaves(view.partition, view.least_n, 0, LEAVES)
         found: list[int] = []
-        for group in ask.groups:
+        for group in request.groups:
             found += leaves[group * GROUP_LEAVES : (group + 1) * GROUP_LEAVES]
         return True, tuple(found)
 
-    def _scan(self, peer: NodeNumber, ask: KeysRequest, out: Outbox) -> None:
-        view = self._holdings.compared(peer, ask.partition)
+    def _scan(self, peer: NodeNumber, request: KeysRequest, out: Outbox) -> None:
+        view = self._holdings.compared(peer, request.partition)
         if view is None or len(self._scans) >= _SCANS_MAX:
-            self._refuse(peer, ask, out)
+            self._refuse(peer, request, out)
             return
-        if self._legacy.must_refuse(peer, ask):
+        if self._legacy.must_refuse(peer, request):
             self.alarms += self._legacy.alarms_for(peer)
-            self._refuse(peer, ask, out)
+            self._refuse(peer, request, out)
             return
-        if not ask.limit and is_storage_key(ask.start):
-            out.send(peer, self._sums(ask), durable=_is_visited(view))
+        if not request.limit and is_storage_key(request.start):
+            out.send(peer, self._sums(request), durable=_is_visited(view))
             return
         first, last = self._holdings.trees.leaf_bounds(view.partition, 0, LEAVES - 1)
-        start = max(first, ask.start)
-        end = min(last, ask.end) if last and ask.end else ask.end or last
+        start = max(first, request.start)
+        end = min(last, request.end) if last and request.end else request.end or last
         self._next += 1
         scan_id = ANSWER_ID | self._next
-        self._scans[scan_id] = (peer, ask, view)
-        out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(ask)))
+        self._scans[scan_id] = (peer, request, view)
+        out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(request)))
 
-    def _sums(self, ask: KeysRequest) -> KeysResponse:
+    def _sums(self, request: KeysRequest) -> KeysResponse:
         """Return the hash of each chunk of a collection's keys, with the first key of each
         chunk.
         """
-        runs = self._holdings.trees.sums.told(StorageKey(ask.start))
-        told = () if runs is None else (*runs.values(),)
-        return KeysResponse(ask.id, True, (*(runs or ()),), told, is_last=bool(told), covered=b"")
+        runs = self._holdings.trees.sums.told(StorageKey(request.start))
+        hashes = () if runs is None else (*runs.values(),)
+        return KeysResponse(
+            request.id, True, (*(runs or ()),), hashes, is_last=bool(hashes), covered=b""
+        )
 
-    def _refuse(self, peer: NodeNumber, ask: KeysRequest, out: Outbox) -> None:
-        tell = refuse(ask)
-        assert tell is not None
-        out.send(peer, tell)
+    def _refuse(self, peer: NodeNumber, request: KeysRequest, out: Outbox) -> None:
+        response = refuse(request)
+        assert response is not None
+        out.send(peer, response)
 
-    def _take_over(self, peer: NodeNumber, ask: TakeOver) -> None:
-        view = self._holdings.shared(peer, ask.partition)
+    def _take_over(self, peer: NodeNumber, request: TakeOver) -> None:
+        view = self._holdings.shared(peer, request.partition)
         if view is None:
             return
         # The message may have been delayed. Ignore it if this node has restarted or lost records
         # since the comparison, because the comparison then says nothing about the current data.
-        compared = (ask.question, self._holdings.floors.drops_of(view.partition))
+        compared = (request.roots_id, self._holdings.floors.drops_of(view.partition))
         if self._compared.get((peer, view.partition)) != compared:
             return
         try:
-            self._holdings.take_over(view, ask.report)
+            self._holdings.take_over(view, request.report)
         except BadClockReport as exc:
             self.alarms.append(f"node {peer} sent an invalid node clock: {exc}")
             return
-        self._on_peer_floors(peer, view, PeerClocks(ask.report, ask.is_proven))
+        self._on_peer_floors(peer, view, PeerClocks(request.report, request.is_proven))
 
 
 def page_of(
@@ -370,5 +376,5 @@ def _is_visited(view: SharedRanges | None) -> bool:
     return view is not None and view.guest != 0
 
 
-def _limit(ask: KeysRequest) -> int:
-    return max(1, min(ask.limit, _PAGE_MAX))
+def _limit(request: KeysRequest) -> int:
+    return max(1, min(request.limit, _PAGE_MAX))

@@ -32,16 +32,16 @@ from kvnode.core.antientropy.exchange_runner import ANSWER_US, EXCHANGE_ID, Exch
 from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.progress import AntiEntropyProgress
-from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnHeard, PeerClocks
+from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnPeerClock, PeerClocks
 from kvnode.core.antientropy.streaming import StreamSources
 from kvnode.core.background_messages import (
+    ExchangeResponse,
     PartitionRoot,
     RootComparison,
     RootResult,
     RootsRequest,
     RootsResponse,
     TakeOver,
-    Tell,
 )
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
@@ -81,7 +81,7 @@ class _Peer:
     all_at: Instant
     left: deque[Partition] = field(default_factory=deque)
     """The partitions that the current sweep has yet to compare."""
-    ask: int = 0
+    request_id: int = 0
     """The id of the outstanding RootsRequest, or 0."""
     gives_up_at: Instant = _NEVER
     lines: dict[Partition, ExchangeStart] = field(default_factory=dict)
@@ -94,12 +94,12 @@ class ExchangeSchedule:
 
     __slots__ = (
         "_holdings",
+        "_ids",
         "_limits",
         "_now",
         "_on_peer_floors",
         "_out",
         "_peers",
-        "_questions",
         "_sources",
         "_wakes_at",
         "changed_after",
@@ -113,15 +113,15 @@ class ExchangeSchedule:
     def __init__(
         self,
         holdings: Holdings,
-        mender: KeyRepairer,
+        repairer: KeyRepairer,
         limits: Limits,
-        on_peer_floors: OnHeard,
+        on_peer_floors: OnPeerClock,
         questions: RequestIdAllocator,
     ) -> None:
         self._holdings = holdings
         self._limits = limits
         self._on_peer_floors = on_peer_floors
-        self._questions = questions
+        self._ids = questions
         self._peers: dict[NodeNumber, _Peer] = {}
         self._sources = StreamSources()
         self._now = Instant(0)
@@ -134,8 +134,8 @@ class ExchangeSchedule:
         """Returns the number of hints that this node holds for a peer."""
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings)
-        self.exchanges = ExchangeRunner(holdings, mender, limits, self._on_end, questions)
-        self.exchanges.on_room = self._wake
+        self.exchanges = ExchangeRunner(holdings, repairer, limits, self._on_end, questions)
+        self.exchanges.on_capacity = self._wake
 
     # ---- events --------------------------------------------------------------------------
 
@@ -183,13 +183,15 @@ class ExchangeSchedule:
             peer.left = deque(each for each in peer.left if each not in partitions)
         self.exchanges.stop(partitions)
 
-    def on_tell(self, sender: NodeNumber, tell: Tell, now: Instant, out: Outbox) -> None:
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse, now: Instant, out: Outbox
+    ) -> None:
         """Handle a peer's response."""
         self._now, self._out = now, out
-        if isinstance(tell, RootsResponse):
-            self._on_roots(sender, tell)
+        if isinstance(response, RootsResponse):
+            self._on_roots(sender, response)
         else:
-            self.exchanges.on_tell(sender, tell, now, out)
+            self.exchanges.on_response(sender, response, now, out)
         self._wakes_at = now
 
     def on_scanned(
@@ -227,13 +229,13 @@ class ExchangeSchedule:
     # ---- comparing root hashes with peers (sweeps) ---------------------------------------
 
     def _sweep(self, number: NodeNumber, peer: _Peer) -> None:
-        if peer.ask and self._now >= peer.gives_up_at:
-            peer.ask, peer.lines = 0, {}
-        if peer.ask or (not peer.left and self._now < peer.next_at):
+        if peer.request_id and self._now >= peer.gives_up_at:
+            peer.request_id, peer.lines = 0, {}
+        if peer.request_id or (not peer.left and self._now < peer.next_at):
             return
         if not peer.left:
             self._begin_sweep(number, peer)
-        self._ask_roots(number, peer)
+        self._request_roots(number, peer)
 
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
         """Select the partitions for the next sweep with a peer."""
@@ -245,8 +247,8 @@ class ExchangeSchedule:
         elif is_for_all:
             peer.all_at = Instant(self._now + 1_000 * self._limits.exchange_interval_ms)
             peer.hints = None
-        asks_for_all = is_for_all and self._holdings.number < number
-        peer.left.extend(proving.owned() if asks_for_all else self._wanting())
+        initiates = is_for_all and self._holdings.number < number
+        peer.left.extend(proving.owned() if initiates else self._wanting())
         peer.left.extend(self.former.wanted(number))
         soon = Instant(self._now + _RETRY_US) if self._in_a_hurry(number) else peer.all_at
         peer.next_at = min(peer.all_at, soon)
@@ -273,13 +275,13 @@ class ExchangeSchedule:
         before, peer.hints = peer.hints, self.hints_for(number)
         return peer.hints > 0 and (before is None or peer.hints < before)
 
-    def _ask_roots(self, number: NodeNumber, peer: _Peer) -> None:
+    def _request_roots(self, number: NodeNumber, peer: _Peer) -> None:
         holdings = self._holdings
         lines: list[PartitionRoot] = []
         peer.lines = {}
         while peer.left and len(lines) < _BATCH:
             partition = peer.left.popleft()
-            if self._is_under_way(number, partition):
+            if self._is_in_flight(number, partition):
                 # An exchange is already running, as is usual on a replica that is receiving its
                 # data.
                 continue
@@ -300,26 +302,26 @@ class ExchangeSchedule:
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
         if lines:
-            peer.ask = self._questions.next(SWEEP_ID)
+            peer.request_id = self._ids.next(SWEEP_ID)
             peer.gives_up_at = Instant(self._now + ANSWER_US)
-            self._out.send(number, RootsRequest(peer.ask, tuple(lines)), durable=True)
+            self._out.send(number, RootsRequest(peer.request_id, tuple(lines)), durable=True)
 
-    def _on_roots(self, sender: NodeNumber, tell: RootsResponse) -> None:
+    def _on_roots(self, sender: NodeNumber, response: RootsResponse) -> None:
         peer = self._peers.get(sender)
-        if peer is None or not peer.ask or peer.ask != tell.id:
+        if peer is None or not peer.request_id or peer.request_id != response.id:
             return
-        lines, peer.ask, peer.lines = peer.lines, 0, {}
-        if tell.epoch > self._holdings.topology().epoch:
+        lines, peer.request_id, peer.lines = peer.lines, 0, {}
+        if response.epoch > self._holdings.topology().epoch:
             # The peer has a newer topology, perhaps with another replication factor, so ignore its
             # results. This node will receive that topology next.
             return
         # If the peer has an older topology, ignore the partitions whose owners have changed since.
         # The nodes may disagree about which data they share, so it could wrongly appear equal.
-        void = self.changed_after(tell.epoch) if tell.epoch else ()
-        for answer in tell.answers:
+        void = self.changed_after(response.epoch) if response.epoch else ()
+        for answer in response.answers:
             begun = lines.pop(answer.partition, None)
             if begun is not None and answer.partition not in void:
-                self._on_answer(begun._replace(question=tell.id), answer)
+                self._on_answer(begun._replace(roots_id=response.id), answer)
 
     def _on_answer(self, begun: ExchangeStart, answer: RootResult) -> None:
         report = begun.report if answer.verdict is RootComparison.SAME else answer.report
@@ -354,14 +356,14 @@ class ExchangeSchedule:
         self.progress.on_begin(begun.peer, partition)
         self.exchanges.add(begun._replace(may_copy=may_copy))
 
-    def _is_under_way(self, peer: NodeNumber, partition: Partition) -> bool:
+    def _is_in_flight(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange of this partition with the peer is in progress or queued.
 
         A partition that is mostly missing is exchanged with one owner at a time, so that its
         records are streamed only once.
         """
         others = self._peers if self._holdings.proving.may_lack_most(partition) else (peer,)
-        return any(self.exchanges.is_under_way(other, partition) for other in others)
+        return any(self.exchanges.is_in_flight(other, partition) for other in others)
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
         """Return whether an exchange with this peer must be postponed.
@@ -371,7 +373,7 @@ class ExchangeSchedule:
         """
         first = self._predecessor(partition)
         is_second = first != peer and first in self._peers
-        return self._is_under_way(peer, partition) or (
+        return self._is_in_flight(peer, partition) or (
             is_second and self._sources.waits(partition, self._now)
         )
 
@@ -403,27 +405,27 @@ class ExchangeSchedule:
         """Finish a comparison after which the records are equal. Each node then merges the other's
         node clock (its summary of the writes it has seen).
         """
-        holdings, view, heard = self._holdings, begun.view, begun.peer_floors
+        holdings, view, theirs = self._holdings, begun.view, begun.peer_floors
         if view.guest:
-            if heard.is_proven:
+            if theirs.is_proven:
                 self.former.on_complete(view.partition, begun.peer, begun.root)
             return
-        if begun.report != heard.report:
+        if begun.report != theirs.report:
             try:
-                holdings.take_over(view, heard.report)
+                holdings.take_over(view, theirs.report)
             except BadClockReport:
                 self.progress.on_refused(begun.peer, view.partition)
                 return
             is_proven = holdings.proving.is_proven(view.partition)
-            over = TakeOver(begun.question, view.partition, begun.report, is_proven)
+            over = TakeOver(begun.roots_id, view.partition, begun.report, is_proven)
             self._out.send(begun.peer, over, durable=True)
-        self._on_peer_floors(begun.peer, view, heard)
+        self._on_peer_floors(begun.peer, view, theirs)
         self.progress.on_complete(begun.peer, view.partition, self._now)
         holdings.proving.comparisons.on_complete(
-            view.partition, begun.peer, since=begun.since, is_peer_proven=heard.is_proven
+            view.partition, begun.peer, since=begun.since, is_peer_proven=theirs.is_proven
         )
         if holdings.proving.on_complete(
-            view.partition, begun.peer, doubt=begun.doubt, is_peer_proven=heard.is_proven
+            view.partition, begun.peer, doubt=begun.doubt, is_peer_proven=theirs.is_proven
         ):
             self.on_proven(view.partition)
 
@@ -433,6 +435,6 @@ class ExchangeSchedule:
 
 
 def _wakes_at(peer: _Peer, now: Instant) -> Instant:
-    if peer.ask:
+    if peer.request_id:
         return peer.gives_up_at
     return now if peer.left else peer.next_at

@@ -30,7 +30,7 @@ SLICE = 512
 _GAP_US = 1_000
 _RETRY_US = 60_000_000
 """Microseconds to wait before the rebuild retries a key range that could not be read."""
-_BEHIND_ALL = b"\xff" * 9
+_AFTER_ALL = b"\xff" * 9
 """Sorts after every storage key: the 8-byte token is followed by a keyspace name, which is text."""
 
 
@@ -61,7 +61,7 @@ class TreeRebuild:
         """Whether a batch of records has been requested from the store and has not arrived yet."""
         trees.observer = self
 
-    def ask(self) -> tuple[bytes, bytes | None]:
+    def next_range(self) -> tuple[bytes, bytes | None]:
         """Return the key range [start, end) from which the next batch of records must be read."""
         self._changed = {}
         self._is_void = False
@@ -106,7 +106,7 @@ class TreeRebuild:
             if covered is None or key <= covered:
                 self._add(key, after)
         self._changed = {}
-        self._cursor = _BEHIND_ALL if covered is None else covered + b"\x00"
+        self._cursor = _AFTER_ALL if covered is None else covered + b"\x00"
         return is_last
 
     def give_up(self) -> None:
@@ -159,7 +159,7 @@ class TreeRebuilder:
         elif not trees.is_incomplete:
             self._making = trees.sums.next()
         assert self._making is not None
-        start, end = self._making.ask()
+        start, end = self._making.next_range()
         self._began = now
         self._scans += 1
         self._scan = REBUILD_ID | self._scans

@@ -126,20 +126,20 @@ class LogHandoff:
         """
         if self._slice is not None and self._slice.id == event.id and event.pairs is not None:
             self._send(self._slice, event.pairs, now, out)
-        for sender, (scan_id, ask) in [*self._offered.items()]:
+        for sender, (scan_id, request) in [*self._offered.items()]:
             if scan_id == event.id:
                 del self._offered[sender]
-                self._take(sender, ask, event.pairs, out)
+                self._take(sender, request, event.pairs, out)
 
     # ---- the departing node --------------------------------------------------------------
 
-    def on_tell(self, sender: NodeNumber, tell: LoggedResponse, now: Instant) -> None:
+    def on_response(self, sender: NodeNumber, response: LoggedResponse, now: Instant) -> None:
         """Handle an owner's response."""
         slice_ = self._slice
-        if slice_ is None or slice_.id != tell.id or sender not in slice_.awaited:
+        if slice_ is None or slice_.id != response.id or sender not in slice_.awaited:
             return
         del slice_.awaited[sender]
-        if tell.is_done:
+        if response.is_done:
             slice_.have.add(sender)
         if not slice_.awaited:
             self._end(slice_, now)
@@ -149,7 +149,7 @@ class LogHandoff:
         slice_.after = None if is_end(pairs, LOG_HANDOFF_ENTRIES) else pairs[-1][0] + b"\x00"
         slice_.needs = {}
         boxes: dict[NodeNumber, list[Pair]] = {}
-        for name, value in _sound(pairs):
+        for name, value in _valid(pairs):
             key = key_of(name)
             keyspace = topology.stored(keyspace_of(key))
             if keyspace is None:
@@ -175,7 +175,7 @@ class LogHandoff:
 
     # ---- the receiving nodes -------------------------------------------------------------
 
-    def on_ask(self, sender: NodeNumber, ask: KeepLosers, out: Outbox) -> None:
+    def on_request(self, sender: NodeNumber, request: KeepLosers, out: Outbox) -> None:
         """Handle conflict log entries from a departing member.
 
         Most of them are usually stored here already, so the local log is first scanned for
@@ -183,18 +183,18 @@ class LogHandoff:
         """
         if (earlier := self._offered.pop(sender, None)) is not None:
             out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
-        if not ask.entries:
-            out.send(sender, LoggedResponse(ask.id, is_done=True), durable=True)
+        if not request.entries:
+            out.send(sender, LoggedResponse(request.id, is_done=True), durable=True)
             return
         scan_id = self._replica.questions.next(_ID)
-        self._offered[sender] = scan_id, ask
-        first, last = ask.entries[0][0], ask.entries[-1][0]
+        self._offered[sender] = scan_id, request
+        first, last = request.entries[0][0], request.entries[-1][0]
         out.scans.append(
             Scan(scan_id, Family.CONFLICT_LOG, first, last + b"\x00", LOG_HANDOFF_ENTRIES)
         )
 
     def _take(
-        self, sender: NodeNumber, ask: KeepLosers, held: Sequence[Pair] | None, out: Outbox
+        self, sender: NodeNumber, request: KeepLosers, held: Sequence[Pair] | None, out: Outbox
     ) -> None:
         """Store the received entries that the duplicate scan did not find in the local log.
 
@@ -202,19 +202,19 @@ class LogHandoff:
         """
         replica = self._replica
         if held is None or self._is_leaving or replica.refuses is not None:
-            out.send(sender, LoggedResponse(ask.id, is_done=False))
+            out.send(sender, LoggedResponse(request.id, is_done=False))
             return
-        known_to = ask.entries[-1][0] if is_end(held, LOG_HANDOFF_ENTRIES) else held[-1][0]
+        known_to = request.entries[-1][0] if is_end(held, LOG_HANDOFF_ENTRIES) else held[-1][0]
         names = {name for name, _ in held}
-        new = [pair for pair in ask.entries if pair[0] <= known_to and pair[0] not in names]
-        for pair in _sound(new):
+        new = [pair for pair in request.entries if pair[0] <= known_to and pair[0] not in names]
+        for pair in _valid(new):
             if not replica.is_dropped(key_of(pair[0])):
                 replica.conflicts.add_encoded(replica.batch, (pair,))
-        rest = tuple(pair for pair in ask.entries if pair[0] > known_to)
-        self.on_ask(sender, KeepLosers(ask.id, rest), out)
+        rest = tuple(pair for pair in request.entries if pair[0] > known_to)
+        self.on_request(sender, KeepLosers(request.id, rest), out)
 
 
-def _sound(pairs: Sequence[Pair]) -> Iterator[Pair]:
+def _valid(pairs: Sequence[Pair]) -> Iterator[Pair]:
     """Yield the entries that can be decoded, and skip damaged ones."""
     for pair in pairs:
         try:

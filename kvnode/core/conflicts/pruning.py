@@ -55,50 +55,65 @@ class Pruner:
         self._limits = limits
         self._rows = OwnershipEpochs(replica.topology)
 
-    def on_ask(
-        self, sender: NodeNumber, ask: StateRequest | LogLosers | Prune, wall_ms: int, out: Outbox
+    def on_request(
+        self,
+        sender: NodeNumber,
+        request: StateRequest | LogLosers | Prune,
+        wall_ms: int,
+        out: Outbox,
     ) -> None:
         """Handle a settlement request. The response is delayed until the state that it describes is
         durable, because the requester acts on it.
         """
-        match ask:
+        match request:
             case StateRequest():
-                out.send(sender, self._state(ask), durable=True)
+                out.send(sender, self._state(request), durable=True)
             case LogLosers():
-                out.send(sender, LoggedResponse(ask.id, self._log(ask, wall_ms)), durable=True)
+                out.send(
+                    sender, LoggedResponse(request.id, self._log(request, wall_ms)), durable=True
+                )
             case Prune():
-                out.send(sender, PrunedResponse(ask.id, self._prune(ask)), durable=True)
+                out.send(sender, PrunedResponse(request.id, self._prune(request)), durable=True)
             case _:
-                assert_never(ask)
+                assert_never(request)
 
-    def _state(self, ask: StateRequest) -> StateResponse:
+    def _state(self, request: StateRequest) -> StateResponse:
         actor = self._replica.actor
-        held = self._held(ask.key, ask.epoch)
+        held = self._held(request.key, request.epoch)
         if held is None:
-            return StateResponse(ask.id, is_known=False, actor=actor, is_same=False, record=b"")
-        is_same = ask.digest == digest(held)
+            return StateResponse(request.id, is_known=False, actor=actor, is_same=False, record=b"")
+        is_same = request.digest == digest(held)
         record = b"" if is_same else held
-        return StateResponse(ask.id, is_known=True, actor=actor, is_same=is_same, record=record)
+        return StateResponse(request.id, is_known=True, actor=actor, is_same=is_same, record=record)
 
-    def _log(self, ask: LogLosers, wall_ms: int) -> bool:
-        record = self._fenced(ask.key, ask.fence, ask.losers)
-        if record is None or find(record, ask.winner) is None or ask.winner in ask.losers:
+    def _log(self, request: LogLosers, wall_ms: int) -> bool:
+        record = self._fenced(request.key, request.fence, request.losers)
+        if (
+            record is None
+            or find(record, request.winner) is None
+            or request.winner in request.losers
+        ):
             return False
-        if self._replica.refuses is not None or not self._is_plausible(ask.time_ms, wall_ms):
+        if self._replica.refuses is not None or not self._is_plausible(request.time_ms, wall_ms):
             return False
         entries = [
             entry_of(
-                record, ask.key, time_ms=ask.time_ms, winner=ask.winner, loser=loser, rule=ask.rule
+                record,
+                request.key,
+                time_ms=request.time_ms,
+                winner=request.winner,
+                loser=loser,
+                rule=request.rule,
             )
-            for loser in ask.losers
+            for loser in request.losers
         ]
         return self._replica.conflicts.add(self._replica.batch, entries)
 
-    def _prune(self, ask: Prune) -> bool:
-        record = self._fenced(ask.key, ask.fence, ask.losers)
-        if record is None or len(ask.losers) >= len(record.versions):
+    def _prune(self, request: Prune) -> bool:
+        record = self._fenced(request.key, request.fence, request.losers)
+        if record is None or len(request.losers) >= len(record.versions):
             return False
-        self._replica.prune(ask.key, ask.losers)
+        self._replica.prune(request.key, request.losers)
         return True
 
     def _fenced(self, key: StorageKey, fence: Fence, losers: tuple[Dot, ...]) -> Record | None:

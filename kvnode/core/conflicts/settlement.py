@@ -24,7 +24,7 @@ from kvnode.core.background_messages import (
     LogLosers,
     Prune,
     PrunedResponse,
-    SettleTell,
+    SettleResponse,
     StateRequest,
     StateResponse,
 )
@@ -137,22 +137,22 @@ class Settlement:
                 ),
             )
 
-    def on_tell(
-        self, sender: NodeNumber, tell: SettleTell, *, w: int, now_ms: int, out: Outbox
+    def on_response(
+        self, sender: NodeNumber, response: SettleResponse, *, w: int, now_ms: int, out: Outbox
     ) -> None:
         """Handle an owner's response.
 
         Args:
             sender: The owner.
-            tell: Its response, which may belong to an earlier stage.
+            response: Its response, which may belong to an earlier stage.
             w: The number of owners that must log the losers before they are pruned.
             now_ms: The cluster time.
             out: The outbox of this turn.
         """
-        match tell:
+        match response:
             case StateResponse():
                 if self.stage is SettlementStage.ASKING:
-                    self._on_state(sender, tell, now_ms, out)
+                    self._on_state(sender, response, now_ms, out)
             case LoggedResponse(_, is_done):
                 if self.stage is SettlementStage.LOGGING:
                     self._on_logged(sender, w, out, is_done=is_done)
@@ -161,7 +161,7 @@ class Settlement:
                     self.has_pruned |= is_done
                     self._note(sender)
             case _:
-                assert_never(tell)
+                assert_never(response)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, out: Outbox) -> None:
         """Handle an owner's reply to the repair write of the merged record.
@@ -170,28 +170,30 @@ class Settlement:
         """
         if self.stage is SettlementStage.REPAIRING:
             if reply.record:
-                self._repair(self._here, reply.record, 0, out)
+                self._send_repair(self._here, reply.record, 0, out)
             self._note(sender)
 
     # ---- internals -----------------------------------------------------------------------
 
-    def _on_state(self, sender: NodeNumber, tell: StateResponse, now_ms: int, out: Outbox) -> None:
-        if not tell.is_known:
+    def _on_state(
+        self, sender: NodeNumber, response: StateResponse, now_ms: int, out: Outbox
+    ) -> None:
+        if not response.is_known:
             self.drop()
         elif sender == self._here and not self._states:
-            self._on_own_state(tell, now_ms, out)
+            self._on_own_state(response, now_ms, out)
         elif self._states:
-            self._states.setdefault(sender, tell)
+            self._states.setdefault(sender, response)
         if self.stage is SettlementStage.ASKING and len(self._states) == len(self.owners):
             self._compare(out)
 
-    def _on_own_state(self, tell: StateResponse, now_ms: int, out: Outbox) -> None:
-        self.record, self.digest = tell.record, digest(tell.record)
-        held = self._decoded(tell.record)
+    def _on_own_state(self, response: StateResponse, now_ms: int, out: Outbox) -> None:
+        self.record, self.digest = response.record, digest(response.record)
+        held = self._decoded(response.record)
         if held is None or not is_conflict(held, now_ms):
             self.drop()
             return
-        self._states[self._here] = tell
+        self._states[self._here] = response
         for node in self._others():
             out.send(node, StateRequest(self.number, self.key, self._epoch, self.digest))
 
@@ -200,9 +202,9 @@ class Settlement:
             self.stage = SettlementStage.AGREED
         else:
             self.stage = SettlementStage.REPAIRING
-            self._mend(out)
+            self._repair(out)
 
-    def _mend(self, out: Outbox) -> None:
+    def _repair(self, out: Outbox) -> None:
         """Merge all owners' records, and send the result to the owners whose record differs from
         it.
 
@@ -222,7 +224,7 @@ class Settlement:
         encoded = encode(self.key, joined)
         for node, data in held.items():
             if data != encoded:
-                self._repair(node, encoded, self.number, out)
+                self._send_repair(node, encoded, self.number, out)
             else:
                 self._note(node)
 
@@ -241,7 +243,7 @@ class Settlement:
         except DamagedRecord:
             return None
 
-    def _repair(self, node: NodeNumber, record: Encoded, number: int, out: Outbox) -> None:
+    def _send_repair(self, node: NodeNumber, record: Encoded, number: int, out: Outbox) -> None:
         write = ReplicaWrite(number, self.key, record, self.gives_up_at, WriteKind.REPAIR, 0)
         out.send(node, write)
 

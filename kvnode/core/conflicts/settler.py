@@ -32,7 +32,7 @@ from collections import deque
 from collections.abc import Callable, Sequence, Set
 from typing import NamedTuple
 
-from kvnode.core.background_messages import SettleTell
+from kvnode.core.background_messages import SettleResponse
 from kvnode.core.batch import Family, is_end
 from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
@@ -146,7 +146,7 @@ class Settler:
         return self._walk
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of conflicts that this node is currently settling."""
         return len(self._jobs)
 
@@ -188,11 +188,11 @@ class Settler:
             else:
                 self._end_walk(is_whole=pairs is not None)
 
-    def on_tell(
-        self, sender: NodeNumber, tell: SettleTell, now: Instant, wall_ms: int, out: Outbox
+    def on_response(
+        self, sender: NodeNumber, response: SettleResponse, now: Instant, wall_ms: int, out: Outbox
     ) -> None:
         """Handle an owner's response."""
-        job = self._jobs.get(tell.id)
+        job = self._jobs.get(response.id)
         if job is None or sender not in job.owners:
             return
         self._now, self._wall_ms, self._out = now, wall_ms, out
@@ -200,10 +200,10 @@ class Settler:
         # A new topology has dropped the key's keyspace or is moving the key, and `follow` has not
         # been called for it yet. Abandon the settlement.
         if keyspace is None:
-            del self._jobs[tell.id]
+            del self._jobs[response.id]
             return
         had_pruned = job.has_pruned
-        job.on_tell(sender, tell, w=keyspace.w, now_ms=self._wall_ms, out=out)
+        job.on_response(sender, response, w=keyspace.w, now_ms=self._wall_ms, out=out)
         if job.stage is SettlementStage.AGREED:
             self._on_agreed(job, keyspace)
         if job.has_pruned and not had_pruned:
@@ -244,7 +244,7 @@ class Settler:
             while self._queue and self._can_begin:
                 self._begin(self._queue.popleft())
             self._walk_on()
-            self._ask_for_old_entries()
+            self._scan_old_entries()
         self._wakes_at = self._earliest() if is_allowed else Instant(now + _OFF_US)
 
     def next_wake(self) -> Instant:
@@ -354,7 +354,7 @@ class Settler:
 
     # ---- purging old entries from the conflict log ---------------------------------------
 
-    def _ask_for_old_entries(self) -> None:
+    def _scan_old_entries(self) -> None:
         if self._replica.conflicts.entries and self._now >= self._purges_at:
             self._purges_at = Instant(self._now + _REST_US)
             may_go_ms = self._limits.conflict_log_ms

@@ -76,7 +76,7 @@ class _Walk:
     """Whether the keys of some hints may have moved to other owners. If so, the hints are scanned
     even while their original owner is down.
     """
-    has_strays: bool = False
+    needs_another_pass: bool = False
     """Whether this pass found hints whose keys have moved to other owners, or hints that were
     already in flight. Either requires another pass.
     """
@@ -85,7 +85,7 @@ class _Walk:
     rests_until: Instant = _NEVER_YET
     scan: int = 0
     """The id of the outstanding scan, or 0."""
-    under_way: int = 0
+    in_flight: int = 0
     began: Instant = _NEVER_YET
     """When the first of the hints in flight was sent; 0 if none is in flight."""
 
@@ -99,7 +99,7 @@ class _Request:
     name: bytes
     walk: _Walk
     gives_up_at: Instant
-    asked: Sequence[NodeNumber]
+    recipients: Sequence[NodeNumber]
     record: Record | None = None
     """For an expired hint, the hint's record. The hint is dropped once w owners are known to have
     it.
@@ -109,7 +109,7 @@ class _Request:
     waits_for: list[NodeNumber] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.waits_for = list(self.asked)
+        self.waits_for = list(self.recipients)
 
 
 class Handoff:
@@ -117,9 +117,9 @@ class Handoff:
 
     __slots__ = (
         "_hints",
+        "_ids",
         "_limits",
         "_owners_of",
-        "_questions",
         "_requests",
         "_tokens",
         "_tokens_at",
@@ -143,7 +143,7 @@ class Handoff:
         self._hints = hints
         self._limits = limits
         self._owners_of = owners_of
-        self._questions = questions
+        self._ids = questions
         self._walks: dict[NodeNumber, _Walk] = {}
         self._requests: dict[int, _Request] = {}
         self._up: dict[NodeNumber, None] = {number: None}
@@ -166,7 +166,7 @@ class Handoff:
         """
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of outstanding requests."""
         return len(self._requests)
 
@@ -192,7 +192,7 @@ class Handoff:
         """
         self._up.pop(node, None)
         for request_id, request in list(self._requests.items()):
-            if node in request.asked:
+            if node in request.recipients:
                 self._end(request_id, request)
 
     def hurry(self) -> None:
@@ -220,9 +220,9 @@ class Handoff:
             self._earn(now, is_busy=is_busy)
         for owner in walking:
             walk = self._walks.setdefault(owner, _Walk())
-            if walk.began and not walk.under_way:
+            if walk.began and not walk.in_flight:
                 self._rest(walk, now, is_busy=is_busy)
-            if self._has_room(walk, is_busy=is_busy) and now >= walk.rests_until:
+            if self._has_capacity(walk, is_busy=is_busy) and now >= walk.rests_until:
                 self._walk_on(owner, walk, now, wall_ms, out, is_busy=is_busy)
         self._wakes_at = self._earliest(walking, is_busy=is_busy)
 
@@ -239,19 +239,19 @@ class Handoff:
         ((owner, walk),) = found
         walk.scan = 0
         if not pairs:
-            is_soon = owner in self._up or (walk.reroutes and not walk.has_strays)
+            is_soon = owner in self._up or (walk.reroutes and not walk.needs_another_pass)
             walk.rests_until = Instant(now + (_REST_US if is_soon else _LONG_REST_US))
             walk.cursor = b""
-            walk.reroutes, walk.has_strays = walk.has_strays, False
+            walk.reroutes, walk.needs_another_pass = walk.needs_another_pass, False
             return
         walk.cursor = pairs[-1][0] + b"\x00"
         for name, _ in pairs:
             hint = self._hints.current(name)
             if hint is not None and self._hints.is_sent(name):
-                walk.has_strays = True
+                walk.needs_another_pass = True
             elif hint is not None:
                 self._send(name, hint, walk, now, wall_ms, out)
-        if walk.under_way and not walk.began:
+        if walk.in_flight and not walk.began:
             walk.began = now
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply) -> None:
@@ -297,7 +297,7 @@ class Handoff:
 
     def _earliest(self, walking: Sequence[NodeNumber], *, is_busy: bool) -> Instant | None:
         walks = [self._walks[owner] for owner in walking]
-        instants = [w.rests_until for w in walks if self._has_room(w, is_busy=is_busy)]
+        instants = [w.rests_until for w in walks if self._has_capacity(w, is_busy=is_busy)]
         if self._requests:
             instants.append(next(iter(self._requests.values())).gives_up_at)
         return min(instants, default=None)
@@ -316,7 +316,7 @@ class Handoff:
         window = self._limits.hint_window
         return min(_SLICE, max(1, window // _BUSY_SHARE) if is_busy else window)
 
-    def _has_room(self, walk: _Walk, *, is_busy: bool) -> bool:
+    def _has_capacity(self, walk: _Walk, *, is_busy: bool) -> bool:
         """Return whether another batch of hints may be read for this owner.
 
         If not, a scan or delivery is still outstanding, and its completion triggers the next check.
@@ -324,8 +324,8 @@ class Handoff:
         if walk.scan:
             return False
         if is_busy:
-            return not walk.under_way
-        return walk.under_way + self._slice(is_busy=False) <= self._limits.hint_window
+            return not walk.in_flight
+        return walk.in_flight + self._slice(is_busy=False) <= self._limits.hint_window
 
     def _rest(self, walk: _Walk, now: Instant, *, is_busy: bool) -> None:
         """Start a pause after a batch of hints has been delivered, if the node is serving
@@ -355,7 +355,7 @@ class Handoff:
             return
         self._tokens -= count
         first, end = owner_bounds(owner)
-        walk.scan = self._questions.next(HANDOFF_ID)
+        walk.scan = self._ids.next(HANDOFF_ID)
         out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
@@ -379,7 +379,7 @@ class Handoff:
             self.alarms.append(f"dropped a damaged hint for node {owner}: {exc}")
             return
         targets = self._addressees(owner, key)
-        walk.has_strays |= targets != [owner]
+        walk.needs_another_pass |= targets != [owner]
         deadline = Instant(now + _TIMEOUT_US)
         if all(target in self._up for target in targets):
             request = _Request(name, walk, deadline, targets)
@@ -390,7 +390,7 @@ class Handoff:
             for target in targets:
                 out.send(target, write)
         elif self._is_aged(hint.created_ms, wall_ms) and not self.is_moving(key):
-            self._ask_about(name, hint, walk, deadline, out)
+            self._check_expired(name, hint, walk, deadline, out)
 
     def _addressees(self, owner: NodeNumber, key: StorageKey) -> list[NodeNumber]:
         """Return the nodes that must receive a hint that was stored for `owner`."""
@@ -399,7 +399,7 @@ class Handoff:
             return [next((node for node in owners if node in self._up), owner)]
         return [owner] if owner in owners else list(owners)
 
-    def _ask_about(
+    def _check_expired(
         self, name: bytes, hint: Hint, walk: _Walk, deadline: Instant, out: Outbox
     ) -> None:
         owner, key = split_hint_key(name)
@@ -412,15 +412,15 @@ class Handoff:
             out.send(node, ReplicaRead(number, key, deadline, b""))
 
     def _begin(self, request: _Request) -> int:
-        number = self._questions.next(HANDOFF_ID)
+        number = self._ids.next(HANDOFF_ID)
         self._requests[number] = request
-        request.walk.under_way += 1
+        request.walk.in_flight += 1
         self._hints.note_sent(request.name, number)
         return number
 
     def _end(self, number: int, request: _Request) -> None:
         del self._requests[number]
-        request.walk.under_way -= 1
+        request.walk.in_flight -= 1
         self._hints.forget_sent(request.name, number)
 
 

@@ -44,7 +44,7 @@ class Integrity:
         self._out = Outbox()
         self.disputes = Disputes(self._owners_of, replica.questions)
         self.recovery = RecordRecovery(self._rule_of, self._replace, replica.questions)
-        self.scrub = Scrub(self._on_rotten, bytes_per_s=limits.scrub_bytes_per_s)
+        self.scrub = Scrub(self._on_damaged, bytes_per_s=limits.scrub_bytes_per_s)
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due, or None if nothing is scheduled."""
@@ -90,7 +90,7 @@ class Integrity:
         self.recovery.on_time(now, out)
         self.disputes.on_time(now, out)
 
-    def _on_rotten(self, key: StorageKey, why: str) -> None:
+    def _on_damaged(self, key: StorageKey, why: str) -> None:
         if self._replica.is_dropped(key):
             return
         self._replica.alarms.append(f"the scrub found a damaged record: {why}")

@@ -123,10 +123,10 @@ class Disputes:
                 write = ReplicaWrite(job.id, job.key, state, deadline, WriteKind.OVERRULE, 0)
                 out.send(node, write)
 
-    def _begin(self, asked: Inquiry, out: Outbox) -> _Job | None:
-        owners = self._owners_of(asked.key)
+    def _begin(self, inquiry: Inquiry, out: Outbox) -> _Job | None:
+        owners = self._owners_of(inquiry.key)
         if not owners:
             return None
         for node in owners:
-            out.send(node, ReplicaRead(asked.id, asked.key, asked.ends_at, b""))
-        return _Job(asked.key, asked.id, asked.ends_at, asked.attempt, owners)
+            out.send(node, ReplicaRead(inquiry.id, inquiry.key, inquiry.ends_at, b""))
+        return _Job(inquiry.key, inquiry.id, inquiry.ends_at, inquiry.attempt, owners)

@@ -46,7 +46,7 @@ no longer needs one.
 class Inquiries(Generic[InquiryT]):
     """A queue of keys for which the owners' records must be fetched, with timeouts and retries."""
 
-    __slots__ = ("_begin", "_kind", "_most", "_open", "_questions", "_waiting", "_window")
+    __slots__ = ("_begin", "_ids", "_kind", "_most", "_open", "_waiting", "_window")
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Inquiries(Generic[InquiryT]):
     ) -> None:
         """Create an empty queue. `kind` gives the top bits of the request ids."""
         self._kind = kind
-        self._questions = questions
+        self._ids = questions
         self._begin = begin
         self._window = window
         self._most = waiting_most
@@ -106,7 +106,7 @@ class Inquiries(Generic[InquiryT]):
                 return
             if now >= not_before:
                 del self._waiting[key]
-                self._ask(key, attempts + 1, now, out)
+                self._request(key, attempts + 1, now, out)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if the queue is empty."""
@@ -118,9 +118,9 @@ class Inquiries(Generic[InquiryT]):
             due.append(min(not_before for not_before, _ in self._waiting.values()))
         return min(due, default=None)
 
-    def _ask(self, key: StorageKey, attempt: int, now: Instant, out: Outbox) -> None:
-        number = self._questions.next(self._kind)
-        asked = Inquiry(key, number, Instant(now + TIMEOUT_US), attempt)
-        inquiry = self._begin(asked, out)
+    def _request(self, key: StorageKey, attempt: int, now: Instant, out: Outbox) -> None:
+        number = self._ids.next(self._kind)
+        blank = Inquiry(key, number, Instant(now + TIMEOUT_US), attempt)
+        inquiry = self._begin(blank, out)
         if inquiry is not None:
             self._open[inquiry.id] = inquiry

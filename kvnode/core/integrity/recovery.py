@@ -132,10 +132,10 @@ class RecordRecovery:
         elif len(job.answered) == len(job.rule.others):
             self._inquiries.retry(job, now)
 
-    def _begin(self, asked: Inquiry, out: Outbox) -> _Job | None:
-        rule = self._rule_of(asked.key)
+    def _begin(self, inquiry: Inquiry, out: Outbox) -> _Job | None:
+        rule = self._rule_of(inquiry.key)
         if rule is None:
             return None
         for node in rule.others:
-            out.send(node, ReplicaRead(asked.id, asked.key, asked.ends_at, b""))
-        return _Job(asked.key, asked.id, asked.ends_at, asked.attempt, rule)
+            out.send(node, ReplicaRead(inquiry.id, inquiry.key, inquiry.ends_at, b""))
+        return _Job(inquiry.key, inquiry.id, inquiry.ends_at, inquiry.attempt, rule)

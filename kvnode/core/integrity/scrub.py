@@ -40,7 +40,7 @@ _FAMILIES = (Family.RECORDS, *(family for family in Family if family is not Fami
 _FIRST_SLICE = 16
 _NOT_YET = Instant(0)
 """A placeholder for the scrub's timestamps until `on_time` is first called."""
-_PATIENCE_US = 10_000_000
+_TIMEOUT_US = 10_000_000
 """Microseconds after which an unanswered scan of the store is requested again."""
 
 
@@ -61,7 +61,7 @@ class Scrub:
         "_on_damage",
         "_per_s",
         "_place",
-        "_under_way",
+        "_scan",
         "found",
         "on_sound",
         "passes",
@@ -76,7 +76,7 @@ class Scrub:
         self._place = b""
         self._limit = _FIRST_SLICE
         self._next = 0
-        self._under_way = 0
+        self._scan = 0
         self._due_at = self._began_at = _NOT_YET
         self.on_sound: Callable[[StorageKey, bytes], object] = _ignore
         """Called with each valid record."""
@@ -108,18 +108,18 @@ class Scrub:
         if not self._place and not self._family:
             self._began_at = now
         self._next += 1
-        self._under_way = SCRUB_ID | self._next
-        self._due_at = Instant(now + _PATIENCE_US)
+        self._scan = SCRUB_ID | self._next
+        self._due_at = Instant(now + _TIMEOUT_US)
         family = _FAMILIES[self._family]
-        out.scans.append(Scan(self._under_way, family, self._place, None, self._limit))
+        out.scans.append(Scan(self._scan, family, self._place, None, self._limit))
 
     def on_scanned(
         self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant
     ) -> None:
         """Verify a batch of stored data. `pairs` is None if the batch could not be read."""
-        if number != self._under_way:
+        if number != self._scan:
             return  # This is the late result of a scan that has already timed out.
-        self._under_way = 0
+        self._scan = 0
         if pairs is None:
             # The read failed. It is retried after the timeout, unless the node restarts to rebuild
             # its store.

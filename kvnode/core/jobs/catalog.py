@@ -12,16 +12,16 @@ from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import REBUILD_ID, TreeRebuilder
 from kvnode.core.background import Background
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
+    ExchangeResponse,
     KeepLosers,
     LoggedResponse,
     LogLosers,
     Prune,
-    SettleAsk,
-    SettleTell,
+    SettleRequest,
+    SettleResponse,
     StateRequest,
     TakeOver,
-    Tell,
 )
 from kvnode.core.conflicts.log_handoff import LogHandoff, is_log_handoff
 from kvnode.core.conflicts.pruning import Pruner
@@ -55,11 +55,11 @@ def all_jobs(
         _ScrubbingJob(integrity),
         _RebalancingJob(replica, moving),
         _HandoffJob(handoff),
-        _AntiEntropyJob(replica, background.schedule, background.answers, background.mender),
-        _ReapingJob(background.reaping),
-        _SettlingJob(background.settling, background.pruner, background.log_handoff),
+        _AntiEntropyJob(replica, background.schedule, background.responder, background.repairer),
+        _ReapingJob(background.reaper),
+        _SettlingJob(background.settler, background.pruner, background.log_handoff),
         _CleanupJob(background.cleanup),
-        _TreeRebuildJob(background.rebuilding),
+        _TreeRebuildJob(background.rebuilder),
     ]
 
 
@@ -175,15 +175,19 @@ class _AntiEntropyJob(Job):
         else:
             self.schedule.on_scanned(event.id, event.pairs, tick.now, tick.out)
 
-    def on_request(self, sender: NodeNumber, request: Ask | SettleAsk, tick: Tick) -> None:
-        assert isinstance(request, Ask)
+    def on_request(
+        self, sender: NodeNumber, request: ExchangeRequest | SettleRequest, tick: Tick
+    ) -> None:
+        assert isinstance(request, ExchangeRequest)
         # A peer's floors take disk space. Without any, a later exchange takes them over.
         if self.replica.has_reserve or not isinstance(request, TakeOver):
-            self.responder.on_ask(sender, request, tick.out)
+            self.responder.on_request(sender, request, tick.out)
 
-    def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
-        assert isinstance(response, Tell)
-        self.schedule.on_tell(sender, response, tick.now, tick.out)
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse | SettleResponse, tick: Tick
+    ) -> None:
+        assert isinstance(response, ExchangeResponse)
+        self.schedule.on_response(sender, response, tick.now, tick.out)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         self.repairer.on_read_reply(sender, reply, tick.now, tick.out)
@@ -221,9 +225,11 @@ class _ReapingJob(Job):
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         self.reaper.on_scanned(event, tick.now)
 
-    def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
-        assert isinstance(response, Tell)
-        self.reaper.on_tell(sender, response)
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse | SettleResponse, tick: Tick
+    ) -> None:
+        assert isinstance(response, ExchangeResponse)
+        self.reaper.on_response(sender, response)
 
 
 @dataclass
@@ -255,19 +261,23 @@ class _SettlingJob(Job):
         else:
             self.settler.on_scanned(event.id, event.pairs, tick.now)
 
-    def on_request(self, sender: NodeNumber, request: Ask | SettleAsk, tick: Tick) -> None:
+    def on_request(
+        self, sender: NodeNumber, request: ExchangeRequest | SettleRequest, tick: Tick
+    ) -> None:
         if isinstance(request, KeepLosers):
-            self.log_handoff.on_ask(sender, request, tick.out)
+            self.log_handoff.on_request(sender, request, tick.out)
         else:
             assert isinstance(request, StateRequest | LogLosers | Prune)
-            self.pruner.on_ask(sender, request, tick.wall_ms, tick.out)
+            self.pruner.on_request(sender, request, tick.wall_ms, tick.out)
 
-    def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
-        assert isinstance(response, SettleTell)
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse | SettleResponse, tick: Tick
+    ) -> None:
+        assert isinstance(response, SettleResponse)
         if isinstance(response, LoggedResponse) and is_log_handoff(response.id):
-            self.log_handoff.on_tell(sender, response, tick.now)
+            self.log_handoff.on_response(sender, response, tick.now)
         else:
-            self.settler.on_tell(sender, response, *tick)
+            self.settler.on_response(sender, response, *tick)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
         self.settler.on_write_reply(sender, reply, tick.now, tick.out)

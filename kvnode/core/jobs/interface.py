@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from typing import ClassVar, NamedTuple
 
-from kvnode.core.background_messages import Ask, SettleAsk, SettleTell, Tell
+from kvnode.core.background_messages import (
+    ExchangeRequest,
+    ExchangeResponse,
+    SettleRequest,
+    SettleResponse,
+)
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import (
@@ -65,10 +70,14 @@ class Job:
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle the result of one of the job's scans."""
 
-    def on_request(self, sender: NodeNumber, request: Ask | SettleAsk, tick: Tick) -> None:
+    def on_request(
+        self, sender: NodeNumber, request: ExchangeRequest | SettleRequest, tick: Tick
+    ) -> None:
         """Handle a request from a peer's background job."""
 
-    def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse | SettleResponse, tick: Tick
+    ) -> None:
         """Handle a peer's response to one of the job's own requests."""
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:

@@ -16,11 +16,11 @@ from typing import ParamSpec, TypeVar
 
 from kvnode.core.background_messages import (
     SETTLE_REQUESTS,
-    SETTLE_TELLS,
-    Ask,
-    SettleAsk,
-    SettleTell,
-    Tell,
+    SETTLE_RESPONSES,
+    ExchangeRequest,
+    ExchangeResponse,
+    SettleRequest,
+    SettleResponse,
     refuse,
 )
 from kvnode.core.jobs.failures import JobFailed, JobFailures, JobName
@@ -145,7 +145,9 @@ class Supervisor:
         job = self._by_scan[prefix_of(event.id)]
         self.run(job.name, job.on_scanned, event, tick)
 
-    def on_request(self, sender: NodeNumber, request: Ask | SettleAsk, tick: Tick) -> None:
+    def on_request(
+        self, sender: NodeNumber, request: ExchangeRequest | SettleRequest, tick: Tick
+    ) -> None:
         """Pass a peer's request to the job that serves it, or refuse it if that job is paused."""
         name = JobName.SETTLING if isinstance(request, SETTLE_REQUESTS) else JobName.ANTI_ENTROPY
         if name not in self._paused:
@@ -153,9 +155,11 @@ class Supervisor:
         elif (refusal := refuse(request)) is not None:
             tick.out.send(sender, refusal)
 
-    def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
+    def on_response(
+        self, sender: NodeNumber, response: ExchangeResponse | SettleResponse, tick: Tick
+    ) -> None:
         """Pass a peer's response to the job that sent the request."""
-        if isinstance(response, SETTLE_TELLS):
+        if isinstance(response, SETTLE_RESPONSES):
             name = JobName.SETTLING
         else:
             name = JobName.REAPING if prefix_of(response.id) == REAP_ID else JobName.ANTI_ENTROPY

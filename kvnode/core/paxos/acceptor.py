@@ -84,7 +84,7 @@ class Acceptor:
         """Return the encoded topology that was accepted to follow `epoch`, or empty bytes."""
         return self._topology if self._epoch == epoch else b""
 
-    def begin_anew(self, life: int, batch: WriteBatch) -> None:
+    def reset(self, life: int, batch: WriteBatch) -> None:
         """Adopt a new store id (the identity of the data directory), because Paxos promises may be
         lost.
 

@@ -74,9 +74,9 @@ class Proposer:
     """Proposes topology changes, and passes other members' ballots to this member's acceptor."""
 
     __slots__ = (
-        "_actor", "_again_at", "_attempt", "_decided", "_encode", "_lives",
-        "_naming_at", "_near", "_now", "_number", "_overtaken", "_patience", "_peer_levels",
-        "_round", "_topology", "_wishes", "recovery", "voter",
+        "_actor", "_again_at", "_attempt", "_backoff", "_decided", "_encode", "_lives",
+        "_naming_at", "_near", "_now", "_number", "_overtaken", "_peer_levels", "_proposals",
+        "_round", "_topology", "recovery", "voter",
     )  # fmt: skip
 
     def __init__(
@@ -109,13 +109,13 @@ class Proposer:
         self.recovery = QuorumRecovery(
             number, actor, self.voter, encode=encode, decode=decode or (lambda _: topology)
         )
-        self._wishes: list[Proposal] = []
+        self._proposals: list[Proposal] = []
         self._attempt: _Attempt | None = None
         self._round = 0
         """The highest round number seen so far."""
         self._overtaken = 0
         self._again_at = Instant(0)
-        self._patience = ProposerBackoff()
+        self._backoff = ProposerBackoff()
         self._decided: bytes | None = None
         self._peer_levels = peer_levels
         self._near: dict[NodeNumber, None] = {}
@@ -126,12 +126,12 @@ class Proposer:
         self._now = Instant(0)
         self._plan_naming()
 
-    def wish(self, wish: Proposal) -> None:
+    def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. Its `done` callback receives the outcome."""
-        if is_recovery(wish.changes):
-            self.recovery.wish(wish, self._topology, self._near)
+        if is_recovery(proposal.changes):
+            self.recovery.submit(proposal, self._topology, self._near)
             return
-        self._wishes.append(wish)
+        self._proposals.append(proposal)
         self._again_at = self._now
 
     def propose(self, following: Topology) -> None:
@@ -140,8 +140,8 @@ class Proposer:
         """
         ends_at = Instant(self._now + _STEP_US)
         epoch = following.epoch - 1
-        if not any(wish.following for wish in self._wishes):
-            self.wish(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
+        if not any(proposal.following for proposal in self._proposals):
+            self.submit(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
         """If these changes request a recovery from a lost majority, check that it is allowed.
@@ -163,13 +163,13 @@ class Proposer:
         """Record the store id (data directory identity) that a member has reported."""
         self._lives[node] = life
 
-    def begin_anew(self, life: int, batch: WriteBatch) -> None:
+    def reset(self, life: int, batch: WriteBatch) -> None:
         """Adopt a new store id (data directory identity), because Paxos promises may have been
         lost.
 
         Also schedule a proposal that registers the new id, so that this member can vote again.
         """
-        self.voter.begin_anew(life, batch)
+        self.voter.reset(life, batch)
         self._plan_naming()
 
     def on_up(self, node: NodeNumber) -> None:
@@ -187,13 +187,13 @@ class Proposer:
         members = {member.number for member in topology.members}
         self._lives = {node: life for node, life in self._lives.items() if node in members}
         self._attempt = None
-        self._patience.on_decided()
+        self._backoff.on_decided()
         self._overtaken = 0
         self._again_at = self._now
-        for wish in self._wishes:
+        for proposal in self._proposals:
             # The earlier round's outcome is now known: if it chose this proposal, the new topology
             # lists the proposal's id.
-            wish.is_proposed = False
+            proposal.is_proposed = False
         self._plan_naming()
 
     def on_ballots(
@@ -229,54 +229,54 @@ class Proposer:
         self.recovery.on_time(now, self._topology, out)
         if self._naming_at is not None and now >= self._naming_at:
             self._name_voter()
-        if not self._wishes:
+        if not self._proposals:
             return
-        for wish in [each for each in self._wishes if now >= each.ends_at]:
-            self._end(wish, self._too_late(wish))
-        if self._wishes and now >= self._again_at and self._decided is None:
-            self._begin(self._wishes[0], out)
+        for proposal in [each for each in self._proposals if now >= each.ends_at]:
+            self._end(proposal, self._too_late(proposal))
+        if self._proposals and now >= self._again_at and self._decided is None:
+            self._begin(self._proposals[0], out)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        ends_at = min((wish.ends_at for wish in self._wishes), default=None)
-        again_at = self._again_at if self._wishes else None
+        ends_at = min((proposal.ends_at for proposal in self._proposals), default=None)
+        again_at = self._again_at if self._proposals else None
         return earliest(ends_at, again_at, self._naming_at, self.recovery.next_wake())
 
     # ---- proposing -----------------------------------------------------------------------
 
-    def _begin(self, wish: Proposal, out: Outbox) -> None:
+    def _begin(self, proposal: Proposal, out: Outbox) -> None:
         """Send PREPARE to all voters, unless the proposal's outcome is already known."""
         self._again_at = Instant(self._now + _AGAIN_US)
-        if self._topology.is_planned or self._obstacle(wish.lost):
+        if self._topology.is_planned or self._obstacle(proposal.lost):
             return
-        outcome = self._known(wish)
+        outcome = self._known(proposal)
         if outcome is not None:
-            self._end(wish, outcome)
+            self._end(proposal, outcome)
             self._again_at = self._now
             return
         if self._attempt is not None:
-            self._patience.on_late()
-        self._again_at = Instant(self._now + self._patience.us)
+            self._backoff.on_late()
+        self._again_at = Instant(self._now + self._backoff.us)
         self._round += 1
         self._attempt = attempt = _Attempt(Round(self._round, self._actor))
-        self._ask(Ballot(BallotKind.PREPARE, self._epoch, attempt.round, self.voter.life), out)
+        self._request(Ballot(BallotKind.PREPARE, self._epoch, attempt.round, self.voter.life), out)
 
-    def _known(self, wish: Proposal) -> ProposalOutcome | None:
+    def _known(self, proposal: Proposal) -> ProposalOutcome | None:
         topology = self._topology
         for made in topology.made:
-            if made.id == wish.id and not wish.following:
+            if made.id == proposal.id and not proposal.following:
                 return ProposalOutcome(ProposalResult.MADE, made.epoch)
-        if wish.epoch > topology.epoch:
+        if proposal.epoch > topology.epoch:
             text = (
-                f"this node is at epoch {topology.epoch} and has not received epoch {wish.epoch} "
-                "yet"
+                f"this node is at epoch {topology.epoch} and has not received epoch "
+                f"{proposal.epoch} yet"
             )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
         # Rebalancing steps create epochs too, but an operator's plan becomes stale only when
         # another requested change has been made since.
-        changes = [topology.epoch] if wish.following else [made.epoch for made in topology.made]
-        if wish.epoch and (latest := max(changes, default=0)) > wish.epoch:
-            text = f"it is at epoch {latest}, the plan is for {wish.epoch}"
+        changes = [topology.epoch] if proposal.following else [made.epoch for made in topology.made]
+        if proposal.epoch and (latest := max(changes, default=0)) > proposal.epoch:
+            text = f"it is at epoch {latest}, the plan is for {proposal.epoch}"
             return ProposalOutcome(
                 ProposalResult.STALE,
                 why=f"the cluster has changed since the plan was made ({text}); plan the "
@@ -284,27 +284,27 @@ class Proposer:
             )
         return None
 
-    def _refusal(self, wish: Proposal) -> ProposalOutcome | None:
+    def _refusal(self, proposal: Proposal) -> ProposalOutcome | None:
         """Return why a proposal is invalid, or None if it is valid.
 
         The answer is reliable only after a majority has promised. Until then this member may be cut
         off and have an outdated topology.
         """
         try:
-            self._wanted(wish)
+            self._wanted(proposal)
         except UnknownName as exc:
             return ProposalOutcome(ProposalResult.UNKNOWN, why=str(exc))
         except InvalidChange as exc:
             return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc))
         return None
 
-    def _wanted(self, wish: Proposal) -> Topology:
+    def _wanted(self, proposal: Proposal) -> Topology:
         """Return the topology that a proposal would create.
 
         Raises:
             InvalidChange: The changes cannot be applied to the current topology.
         """
-        return wish.following or changed(self._topology, wish.changes, wish.id)
+        return proposal.following or changed(self._topology, proposal.changes, proposal.id)
 
     def _on_answer(self, sender: NodeNumber, ballot: Ballot, out: Outbox) -> None:
         attempt, member = self._attempt, self._topology.by_number(sender)
@@ -337,36 +337,36 @@ class Proposer:
         attempt.promised.add(sender)
         if ballot.accepted > attempt.best:
             attempt.best, attempt.topology = ballot.accepted, ballot.topology
-        if not self._are_most(attempt.promised) or not self._wishes:
+        if not self._are_most(attempt.promised) or not self._proposals:
             return
         if attempt.best == NO_ROUND:
-            wish = self._wishes[0]
-            if (refusal := self._refusal(wish)) is not None:
-                self._end(wish, refusal)
+            proposal = self._proposals[0]
+            if (refusal := self._refusal(proposal)) is not None:
+                self._end(proposal, refusal)
                 self._again_at = self._now
                 return
-            wish.is_proposed = True
-            attempt.topology = self._encode(self._wanted(wish))
-        self._again_at = Instant(self._now + self._patience.us)
+            proposal.is_proposed = True
+            attempt.topology = self._encode(self._wanted(proposal))
+        self._again_at = Instant(self._now + self._backoff.us)
         accept = Ballot(BallotKind.ACCEPT, self._epoch, attempt.round, self.voter.life)
-        self._ask(accept._replace(topology=attempt.topology), out)
+        self._request(accept._replace(topology=attempt.topology), out)
 
-    def _ask(self, ballot: Ballot, out: Outbox) -> None:
+    def _request(self, ballot: Ballot, out: Outbox) -> None:
         for member in self._voters:
             out.send(member.number, ballot)
 
-    def _end(self, wish: Proposal, outcome: ProposalOutcome) -> None:
-        self._wishes.remove(wish)
+    def _end(self, proposal: Proposal, outcome: ProposalOutcome) -> None:
+        self._proposals.remove(proposal)
         self._attempt = None
-        wish.done(outcome)
+        proposal.done(outcome)
 
-    def _too_late(self, wish: Proposal) -> ProposalOutcome:
-        if wish.is_proposed:
+    def _too_late(self, proposal: Proposal) -> ProposalOutcome:
+        if proposal.is_proposed:
             return ProposalOutcome(
                 ProposalResult.UNCERTAIN,
                 why="the members did not confirm the change in time; it may still be applied",
             )
-        if obstacle := self._obstacle(wish.lost):
+        if obstacle := self._obstacle(proposal.lost):
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=obstacle)
         voters = self._voters
         reached = sum(self._is_near(member) for member in voters)
@@ -413,11 +413,11 @@ class Proposer:
         if self._topology.made:
             # A change has been made before, which proves that all members support changes.
             return ""
-        unheard = self._unconfirmed(member for member in self._voters if member.id not in lost)
-        if not unheard:
+        unable = self._unconfirmed(member for member in self._voters if member.id not in lost)
+        if not unable:
             return ""
         return (
-            f"{', '.join(unheard)} may run an older version that does not support changes: "
+            f"{', '.join(unable)} may run an older version that does not support changes: "
             "every node must have been up once before the first change"
         )
 
@@ -442,4 +442,4 @@ class Proposer:
             return
         self._naming_at = ends_at = Instant(self._now + _NAMING_US)
         change = NameVoter(self._number, self.voter.life)
-        self.wish(Proposal(_NAMING_ID.pack(*change), (change,), ends_at, lambda _: None))
+        self.submit(Proposal(_NAMING_ID.pack(*change), (change,), ends_at, lambda _: None))

@@ -50,9 +50,23 @@ class QuorumRecovery:
     """One member's Paxos proposer and acceptor for recovering from the loss of a majority."""
 
     __slots__ = (
-        "_accepted", "_actor", "_again_at", "_answers", "_awaited", "_decode", "_encode",
-        "_generation", "_number", "_patience", "_promised", "_round", "_tries", "_value",
-        "_voter", "_wish", "decided",
+        "_accepted",
+        "_actor",
+        "_again_at",
+        "_answers",
+        "_awaited",
+        "_backoff",
+        "_decode",
+        "_encode",
+        "_generation",
+        "_number",
+        "_promised",
+        "_proposal",
+        "_round",
+        "_tries",
+        "_value",
+        "_voter",
+        "decided",
     )  # fmt: skip
 
     def __init__(
@@ -73,13 +87,13 @@ class QuorumRecovery:
         self._generation = 0
         self._promised = self._accepted = NO_ROUND
         self._value = b""
-        self._wish: Proposal | None = None
+        self._proposal: Proposal | None = None
         self._round = NO_ROUND
         self._tries = 0
         self._answers: dict[NodeNumber, Ballot] = {}
         self._awaited = BallotKind.PROMISED
         self._again_at = Instant(0)
-        self._patience = ProposerBackoff()
+        self._backoff = ProposerBackoff()
         self.decided: bytes | None = None
 
     # ---- voting --------------------------------------------------------------------------
@@ -109,60 +123,64 @@ class QuorumRecovery:
         batch.put(Family.META, RECOVERY, head + self._value)
         if kind is BallotKind.ACCEPTED:
             return ballot._replace(kind=kind, topology=b"")
-        told = ballot._replace(kind=kind, accepted=self._accepted, topology=self._value)
+        reply = ballot._replace(kind=kind, accepted=self._accepted, topology=self._value)
         newest = self._voter.accepted_after(topology.epoch) or self._encode(topology)
-        return told._replace(base=newest)
+        return reply._replace(base=newest)
 
     # ---- proposing -----------------------------------------------------------------------
 
-    def wish(self, wish: Proposal, topology: Topology, near: Collection[NodeNumber]) -> None:
+    def submit(self, proposal: Proposal, topology: Topology, near: Collection[NodeNumber]) -> None:
         """Start a recovery that removes the members which the proposal declares lost.
 
         `near` holds the numbers of the reachable members.
         """
         self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was requested"))
-        self._wish, self._again_at, self._patience = wish, Instant(0), ProposerBackoff()
+        self._proposal, self._again_at, self._backoff = proposal, Instant(0), ProposerBackoff()
         self.follow(topology)  # A retried recovery may already have been applied.
         try:
-            check_names(wish.changes, topology, self._number, near)
+            check_names(proposal.changes, topology, self._number, near)
         except InvalidChange as exc:
             self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
 
     def follow(self, topology: Topology) -> None:
         """Complete the proposal if the new topology contains it."""
-        wish = self._wish
-        if wish is not None:
+        proposal = self._proposal
+        if proposal is not None:
             for made in topology.made:
-                if made.id == wish.id:
+                if made.id == proposal.id:
                     self._end(ProposalOutcome(ProposalResult.MADE, made.epoch))
 
     def on_time(self, now: Instant, topology: Topology, out: Outbox) -> None:
         """Start a new round with all remaining members, or fail the proposal at its deadline."""
-        if self._wish is None or self.decided is not None:
+        if self._proposal is None or self.decided is not None:
             return
-        if now >= self._wish.ends_at:
-            left = self._left(self._wish, topology)
+        if now >= self._proposal.ends_at:
+            left = self._left(self._proposal, topology)
             silent = [member.id for member in left if member.number not in self._answers]
             text = (
                 f"{', '.join(silent) or 'a member'} did not respond; a recovery needs every "
                 "member that is not lost"
             )
             fate = (
-                ProposalResult.UNCERTAIN if self._wish.is_proposed else ProposalResult.UNAVAILABLE
+                ProposalResult.UNCERTAIN
+                if self._proposal.is_proposed
+                else ProposalResult.UNAVAILABLE
             )
             self._end(ProposalOutcome(fate, why=text))
         elif now >= self._again_at:
-            self._again_at, self._awaited = Instant(now + self._patience.us), BallotKind.PROMISED
-            self._patience.on_late()
+            self._again_at, self._awaited = Instant(now + self._backoff.us), BallotKind.PROMISED
+            self._backoff.on_late()
             self._tries = max(self._tries, self._promised.number) + 1
             self._round, self._answers = Round(self._tries, self._actor), {}
-            self._ask(
+            self._request(
                 Ballot(BallotKind.PREPARE, generation_of(topology), self._round, 0), topology, out
             )
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        return None if self._wish is None else Instant(min(self._again_at, self._wish.ends_at))
+        return (
+            None if self._proposal is None else Instant(min(self._again_at, self._proposal.ends_at))
+        )
 
     def on_answer(
         self, sender: NodeNumber, ballot: Ballot, topology: Topology, out: Outbox
@@ -171,10 +189,12 @@ class QuorumRecovery:
         if ballot.kind is BallotKind.DECLINED:
             self._tries = max(self._tries, ballot.round.number)
             return
-        if self._wish is None or (ballot.round, ballot.kind) != (self._round, self._awaited):
+        if self._proposal is None or (ballot.round, ballot.kind) != (self._round, self._awaited):
             return
         self._answers[sender] = ballot
-        if any(member.number not in self._answers for member in self._left(self._wish, topology)):
+        if any(
+            member.number not in self._answers for member in self._left(self._proposal, topology)
+        ):
             return
         answers, self._answers = self._answers, {}
         if ballot.kind is BallotKind.ACCEPTED:
@@ -182,17 +202,17 @@ class QuorumRecovery:
             self.decided = self._value
             return
         try:
-            value = self._choose(answers, self._wish, topology)
+            value = self._choose(answers, self._proposal, topology)
         except InvalidChange as exc:
             self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
             return
         self._awaited = BallotKind.ACCEPTED
-        self._wish.is_proposed = True
+        self._proposal.is_proposed = True
         accept = Ballot(BallotKind.ACCEPT, ballot.epoch, self._round, 0)
-        self._ask(accept._replace(topology=value), topology, out)
+        self._request(accept._replace(topology=value), topology, out)
 
     def _choose(
-        self, answers: Mapping[NodeNumber, Ballot], wish: Proposal, topology: Topology
+        self, answers: Mapping[NodeNumber, Ballot], proposal: Proposal, topology: Topology
     ) -> bytes:
         """Return the topology to accept.
 
@@ -211,27 +231,27 @@ class QuorumRecovery:
         # Check against the current topology, which is as new as any member's, because topologies
         # spread with every message. A later topology that was only accepted might restore lost
         # votes, but it cannot be decided without those votes.
-        check_recovery(topology, lost_in(wish.changes), lives)
+        check_recovery(topology, lost_in(proposal.changes), lives)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
-        lost = tuple(name for name in lost_in(wish.changes) if base.member(name) is not None)
+        lost = tuple(name for name in lost_in(proposal.changes) if base.member(name) is not None)
         named = (NameVoter(*life) for life in lives.items())
-        return self._encode(changed(base, (Recover(lost), *named), wish.id, epoch=epoch))
+        return self._encode(changed(base, (Recover(lost), *named), proposal.id, epoch=epoch))
 
-    def _ask(self, ballot: Ballot, topology: Topology, out: Outbox) -> None:
-        assert self._wish is not None
-        for member in self._left(self._wish, topology):
+    def _request(self, ballot: Ballot, topology: Topology, out: Outbox) -> None:
+        assert self._proposal is not None
+        for member in self._left(self._proposal, topology):
             out.send(member.number, ballot._replace(recovers=True))
 
     @staticmethod
-    def _left(wish: Proposal, topology: Topology) -> list[Member]:
-        lost = lost_in(wish.changes)
+    def _left(proposal: Proposal, topology: Topology) -> list[Member]:
+        lost = lost_in(proposal.changes)
         return [member for member in topology.members if member.id not in lost]
 
     def _end(self, outcome: ProposalOutcome) -> None:
-        wish, self._wish = self._wish, None
-        if wish is not None:
-            wish.done(outcome)
+        proposal, self._proposal = self._proposal, None
+        if proposal is not None:
+            proposal.done(outcome)
 
 
 def is_recovery(changes: Sequence[Change]) -> bool:

@@ -27,7 +27,7 @@ class ReapBlocker(NamedTuple):
     """
 
     node: NodeNumber
-    is_heard: bool
+    has_reported: bool
     """Whether the owner has reported its node clock since the partition's owners last changed."""
     is_proven: bool
     lacks: tuple[MissingDots, ...]
@@ -41,30 +41,30 @@ class ReapProof:
     have reported the writes that they have seen.
     """
 
-    __slots__ = ("_heard", "_holdings", "_replica", "_seen")
+    __slots__ = ("_holdings", "_replica", "_reports", "_seen")
 
     def __init__(self, replica: Replica, holdings: Holdings) -> None:
         self._replica = replica
         self._holdings = holdings
-        self._heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
+        self._reports: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self._seen: dict[bytes, ClockReport] = {}
         """A cache of decoded node clocks, keyed by their encoded form."""
 
-    def on_report(self, peer: NodeNumber, partition: Partition, heard: PeerClocks) -> None:
+    def on_report(self, peer: NodeNumber, partition: Partition, clocks: PeerClocks) -> None:
         """Record a peer's node clock, replacing its earlier report."""
-        self._heard[peer, partition] = heard
+        self._reports[peer, partition] = clocks
 
     def on_down(self, peer: NodeNumber) -> None:
         """Discard the node clocks of a peer that has gone down, because it may return with an empty
         store.
         """
-        for name in [name for name in self._heard if name[0] == peer]:
-            del self._heard[name]
+        for name in [name for name in self._reports if name[0] == peer]:
+            del self._reports[name]
 
     def forget(self, partitions: Set[Partition]) -> None:
         """Discard the reported node clocks for partitions whose owners have changed."""
-        for name in [name for name in self._heard if name[1] in partitions]:
-            del self._heard[name]
+        for name in [name for name in self._reports if name[1] in partitions]:
+            del self._reports[name]
 
     def clear_cache(self) -> None:
         """Clear the cache of decoded node clocks, to bound its memory use."""
@@ -91,8 +91,8 @@ class ReapProof:
     ) -> ReapBlocker | None:
         if node == self._replica.number:
             lacks = self._holdings.floors.lacks(partition, record.context)
-        elif (node, partition) not in self._heard:
-            return ReapBlocker(node, is_heard=False, is_proven=False, lacks=())
+        elif (node, partition) not in self._reports:
+            return ReapBlocker(node, has_reported=False, is_proven=False, lacks=())
         else:
             lacks = self._seen_by(node, partition).lacks(record.context)
         is_proven = self._is_proven(node, partition)
@@ -102,12 +102,12 @@ class ReapProof:
         """Return whether an owner has reported its node clock and has caught up (is proven)."""
         if node == self._replica.number:
             return self._holdings.proving.is_proven(partition)
-        heard = self._heard.get((node, partition))
-        return heard is not None and heard.is_proven
+        clocks = self._reports.get((node, partition))
+        return clocks is not None and clocks.is_proven
 
     def _seen_by(self, node: NodeNumber, partition: Partition) -> ClockReport:
         """Return another owner's decoded node clock. Each report is decoded once."""
-        report = self._heard[node, partition].report
+        report = self._reports[node, partition].report
         seen = self._seen.get(report)
         if seen is None:
             try:
@@ -134,8 +134,8 @@ class ReapProof:
         """
         topology = self._replica.topology
         owners = topology.holders(partition, topology.replicas)
-        silent = (node for node in owners if not self._is_proven(node, partition))
-        return next(silent, self._replica.number)
+        unreported = (node for node in owners if not self._is_proven(node, partition))
+        return next(unreported, self._replica.number)
 
     def is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
         """Return whether an owner's node clock has advanced far enough to unblock a tombstone.

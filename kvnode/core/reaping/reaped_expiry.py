@@ -30,11 +30,11 @@ class ReapedExpiry:
     tombstones.
     """
 
-    __slots__ = ("_asked", "_changed", "_kept", "_nothing_kept", "_replica")
+    __slots__ = ("_changed", "_kept", "_nothing_kept", "_replica", "_request")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._asked = 0
+        self._request = 0
         """The number of the latest request that asked all members whether they hold hints for this
         node.
         """
@@ -59,13 +59,13 @@ class ReapedExpiry:
         """
         return sum(self._kept.values())
 
-    def on_asked(self, question: int) -> None:
+    def on_requested(self, request_id: int) -> None:
         """Record that all members are being asked whether they hold hints for this node."""
-        self._asked = question
+        self._request = request_id
 
     def on_nothing_kept(self, member: NodeNumber) -> None:
         """Record that a member holds no hints for this node, in reply to the latest request."""
-        self._nothing_kept[member] = self._asked
+        self._nothing_kept[member] = self._request
 
     def follow(self, changed: Set[Partition]) -> None:
         """Invalidate the members' earlier "no hints" replies for partitions whose owners have
@@ -77,17 +77,17 @@ class ReapedExpiry:
         """Return whether every other member has replied to the latest request that it holds no
         hints.
         """
-        return self._asked > self._changed.get(partition, 0) and self._have_all_said
+        return self._request > self._changed.get(partition, 0) and self._have_all_replied
 
     @property
-    def _have_all_said(self) -> bool:
-        return all(self._nothing_kept.get(node) == self._asked for node in self._others())
+    def _have_all_replied(self) -> bool:
+        return all(self._nothing_kept.get(node) == self._request for node in self._others())
 
     def due(self) -> list[Partition]:
         """Return the partitions whose traces of purged tombstones need a scan, because they may
         have expired or have never been scanned.
         """
-        all_of_them = self._have_all_said
+        all_of_them = self._have_all_replied
         known = self._replica.tombstones.remembered
         return [each for each in known if all_of_them or each not in self._kept]
 

@@ -31,11 +31,11 @@ from typing import NamedTuple
 
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import (
+    ExchangeResponse,
     PartitionRoot,
     RootComparison,
     RootsRequest,
     RootsResponse,
-    Tell,
 )
 from kvnode.core.batch import Family, is_end
 from kvnode.core.keys import Partition, StorageKey
@@ -101,17 +101,17 @@ class Reaper:
     """Purges (reaps) one node's tombstones and expired records once that is safe."""
 
     __slots__ = (
-        "_asked",
         "_began",
         "_holdings",
-        "_is_asking",
         "_is_busy",
+        "_is_collecting",
         "_left",
         "_max_skew_ms",
         "_next_pass",
         "_of",
         "_pass_began",
         "_replica",
+        "_request",
         "_scan",
         "_scans",
         "_share_ms",
@@ -120,7 +120,7 @@ class Reaper:
         "_unanswered",
         "_wakes_at",
         "_wall_ms",
-        "forgetting",
+        "expiry",
         "proof",
         "reaped",
     )  # fmt: skip
@@ -137,11 +137,11 @@ class Reaper:
         self._shares: frozenset[int] = frozenset()
         """The numbers of the partition groups that the current pass handles."""
         self._max_skew_ms = limits.max_skew_ms
-        self.forgetting = ReapedExpiry(replica)
-        self._asked = 0
+        self.expiry = ReapedExpiry(replica)
+        self._request = 0
         """The id of the latest request for all members' node clocks."""
         self._unanswered = 0
-        self._is_asking = False
+        self._is_collecting = False
         self._todo: deque[tuple[Partition, bytes | None]] = deque()
         """The scans that remain in this pass, as (partition, start key). A start key of None means
         the queue of records to purge; any other lies in the traces of purged records.
@@ -171,7 +171,7 @@ class Reaper:
     def follow(self, changed: Set[Partition]) -> None:
         """Discard what is known about partitions whose owners have changed."""
         self.proof.forget(changed)
-        self.forgetting.follow(changed)
+        self.expiry.follow(changed)
         for partition in sorted(changed):
             self._left.pop(partition, None)
             self._replica.tombstones.look_anew(partition)
@@ -179,20 +179,20 @@ class Reaper:
     def on_given_up(self, partition: Partition) -> None:
         """Forget a partition that this node has dropped."""
         self._left.pop(partition, None)
-        self.forgetting.on_given_up(partition)
+        self.expiry.on_given_up(partition)
 
-    def on_tell(self, member: NodeNumber, tell: Tell) -> None:
+    def on_response(self, member: NodeNumber, response: ExchangeResponse) -> None:
         """Handle a member's node clocks and its report of whether it holds hints for this node."""
-        if not isinstance(tell, RootsResponse) or tell.id != self._asked:
+        if not isinstance(response, RootsResponse) or response.id != self._request:
             return
-        if tell.keeps_nothing:
-            self.forgetting.on_nothing_kept(member)
-        for answer in tell.answers:
+        if response.keeps_nothing:
+            self.expiry.on_nothing_kept(member)
+        for answer in response.answers:
             if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
                 report = PeerClocks(answer.report, answer.is_proven)
                 self.proof.on_report(member, answer.partition, report)
         self._unanswered -= 1
-        if self._is_asking and not self._unanswered:
+        if self._is_collecting and not self._unanswered:
             self._wakes_at = Instant(0)
 
     # ---- one pass over a group of partitions -----------------------------------------------
@@ -219,8 +219,8 @@ class Reaper:
             return
         if not is_allowed:
             self._wakes_at = Instant(now + _OFF_US)
-        elif self._is_asking:
-            self._is_asking = False
+        elif self._is_collecting:
+            self._is_collecting = False
             self._plan_pass()
             self._step(now, out)
             if not self._scans:
@@ -246,8 +246,8 @@ class Reaper:
         if not due and not any(map(self._is_meant, self._replica.tombstones.remembered)):
             self._wakes_at = self._next_pass
             return
-        self._ask_members(due, out)
-        self._is_asking = True
+        self._request_clocks(due, out)
+        self._is_collecting = True
         self._wakes_at = Instant(now + _ANSWERS_US if self._unanswered else now)
 
     def _due(self) -> list[Partition]:
@@ -265,11 +265,11 @@ class Reaper:
         """Return whether the current pass handles this partition."""
         return partition % self._of in self._shares
 
-    def _ask_members(self, due: Sequence[Partition], out: Outbox) -> None:
+    def _request_clocks(self, due: Sequence[Partition], out: Outbox) -> None:
         """Request every member's node clocks, and whether it holds hints for this node."""
-        question = self._replica.questions.next(REAP_ID)
-        self._asked, self._unanswered = question, 0
-        self.forgetting.on_asked(self._replica.questions.last)
+        request_id = self._replica.questions.next(REAP_ID)
+        self._request, self._unanswered = request_id, 0
+        self.expiry.on_requested(self._replica.questions.last)
         holdings = self._holdings
         for member in self._replica.topology.members:
             if member.number == self._replica.number:
@@ -282,7 +282,7 @@ class Reaper:
                 if holdings.shared(member.number, each) is not None
             ]
             for at in range(0, max(1, len(lines)), _LINES):
-                out.send(member.number, RootsRequest(question, tuple(lines[at : at + _LINES])))
+                out.send(member.number, RootsRequest(request_id, tuple(lines[at : at + _LINES])))
                 self._unanswered += 1
 
     def _plan_pass(self) -> None:
@@ -291,15 +291,15 @@ class Reaper:
             if self._is_meant(partition) and any(
                 self.proof.is_met(partition, *need) for need in left.needs.items()
             ):
-                self._look_anew(partition)
+                self._rescan(partition)
         self._todo.extend((partition, None) for partition in sorted(self._due()))
         tombstones = self._replica.tombstones
         self._todo.extend(
             (partition, tombstones.start(partition) + b"\x01")
-            for partition in filter(self._is_meant, self.forgetting.due())
+            for partition in filter(self._is_meant, self.expiry.due())
         )
 
-    def _look_anew(self, partition: Partition) -> None:
+    def _rescan(self, partition: Partition) -> None:
         self._replica.tombstones.look_from(partition, self._left.pop(partition).first)
 
     def _step(self, now: Instant, out: Outbox) -> None:
@@ -314,7 +314,7 @@ class Reaper:
             start = reaped_from or tombstones.first.pop(partition, tombstones.start(partition))
             first = tombstones.start(partition)
             if start == first + b"\x01":
-                self.forgetting.begin(partition)
+                self.expiry.begin(partition)
             end = first + b"\x01" if is_queue else self._end_of(partition)
             stretch = _Stretch(partition, start, entries // len(some), is_queue)
             self._scan += 1
@@ -375,7 +375,7 @@ class Reaper:
         self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
     ) -> None:
         latest = self._wall_ms - self._max_skew_ms
-        is_nothing_kept = self.forgetting.is_nothing_kept(partition)
+        is_nothing_kept = self.expiry.is_nothing_kept(partition)
         for name, _ in pairs:
             if due_at(name) > latest:
                 self._replica.tombstones.look_from(partition, name)
@@ -388,9 +388,9 @@ class Reaper:
     def _take_reaped(
         self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
     ) -> None:
-        self.forgetting.take(partition, pairs)
+        self.expiry.take(partition, pairs)
         if is_last:
-            self.forgetting.end(partition)
+            self.expiry.end(partition)
         else:
             self._todo.appendleft((partition, pairs[-1][0] + b"\x00"))
 

@@ -47,8 +47,8 @@ def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iter
             cancel = keyspace.stage is TransferStage.FILLING
             ways = "start it, or run `kvnode transfers --cancel`" if cancel else "start it"
             yield f"{name} is unreachable, which blocks {what}: {ways}; {_gone(name)}"
-    if behind := replication_change.late(topology, keyspace, view):
-        names = listed([_name(topology, number) for number in behind])
+    if lagging := replication_change.late(topology, keyspace, view):
+        names = listed([_name(topology, number) for number in lagging])
         yield f"{names} may not have the new settings of {what} yet: start any node that is down"
 
 

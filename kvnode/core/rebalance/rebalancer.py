@@ -20,7 +20,7 @@ from kvnode.core.timer_wheel import earliest
 
 _LOOK_US = 200_000
 """Microseconds between checks whether this member's status has changed, during rebalancing."""
-_TELL_US = 1_000_000
+_REPORT_US = 1_000_000
 """During rebalancing, an unchanged status report is resent after this many microseconds, in case
 the previous one was lost.
 """
@@ -47,15 +47,26 @@ class Rebalancer:
     """
 
     __slots__ = (
-        "_agreement", "_driver", "_is_proven", "_keeps", "_look_at", "_near", "_number",
-        "_standings", "_tell_at", "_to_prove", "_told", "_topology", "room",
+        "_driver",
+        "_is_proven",
+        "_keeps",
+        "_look_at",
+        "_near",
+        "_number",
+        "_proposer",
+        "_report_at",
+        "_reported",
+        "_statuses",
+        "_to_prove",
+        "_topology",
+        "room",
     )  # fmt: skip
 
     def __init__(
         self,
         number: NodeNumber,
         topology: Topology,
-        agreement: Proposer,
+        proposer: Proposer,
         *,
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
@@ -65,29 +76,29 @@ class Rebalancer:
         Args:
             number: This member's number.
             topology: The current topology.
-            agreement: The proposer that gets steps decided.
+            proposer: The proposer that gets steps decided.
             is_proven: Returns whether this node has caught up on a partition.
             keeps: Returns whether this node holds data for keys that it does not own.
         """
         self._number = number
         self._topology = topology
         self._to_prove = to_prove(topology, number)
-        self._agreement = agreement
+        self._proposer = proposer
         self._is_proven = is_proven
         self._keeps = keeps
         self._driver = RebalanceDriver(number)
-        self._standings: dict[NodeNumber, MemberStatus] = {}
+        self._statuses: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
         """The reachable members, including this one."""
         self.room: Callable[[], DiskUsage] = DiskUsage
         """Returns the disk usage. It is called at most a few times a second."""
-        self._told: MemberStatus | None = None
-        self._look_at = self._tell_at = Instant(0)
+        self._reported: MemberStatus | None = None
+        self._look_at = self._report_at = Instant(0)
 
     @property
     def view(self) -> ClusterView:
         """The status and reachability of all members, as this one sees them."""
-        return ClusterView(self._standings, self._near)
+        return ClusterView(self._statuses, self._near)
 
     def follow(self, topology: Topology) -> None:
         """Apply a new topology."""
@@ -96,61 +107,61 @@ class Rebalancer:
         # second.
         self._to_prove = to_prove(topology, self._number)
         self._look_at = Instant(0)
-        gone = [number for number in self._standings if topology.by_number(number) is None]
+        gone = [number for number in self._statuses if topology.by_number(number) is None]
         for number in gone:
-            del self._standings[number]
+            del self._statuses[number]
 
     def on_up(self, node: NodeNumber) -> None:
         """Schedule an immediate status report, because a member has become reachable."""
         self._near[node] = None
-        self._look_at = self._tell_at = Instant(0)
+        self._look_at = self._report_at = Instant(0)
 
     def on_down(self, node: NodeNumber) -> None:
         """Record that a member is unreachable."""
         self._near.pop(node, None)
         self._driver.look_soon()
 
-    def on_standing(self, sender: NodeNumber, standing: MemberStatus) -> None:
+    def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
         """Record a member's status report."""
-        self._standings[sender] = standing
-        self._agreement.on_life(sender, standing.voter)
+        self._statuses[sender] = status
+        self._proposer.on_life(sender, status.voter)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
         """Send a status report if one is due, and propose a step if it is this member's turn."""
         if now >= self._look_at:
-            self._tell(now, out)
+            self._report(now, out)
         due_at = self._driver.next_wake(self._topology)
         if due_at is not None and now >= due_at:
             following = self._driver.take(self._topology, self.view, now)
             if following is not None:
-                self._agreement.propose(following)
+                self._proposer.propose(following)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next."""
         due_at = self._driver.next_wake(self._topology)
         return earliest(self._look_at, None if due_at is None else Instant(due_at))
 
-    def _tell(self, now: Instant, out: Outbox) -> None:
+    def _report(self, now: Instant, out: Outbox) -> None:
         topology, is_busy = self._topology, is_moving(self._topology)
         self._look_at = Instant(now + (_LOOK_US if is_busy else _QUIET_US))
         if topology.is_planned:
             return
-        asked = map(Partition, self._to_prove)
-        proven = frozenset([partition for partition in asked if self._is_proven(partition)])
-        standing = MemberStatus(
+        pending = map(Partition, self._to_prove)
+        proven = frozenset([partition for partition in pending if self._is_proven(partition)])
+        status = MemberStatus(
             topology.epoch,
             proven,
             *self.room(),
             keeps=self._keeps(),
-            voter=self._agreement.voter.life,
+            voter=self._proposer.voter.life,
         )
-        self._standings[self._number] = standing
-        news = standing._replace(**_ROOM)
-        if now < self._tell_at and self._told == news:
+        self._statuses[self._number] = status
+        news = status._replace(**_ROOM)
+        if now < self._report_at and self._reported == news:
             return
-        self._told = news
-        self._tell_at = Instant(now + (_TELL_US if is_busy else _QUIET_US))
+        self._reported = news
+        self._report_at = Instant(now + (_REPORT_US if is_busy else _QUIET_US))
         for node in self._near:
             if node != self._number:
                 # Hold the report until it is durable, so that a reported epoch survives a crash.
-                out.send(node, standing, durable=True)
+                out.send(node, status, durable=True)

@@ -120,7 +120,7 @@ class TransferStarter:
             if not self._view.is_here(number):
                 return TransferBlocker(number, BlockReason.AWAY)
             copies = self._filling[number] + 1
-            if not self._has_room(number, copies):
+            if not self._has_space(number, copies):
                 return TransferBlocker(number, BlockReason.NO_ROOM)
             if copies > 1 and copies * self._copy_bytes > TRANSFER_WINDOW_BYTES:
                 return TransferBlocker(number, BlockReason.BUSY)
@@ -130,7 +130,7 @@ class TransferStarter:
         """Count a transfer to these nodes as started."""
         self._filling.update(newcomers)
 
-    def _has_room(self, number: int, copies: int) -> bool:
+    def _has_space(self, number: int, copies: int) -> bool:
         need = TRANSFER_ROOM * copies * self._copy_bytes + self._view.min_free_bytes
         return not self._copy_bytes or self._view.standings[number].free_bytes >= need
 

@@ -82,7 +82,7 @@ class CollectionDigests:
         """Return the digest of each chunk."""
         return dict(zip(self._starts, self._sums, strict=True))
 
-    def ask(self) -> tuple[bytes, bytes]:
+    def next_range(self) -> tuple[bytes, bytes]:
         """Return the key range [start, end) from which the next batch of records must be read."""
         self._is_asked = True
         return self.at, self.end

@@ -28,11 +28,11 @@ _DISK_POLL_US = 1_000_000
 class BackgroundScheduler:
     """The timer for everything that a node does on its own initiative."""
 
-    __slots__ = ("_agreement", "_is_wanted", "_jobs", "_latest", "_replica", "_wakes_at")
+    __slots__ = ("_is_wanted", "_jobs", "_latest", "_proposer", "_replica", "_wakes_at")
 
-    def __init__(self, replica: Replica, agreement: Proposer, jobs: Supervisor) -> None:
+    def __init__(self, replica: Replica, proposer: Proposer, jobs: Supervisor) -> None:
         self._replica = replica
-        self._agreement = agreement
+        self._proposer = proposer
         self._jobs = jobs
         self._is_wanted = True
         """This turn has brought an event for a job."""
@@ -57,7 +57,7 @@ class BackgroundScheduler:
     def on_time(self, tick: Tick, conditions: Conditions) -> None:
         """Run the timers that are due."""
         first = self._jobs.on_time(_ALWAYS_RUN, tick, conditions)
-        self._agreement.on_time(tick.now, tick.out)
+        self._proposer.on_time(tick.now, tick.out)
         if self._replica.has_reserve:
             rest = self._jobs.on_time(_NEED_DISK_SPACE, tick, conditions)
         else:
@@ -65,7 +65,7 @@ class BackgroundScheduler:
             # including those that only serve reads.
             rest = Instant(tick.now + _DISK_POLL_US)
         self._is_wanted, self._latest = False, tick.now
-        self._wakes_at = earliest(first, self._agreement.next_wake(), rest)
+        self._wakes_at = earliest(first, self._proposer.next_wake(), rest)
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due."""

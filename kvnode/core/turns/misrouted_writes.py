@@ -25,21 +25,21 @@ from kvnode.core.versions.record import Encoded
 _NOTHING = Encoded(b"")
 
 
-def without_strays(replica: Replica, event: PeerRequests, out: Outbox) -> PeerRequests:
+def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> PeerRequests:
     """Refuse the writes that are not to be stored here; return the event with all others."""
     if not (replica.narrow and event.writes):
         return event  # nearly always
-    strays = {
+    misrouted = {
         at: write
         for at, write in enumerate(event.writes)
         if not write.stand_in_for and replica.is_stray(write.key)
     }
     if event.epoch > replica.topology.epoch:
-        replica.early += len(strays)
+        replica.early += len(misrouted)
         return event
-    for write in strays.values():
+    for write in misrouted.values():
         if write.id:
             reply = ReplicaWriteReply(write.id, Status.REFUSED_EPOCH, _NOTHING)
             out.send(event.sender, reply)
-    left = [write for at, write in enumerate(event.writes) if at not in strays]
-    return replace(event, writes=left) if strays else event
+    left = [write for at, write in enumerate(event.writes) if at not in misrouted]
+    return replace(event, writes=left) if misrouted else event

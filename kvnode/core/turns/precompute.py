@@ -17,17 +17,17 @@ from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import DamagedRecord, sound_digest, verify, visible_value
 
-FORESEEN_FROM = 64 << 10
+PRECOMPUTE_FROM = 64 << 10
 """Bytes. What a turn does with fewer takes it less than to look for the result."""
 
 
-def foresee(
+def precompute(
     replica: Replica,
     events: Sequence[Event],
     key: StorageKey,
     held: bytes | None,
     *,
-    least: int = FORESEEN_FROM,
+    least: int = PRECOMPUTE_FROM,
 ) -> None:
     """Work out what these events will need of a record that was just read, if that has so many
     bytes, or what they bring for it. For any thread."""
@@ -36,7 +36,7 @@ def foresee(
         return  # what brings a large value is an event by itself
     for event in events:
         if held and size >= least:
-            _foresee_reads(replica, event, key, held)
+            _precompute_reads(replica, event, key, held)
         if isinstance(event, ClientOps | PeerRequests):
             for put in event.puts if isinstance(event, ClientOps) else event.forwards:
                 if put.key == key and max(size, len(put.value)) >= least:
@@ -46,21 +46,21 @@ def foresee(
                 if write.key == key and max(size, len(write.record)) >= least:
                     replica.foresee_write(write, held)
         elif isinstance(event, BackgroundResponses):
-            _foresee_copies(replica, event, key, least)
+            _precompute_streamed(replica, event, key, least)
 
 
-def _foresee_copies(
+def _precompute_streamed(
     replica: Replica, event: BackgroundResponses, key: StorageKey, least: int
 ) -> None:
-    for tell in event.tells:
-        if isinstance(tell, KeysResponse) and tell.records:
-            at = bisect_left(tell.keys, key)
-            is_there = at < len(tell.records) and tell.keys[at] == key
-            if is_there and len(tell.records[at]) >= least:
-                replica.ahead.work(read, key, tell.records[at])
+    for response in event.responses:
+        if isinstance(response, KeysResponse) and response.records:
+            at = bisect_left(response.keys, key)
+            is_there = at < len(response.records) and response.keys[at] == key
+            if is_there and len(response.records[at]) >= least:
+                replica.ahead.work(read, key, response.records[at])
 
 
-def _foresee_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:
+def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:
     ahead = replica.ahead
     if isinstance(event, ClientOps):
         if any(get.key == key and get.epoch for get in event.gets):

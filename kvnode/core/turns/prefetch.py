@@ -41,18 +41,18 @@ class PrefetchKeys(NamedTuple):
 class PrefetchPlanner:
     """Says what the turns of one node must see."""
 
-    __slots__ = ("_background", "_coordinator", "_integrity", "_jobs", "_stand_in")
+    __slots__ = ("_background", "_coordinator", "_fallback", "_integrity", "_jobs")
 
     def __init__(
         self,
         coordinator: Coordinator,
-        stand_in: Fallback,
+        fallback: Fallback,
         integrity: Integrity,
         background: Background,
         jobs: Supervisor,
     ) -> None:
         self._coordinator = coordinator
-        self._stand_in = stand_in
+        self._fallback = fallback
         self._integrity = integrity
         self._background = background
         self._jobs = jobs
@@ -102,7 +102,7 @@ class PrefetchPlanner:
             if owns(put.key, put.keyspace.copies):
                 keys[put.key] = None
             elif self._coordinator.may_stand_in(put.key, put.keyspace.copies):
-                hints.update(dict.fromkeys(self._stand_in.names_of(put.key)))
+                hints.update(dict.fromkeys(self._fallback.names_of(put.key)))
 
     def _plan_requests(
         self,
@@ -120,7 +120,7 @@ class PrefetchPlanner:
                     tombstones[write.key] = None
         for read in event.reads:
             if read.is_stand_in:
-                hints.update(dict.fromkeys(self._stand_in.names_of(read.key)))
+                hints.update(dict.fromkeys(self._fallback.names_of(read.key)))
             else:
                 keys[read.key] = None
         for put in event.forwards:
@@ -129,4 +129,4 @@ class PrefetchPlanner:
                 if put.found is not None:
                     tombstones[put.key] = None
             else:
-                hints.update(dict.fromkeys(self._stand_in.names_of(put.key)))
+                hints.update(dict.fromkeys(self._fallback.names_of(put.key)))

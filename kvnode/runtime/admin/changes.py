@@ -117,7 +117,7 @@ class ChangeCalls:
                 pending.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
-        self._node.agreement.wish(Proposal(request.id, changes, ends_at, done, request.epoch))
+        self._node.proposer.submit(Proposal(request.id, changes, ends_at, done, request.epoch))
         self._wake()
         return await pending
 
@@ -147,7 +147,7 @@ class ChangeCalls:
         changes = await self._read(request, context) if request.changes else ()
         topology, view = self._node.topology, self._view(changes)
         try:
-            self._node.agreement.check(changes)
+            self._node.proposer.check(changes)
             planned = plan(topology, changes, view)
         except InvalidChange as exc:
             await context.abort(_CODES[ProposalResult.IMPOSSIBLE], str(exc))
@@ -169,7 +169,7 @@ class ChangeCalls:
 
     def _view(self, changes: Sequence[Change]) -> ClusterView:
         """Return the status of all members, plus each joining node under its future numeric id."""
-        view, number = self._node.moving.view, self._node.topology.next_number
+        view, number = self._node.rebalancer.view, self._node.topology.next_number
         pending = {
             number + at: self._joining[address]
             for at, address in enumerate(joining_nodes_of(changes))

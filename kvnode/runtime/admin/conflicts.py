@@ -194,7 +194,7 @@ class Conflicts:
 
     def metrics(self) -> Iterable[Metric]:
         """Yield the conflict metrics. This runs outside the node's thread."""
-        log, settling = self._node.replica.conflicts, self._node.background.settling
+        log, settling = self._node.replica.conflicts, self._node.background.settler
         yield (
             "gauge",
             "conflicts_open",

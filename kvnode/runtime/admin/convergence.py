@@ -42,7 +42,7 @@ class ConvergenceCalls:
             node=self._id,
             ledgers=[self._ledger(*entry) for entry in sorted(node.hints.ledgers.items())],
             bytes_max=node.limits.hint_bytes,
-            under_way=node.handoff.under_way,
+            under_way=node.handoff.in_flight,
         )
 
     def _ledger(self, owner: NodeNumber, ledger: HintLedger) -> kv_pb2.HintLedger:
@@ -79,7 +79,7 @@ class ConvergenceCalls:
             "gauge",
             "hints_under_way",
             ("Hint deliveries in flight."),
-            float(node.handoff.under_way),
+            float(node.handoff.in_flight),
         )
         yield (
             "counter",

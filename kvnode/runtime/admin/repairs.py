@@ -67,14 +67,14 @@ class RepairCalls:
     def convergence(self) -> kv_pb2.Convergence:
         """Return this node's pending background work and Merkle roots. Costs O(partitions)."""
         background, topology = self._node.background, self._node.topology
-        standing = background.standing()
+        standing = background.convergence()
         answer = kv_pb2.Convergence(
             node=self._id,
             epoch=topology.epoch,
             hints=[each for each in self._hints.hints().ledgers if each.pending],
             unproven=standing.unproven,
             unknown=standing.unknown,
-            exchanges=standing.under_way,
+            exchanges=standing.in_flight,
         )
         trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):
@@ -162,7 +162,7 @@ class RepairCalls:
         except InvalidOperation as refused:
             await context.abort(STATUSES[refused.code], str(refused))
             raise
-        owners = self._node.stand_in.owners_of(asked.key)
+        owners = self._node.fallback.owners_of(asked.key)
         answer = kv_pb2.WhyNotReapedResponse(node=self._id, owner=self._node.number in owners)
         if answer.owner:
             self._explain_tombstone(answer, asked.key)
@@ -182,7 +182,7 @@ class RepairCalls:
             return
         answer.state = self._state_of(record)
         if answer.state == "ready":
-            obstacles = self._node.background.reaping.proof.obstacles(key, record)
+            obstacles = self._node.background.reaper.proof.obstacles(key, record)
             answer.waits_for.extend(map(self._obstacle, obstacles))
             answer.state = "waits" if obstacles else "ready"
 
@@ -190,7 +190,7 @@ class RepairCalls:
         now_ms = wall_ms()
         if not all(version.is_absence(now_ms) for version in record.versions):
             return "value"
-        return "ready" if self._node.background.reaping.is_over(record, now_ms) else "recent"
+        return "ready" if self._node.background.reaper.is_over(record, now_ms) else "recent"
 
     def _obstacle(self, obstacle: ReapBlocker) -> kv_pb2.ReapObstacle:
         return kv_pb2.ReapObstacle(
@@ -205,7 +205,7 @@ class RepairCalls:
         """Yield the anti-entropy and cleanup metrics. This runs outside the node's thread."""
         background = self._node.background
         progress, proving = background.schedule.progress, background.holdings.proving
-        under_way = background.schedule.exchanges.under_way
+        under_way = background.schedule.exchanges.in_flight
         yield (
             "gauge",
             "exchanges_under_way",
@@ -244,7 +244,7 @@ class RepairCalls:
             "Partitions that may lack writes here, so that reads do not count towards quorums.",
             unproven,
         )
-        tombstones = float(background.reaping.tombstones)
+        tombstones = float(background.reaper.tombstones)
         yield (
             "gauge",
             "tombstones",
@@ -255,9 +255,9 @@ class RepairCalls:
             "counter",
             "reaped",
             ("Records of deleted keys that were removed (reaped)."),
-            float(background.reaping.reaped),
+            float(background.reaper.reaped),
         )
-        known = float(background.reaping.forgetting.remembered)
+        known = float(background.reaper.expiry.remembered)
         yield (
             "gauge",
             "reaped_remembered",
@@ -276,7 +276,7 @@ class RepairCalls:
 
 
 def _why(obstacle: ReapBlocker) -> str:
-    if not obstacle.is_heard:
+    if not obstacle.has_reported:
         return "no anti-entropy exchange with it in this epoch"
     return (
         ("it was missing writes at the last anti-entropy exchange")

@@ -18,7 +18,7 @@ from typing import Any
 
 from kvnode.core.backlog import Plan
 from kvnode.core.batch import Family
-from kvnode.core.event_split import part
+from kvnode.core.event_split import split
 from kvnode.core.handoff.hints import split_hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Event
@@ -64,14 +64,14 @@ class ColdReads:
         `keys` are the keys that all the events need.
         """
         if any(map(is_large, events)):
-            events, large = part(events, self._is_staged)
+            events, large = split(events, self._is_staged)
             for event in large:
                 self._stage(event)
             keys = self._plan(events).records
         cold = frozenset(self._engine.cold(Family.RECORDS, keys))
         if not cold:
             return events
-        now, later = part(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
+        now, later = split(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
         self.readers.warm(list(cold), lambda: self._submit(later), partial(self.foresee, later))
         return now
 

@@ -80,7 +80,7 @@ def _has_large(values: Sequence[bytes]) -> bool:
 
 def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
     """Return the records in the responses of a partition transfer."""
-    slices = (tell for tell in event.tells if isinstance(tell, KeysResponse) and tell.records)
+    slices = (tell for tell in event.responses if isinstance(tell, KeysResponse) and tell.records)
     return [pair for tell in slices for pair in zip(tell.keys, tell.records, strict=False)]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
+from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
     ClientPut,
@@ -83,7 +83,15 @@ _GRACE_S = 1.0
 """How long a stopping node waits for slow connections to close."""
 _FLUSH_S = 0.1
 """How long a stopping node lets streams flush and the last unary calls finish."""
-_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
+_REQUESTS = (
+    ReplicaWrite,
+    ReplicaRead,
+    ClientPut,
+    Ballot,
+    MemberStatus,
+    *EXCHANGE_REQUESTS,
+    *SETTLE_REQUESTS,
+)
 
 
 class Server:
@@ -238,7 +246,7 @@ class Server:
         self.identity.attach(pump)
         self.node.background.schedule.on_proven = self._on_proven
         engine = self._engine
-        self.node.moving.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
+        self.node.rebalancer.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
 

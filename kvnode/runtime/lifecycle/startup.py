@@ -151,7 +151,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         hints=_known_hints(engine, limits.hint_bytes),
         trees=trees,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
-        agreement=_known_agreement(engine, topology, member.number, start.incarnation, peer_levels),
+        proposer=_known_agreement(engine, topology, member.number, start.incarnation, peer_levels),
         job_failures=start.job_failures,
         peer_levels=peer_levels,
     )
@@ -187,7 +187,7 @@ def _known_voter(
     life, ballot = found
     if engine.damage or isinstance(life, ReadFailure) or isinstance(ballot, ReadFailure):
         batch = WriteBatch()
-        voter.begin_anew(incarnation, batch)
+        voter.reset(incarnation, batch)
         engine.write(batch)  # made durable by the later sync that records this start
     else:
         voter.load(life, ballot)

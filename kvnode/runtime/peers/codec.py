@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvnode.core.background_messages import (
-    ASKS,
+    EXCHANGE_REQUESTS,
+    EXCHANGE_RESPONSES,
     SETTLE_REQUESTS,
-    SETTLE_TELLS,
-    TELLS,
+    SETTLE_RESPONSES,
     BackgroundRequests,
     BackgroundResponses,
 )
@@ -205,13 +205,13 @@ class PeerCodec:
             self._validator.encode_puts(frame.forwards, group)
         elif kind is PutResult:
             fill_put_results(frame.forward_results, group)
-        elif kind in ASKS:
+        elif kind in EXCHANGE_REQUESTS:
             encode_exchange_requests(frame.exchange_asks, group)
-        elif kind in TELLS:
+        elif kind in EXCHANGE_RESPONSES:
             encode_exchange_responses(frame.exchange_tells, group)
         elif kind in SETTLE_REQUESTS:
             encode_settle_requests(frame.settle_asks, group)
-        elif kind in SETTLE_TELLS:
+        elif kind in SETTLE_RESPONSES:
             encode_settle_responses(frame.settle_tells, group)
         elif kind is Ballot or kind is MemberStatus:
             encode_control(frame, group)

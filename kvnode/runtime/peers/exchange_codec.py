@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from typing import Any, TypeVar, assert_never
 
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
+    ExchangeResponse,
     HashesRequest,
     HashesResponse,
     KeysRequest,
@@ -21,7 +22,6 @@ from kvnode.core.background_messages import (
     RootsRequest,
     RootsResponse,
     TakeOver,
-    Tell,
 )
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.scan_messages import SliceRequest, SliceResponse
@@ -45,7 +45,7 @@ class BadExchange(Exception):
 
 
 def encode_exchange_requests(
-    columns: peer_pb2.ExchangeAsks, requests: Sequence[Ask | SliceRequest]
+    columns: peer_pb2.ExchangeAsks, requests: Sequence[ExchangeRequest | SliceRequest]
 ) -> None:
     """Add anti-entropy and scan requests to a frame."""
     for request in requests:
@@ -73,13 +73,15 @@ def encode_exchange_requests(
                 assert_never(request)
 
 
-def decode_exchange_requests(columns: peer_pb2.ExchangeAsks) -> list[Ask | SliceRequest]:
+def decode_exchange_requests(
+    columns: peer_pb2.ExchangeAsks,
+) -> list[ExchangeRequest | SliceRequest]:
     """Return the anti-entropy and scan requests of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent.
     """
-    requests: list[Ask | SliceRequest] = []
+    requests: list[ExchangeRequest | SliceRequest] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.root, roots.floors, roots.proven)
         lines = tuple(PartitionRoot(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
@@ -103,7 +105,7 @@ def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
 
 
 def encode_exchange_responses(
-    columns: peer_pb2.ExchangeTells, responses: Sequence[Tell | SliceResponse]
+    columns: peer_pb2.ExchangeTells, responses: Sequence[ExchangeResponse | SliceResponse]
 ) -> None:
     """Add anti-entropy and scan responses to a frame."""
     for response in responses:
@@ -137,13 +139,15 @@ def encode_exchange_responses(
                 assert_never(response)
 
 
-def decode_exchange_responses(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
+def decode_exchange_responses(
+    columns: peer_pb2.ExchangeTells,
+) -> list[ExchangeResponse | SliceResponse]:
     """Return the anti-entropy and scan responses of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent or hold invalid values.
     """
-    responses: list[Tell | SliceResponse] = []
+    responses: list[ExchangeResponse | SliceResponse] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report)
         answers = tuple(
@@ -169,7 +173,7 @@ def decode_exchange_responses(columns: peer_pb2.ExchangeTells) -> list[Tell | Sl
     return responses
 
 
-def payload(message: Ask | Tell | SliceRequest | SliceResponse) -> int:
+def payload(message: ExchangeRequest | ExchangeResponse | SliceRequest | SliceResponse) -> int:
     """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case RootsRequest(_, lines):

@@ -366,7 +366,7 @@ class NodeIdentity:
         # This batch marks the whole store as unproven. The main loop's next write records the
         # individual partitions.
         replica.doubt(replica.proving.owned())
-        self._node.agreement.begin_anew(self.incarnation, batch)
+        self._node.proposer.reset(self.incarnation, batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
         ]
@@ -484,8 +484,8 @@ class NodeIdentity:
         """
         if self._membership is None and not self.is_older(frame):
             return []  # the usual case
-        stale = [request for request in asks.asks if self._is_stale(request, frame.epoch)]
-        asks.asks = [request for request in asks.asks if request not in stale]
+        stale = [request for request in asks.requests if self._is_stale(request, frame.epoch)]
+        asks.requests = [request for request in asks.requests if request not in stale]
         return [response for request in stale if (response := refuse(request)) is not None]
 
     def _is_stale(self, request: BackgroundRequest, epoch: int) -> bool:
@@ -583,7 +583,7 @@ class NodeIdentity:
                 self.id,
             )
             batch = WriteBatch()
-            self._node.agreement.begin_anew(self.incarnation, batch)
+            self._node.proposer.reset(self.incarnation, batch)
             note_doubt(batch)
             self._engine.write(batch)  # synced together with the topology
         batch = WriteBatch()

@@ -17,10 +17,10 @@ import random
 from typing import Any, Protocol
 
 from kvnode.core.background_messages import (
-    ASKS,
+    EXCHANGE_REQUESTS,
+    EXCHANGE_RESPONSES,
     SETTLE_REQUESTS,
-    SETTLE_TELLS,
-    TELLS,
+    SETTLE_RESPONSES,
     BackgroundResponses,
 )
 from kvnode.core.messages import (
@@ -62,8 +62,8 @@ _QUIET = 10
 """An idle stream is pinged after this many failure detector timeouts (`silence_ms`)."""
 
 
-_EXCHANGED = frozenset((*ASKS, *TELLS))
-_SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_TELLS))
+_EXCHANGED = frozenset((*EXCHANGE_REQUESTS, *EXCHANGE_RESPONSES))
+_SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_RESPONSES))
 
 
 def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a large union

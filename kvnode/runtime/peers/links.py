@@ -200,7 +200,7 @@ class Peer:
 
     def on_background_responses(self, tells: BackgroundResponses) -> None:
         """Pass background responses to the core and update the failure detector."""
-        self._on_answered(tells.tells)
+        self._on_answered(tells.responses)
         self.pump.submit(tells)
 
     def _on_answered(self, *boxes: Collection[Any]) -> None:

@@ -371,10 +371,10 @@ class PeerService:
     def _take_background_requests(
         self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
     ) -> None:
-        accepted.in_flight.begin(asks.asks, is_bulk=accepted.is_bulk)
+        accepted.in_flight.begin(asks.requests, is_bulk=accepted.is_bulk)
         if tells := self.identity.reject_stale(frame, asks):
             accepted.push([*tells])
-        if asks.asks:
+        if asks.requests:
             self._pump.submit(asks)
 
 

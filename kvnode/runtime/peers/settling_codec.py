@@ -16,8 +16,8 @@ from kvnode.core.background_messages import (
     LogLosers,
     Prune,
     PrunedResponse,
-    SettleAsk,
-    SettleTell,
+    SettleRequest,
+    SettleResponse,
     StateRequest,
     StateResponse,
 )
@@ -33,7 +33,7 @@ class BadSettling(Exception):
     """A peer sent a malformed conflict resolution message."""
 
 
-def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleAsk]) -> None:
+def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleRequest]) -> None:
     """Add conflict resolution requests to a frame."""
     for request in requests:
         match request:
@@ -58,13 +58,13 @@ def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleA
                 assert_never(request)
 
 
-def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
+def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleRequest]:
     """Return the conflict resolution requests of a frame.
 
     Raises:
         BadSettling: A key, a version id (dot) or the text of a resolution rule is invalid.
     """
-    requests: list[SettleAsk] = [
+    requests: list[SettleRequest] = [
         StateRequest(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
     ]
     requests += [_decode_log(row) for row in rows.logs]
@@ -76,7 +76,9 @@ def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
     return requests
 
 
-def encode_settle_responses(rows: peer_pb2.SettleTells, responses: Sequence[SettleTell]) -> None:
+def encode_settle_responses(
+    rows: peer_pb2.SettleTells, responses: Sequence[SettleResponse]
+) -> None:
     """Add conflict resolution responses to a frame."""
     for response in responses:
         match response:
@@ -96,9 +98,9 @@ def encode_settle_responses(rows: peer_pb2.SettleTells, responses: Sequence[Sett
                 assert_never(response)
 
 
-def decode_settle_responses(rows: peer_pb2.SettleTells) -> list[SettleTell]:
+def decode_settle_responses(rows: peer_pb2.SettleTells) -> list[SettleResponse]:
     """Return the conflict resolution responses of a frame."""
-    responses: list[SettleTell] = [
+    responses: list[SettleResponse] = [
         StateResponse(row.id, row.known, row.incarnation, row.same, row.record)
         for row in rows.states
     ]
@@ -107,7 +109,7 @@ def decode_settle_responses(rows: peer_pb2.SettleTells) -> list[SettleTell]:
     return responses
 
 
-def payload(message: SettleAsk | SettleTell) -> int:
+def payload(message: SettleRequest | SettleResponse) -> int:
     """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case StateRequest():

@@ -111,7 +111,7 @@ def _hint_aged() -> Sequence[Place]:
         self._hints.note_sent(name, 1)
         self._hints.give_up(name, 1)
 
-    return [(Handoff, "_ask_about", broken)]
+    return [(Handoff, "_check_expired", broken)]
 
 
 @mutant("hints beyond their bound", breaks="9-within-bounds", seed=2)

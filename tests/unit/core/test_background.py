@@ -155,9 +155,9 @@ def test_background_status_reports_roots_and_unproven_partitions() -> None:
     each = Jobs()
     place = each.trees.partition_of(KEY)
     each.trees.note(KEY, None, encode(KEY, record(version("a1"))))
-    standing = each.background.standing()
+    standing = each.background.convergence()
     assert standing.unproven == standing.unknown == ()
-    assert standing.under_way == 0
+    assert standing.in_flight == 0
     assert standing.roots[2, place] == standing.roots[3, place] != 0
     each.replica.doubt([place])
-    assert each.background.standing().unproven == (place,)
+    assert each.background.convergence().unproven == (place,)

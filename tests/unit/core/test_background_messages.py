@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
     Fence,
     HashesRequest,
     HashesResponse,
@@ -18,7 +18,7 @@ from kvnode.core.background_messages import (
     PrunedResponse,
     RootsRequest,
     RootsResponse,
-    SettleAsk,
+    SettleRequest,
     StateRequest,
     StateResponse,
     TakeOver,
@@ -29,7 +29,7 @@ from tests.unit.core.builders import KEY, WALL_MS, dot, dots
 
 P = Partition(3)
 FENCE = Fence(1, 2, b"")
-REFUSED: list[tuple[Ask | SettleAsk, object]] = [
+REFUSED: list[tuple[ExchangeRequest | SettleRequest, object]] = [
     (RootsRequest(7, ()), RootsResponse(7, ())),
     (HashesRequest(7, P, (1,)), HashesResponse(7, False, ())),
     (KeysRequest(7, P, b"a", b"b", 9), KeysResponse(7, False, (), (), False, b"")),
@@ -41,7 +41,9 @@ REFUSED: list[tuple[Ask | SettleAsk, object]] = [
 
 
 @pytest.mark.parametrize(("ask", "tell"), REFUSED, ids=lambda each: type(each).__name__)
-def test_refusal_has_the_request_id_and_no_data(ask: Ask | SettleAsk, tell: object) -> None:
+def test_refusal_has_the_request_id_and_no_data(
+    ask: ExchangeRequest | SettleRequest, tell: object
+) -> None:
     told = refuse(ask)
     assert type(told) is type(tell)  # a named tuple equals another with the same fields
     assert told == tell

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.background_messages import BackgroundRequests, StateRequest
-from kvnode.core.event_split import part, pieces
+from kvnode.core.event_split import pieces, split
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import (
     ClientOps,
@@ -35,15 +35,15 @@ def waits(event: Event) -> bool:
             return MISSING in [one.key for one in (*writes, *reads, *forwards)]
         case PeerReplies(_, _, reads, _):
             return MISSING_ID in [one.id for one in reads]
-        case BackgroundRequests(_, asks):
-            return MISSING in [ask.key for ask in asks if isinstance(ask, StateRequest)]
+        case BackgroundRequests(_, requests):
+            return MISSING in [ask.key for ask in requests if isinstance(ask, StateRequest)]
         case Scanned(_, pairs):
             return MISSING in [key for key, _ in pairs or ()]
     return False
 
 
 def parted(*events: Event) -> tuple[list[Event], list[Event]]:
-    return part(events, waits)
+    return split(events, waits)
 
 
 def test_only_operations_with_missing_data_are_deferred_and_keep_their_order() -> None:
@@ -68,24 +68,24 @@ def test_peer_requests_and_replies_are_split_like_client_operations() -> None:
     writes = [replica_write(record(version("a1")), key=key) for key in (KEY, MISSING)]
     reads = [ReplicaRead(1, key, Instant(0), b"") for key in (MISSING, KEY)]
     puts: list[Any] = [put(key=MISSING)]
-    asks = [StateRequest(number, key, 1, b"") for number, key in enumerate((KEY, MISSING))]
+    requests = [StateRequest(number, key, 1, b"") for number, key in enumerate((KEY, MISSING))]
     found = [ReplicaReadReply(number, Status.DONE, b"", False) for number in (MISSING_ID, 8)]
     assert parted(
         PeerRequests(2, writes, reads, puts, epoch=3),
-        BackgroundRequests(2, asks),
+        BackgroundRequests(2, requests),
         PeerReplies(2, reads=found),
     ) == (
         [
             PeerRequests(2, writes=(writes[0],), epoch=3),
             PeerRequests(2, reads=(reads[1],), epoch=3),
-            BackgroundRequests(2, (asks[0],)),
+            BackgroundRequests(2, (requests[0],)),
             PeerReplies(2, reads=(found[1],)),
         ],
         [
             PeerRequests(2, writes=(writes[1],), epoch=3),
             PeerRequests(2, reads=(reads[0],), epoch=3),
             PeerRequests(2, forwards=(puts[0],), epoch=3),
-            BackgroundRequests(2, (asks[1],)),
+            BackgroundRequests(2, (requests[1],)),
             PeerReplies(2, reads=(found[0],)),
         ],
     )

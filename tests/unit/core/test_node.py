@@ -393,13 +393,13 @@ def test_acknowledgements_are_counted_without_a_turn() -> None:
     life.turn(PeerUp(2), PeerUp(3))
     sent = life.turn(ops(puts=[put()])).out.peers[2]
     (number,) = [each.id for each in sent if isinstance(each, ReplicaWrite)]
-    own, second = (life.node.hear(ack(node, number), NOW, WALL_MS) for node in (ME, 2))
+    own, second = (life.node.apply_acks(ack(node, number), NOW, WALL_MS) for node in (ME, 2))
     assert own == Outbox()
     assert second is not None
     ((answer,),) = second.clients.values()
     assert isinstance(answer, PutResult)
     assert answer.acked == (ME, 2)
-    assert life.node.hear(ack(3, number), NOW, WALL_MS) == Outbox()
+    assert life.node.apply_acks(ack(3, number), NOW, WALL_MS) == Outbox()
 
 
 def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
@@ -410,7 +410,7 @@ def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
     refused = PeerReplies(2, [ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))])
     told = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
     for event in (ack(2, number, held), refused, told, ack(2, HANDOFF_ID | 1)):
-        assert life.node.hear(event, NOW, WALL_MS) is None
+        assert life.node.apply_acks(event, NOW, WALL_MS) is None
     assert life.node.coordinator.in_flight == 1
 
 

@@ -93,7 +93,7 @@ class Overview:
         responses: dict[NodeNumber, page_pb2.Work | str] = {self._node.number: self._work()}
         responses |= {each.number: answer for each, answer in zip(others, answers, strict=True)}
         return ClusterSnapshot(
-            topology, responses, self._overlap, waiting(topology, self._node.moving.view)
+            topology, responses, self._overlap, waiting(topology, self._node.rebalancer.view)
         )
 
     async def _poll(self, member: Member) -> page_pb2.Work | str:

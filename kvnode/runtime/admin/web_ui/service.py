@@ -61,7 +61,7 @@ class PageService:
         """Return this node's status and recent activity."""
         work = self._sampler.work(self._cluster.status())
         work.hints.extend(each for each in self._cluster.hints().ledgers if each.pending)
-        work.exchanges = self._node.background.schedule.exchanges.under_way
+        work.exchanges = self._node.background.schedule.exchanges.in_flight
         if self._certificates is not None:
             work.certificate_s = int(self._certificates.seconds_left())
         return work

@@ -62,9 +62,9 @@ def settle(sides: Sides, seconds: float = 3 * SWEEP_S) -> None:
     sides.run(seconds)
     for side in sides.sides.values():
         assert (
-            side.schedule.exchanges.under_way
-            == side.mender.under_way
-            == side.answers.under_way
+            side.schedule.exchanges.in_flight
+            == side.repairer.in_flight
+            == side.answers.in_flight
             == 0
         )
 
@@ -210,7 +210,7 @@ def test_write_in_flight_is_not_repaired() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     sides.run(2.5)  # The exchange has started and is waiting out the grace period.
-    assert one.schedule.exchanges.under_way == 1
+    assert one.schedule.exchanges.in_flight == 1
     two.hold(K, of(K, "a1"))
     settle(sides)
     assert one.writes == two.writes == 0
@@ -449,7 +449,7 @@ def test_losing_the_peer_aborts_the_exchange_without_merging_node_clocks() -> No
     one.hold(K, of(K, "a1"))
     two.floors.add(P, dot("z9"))
     sides.run(2.5)
-    assert one.schedule.exchanges.under_way == 1
+    assert one.schedule.exchanges.in_flight == 1
     sides.part(1, 2)
     settle(sides, 30)
     assert not one.floors.has_seen(P, dot("z9"))
@@ -487,9 +487,9 @@ def test_exchange_completes_immediately_if_trees_became_equal_after_root_compari
     view = shared(side.topology, 1, 2, P)
     assert view is not None
     tally = ExchangeStats()
-    talk = exchange(side.trees, view, tally, is_patient=True)
-    assert next(talk) == FetchHashes(())
+    conversation = exchange(side.trees, view, tally, is_patient=True)
+    assert next(conversation) == FetchHashes(())
     with pytest.raises(StopIteration) as end:
-        talk.send(tuple(side.trees.groups(P, view.least_n)))
+        conversation.send(tuple(side.trees.groups(P, view.least_n)))
     assert end.value.value is True
     assert (tally.differing, tally.mended) == (0, 0)

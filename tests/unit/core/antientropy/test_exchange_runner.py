@@ -39,7 +39,7 @@ class Ended:
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
         self.runs = ExchangeRunner(
-            holdings, side.mender, Limits(), self._on_end, RequestIdAllocator(0)
+            holdings, side.repairer, Limits(), self._on_end, RequestIdAllocator(0)
         )
         for number in range(32):
             view = shared(topology, 1, 2, Partition(number))
@@ -72,10 +72,10 @@ class Ended:
 
 def test_eight_exchanges_run_concurrently_and_the_rest_are_queued() -> None:
     ended = Ended()
-    asks = ended.time(0)
-    assert len(asks) == 8
-    assert all(ask.id >> 60 == EXCHANGE_ID >> 60 for ask in asks)
-    assert ended.runs.under_way == 32
+    requests = ended.time(0)
+    assert len(requests) == 8
+    assert all(ask.id >> 60 == EXCHANGE_ID >> 60 for ask in requests)
+    assert ended.runs.in_flight == 32
     assert ended.time(1) == []
 
 
@@ -83,7 +83,7 @@ def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_dura
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
     assert ended.time(40_000, is_busy=True) == []
-    ended.runs.on_tell(2, HashesResponse(ask.id, False, ()), Instant(50_000), Outbox())
+    ended.runs.on_response(2, HashesResponse(ask.id, False, ()), Instant(50_000), Outbox())
     assert len(ended.complete) == 1
     assert ended.time(50_000, is_busy=True) == []
     assert ended.runs.next_wake() == 200_000
@@ -106,14 +106,14 @@ def answer(ended: Ended, ask: PeerMessage, at: int, *, is_last: bool) -> None:
     assert ask.wants_records
     key = StorageKey(ask.start + b"k")
     tell = KeysResponse(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
-    ended.runs.on_tell(2, tell, Instant(at), Outbox())
+    ended.runs.on_response(2, tell, Instant(at), Outbox())
 
 
 def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partitions() -> None:
     ended = in_doubt()
-    asks = ended.asked(0)
-    assert len(asks) == 8
-    for ask in asks:
+    requests = ended.asked(0)
+    assert len(requests) == 8
+    for ask in requests:
         answer(ended, ask, 100_000, is_last=True)
     assert len(ended.asked(100_000)) == 16  # no pause: the time was spent on the round trip
 
@@ -141,7 +141,7 @@ def test_under_client_load_pending_replica_pauses_between_slices_of_large_partit
 def test_throttle_pause_is_capped_at_one_second_and_ends_with_the_client_load() -> None:
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
-    ended.runs.on_tell(2, HashesResponse(ask.id, False, ()), Instant(4_000_000), Outbox())
+    ended.runs.on_response(2, HashesResponse(ask.id, False, ()), Instant(4_000_000), Outbox())
     ended.time(4_000_000, is_busy=True)
     assert ended.runs.next_wake() == 5_000_000
     assert len(ended.time(4_000_001)) == 8
@@ -161,7 +161,7 @@ def test_losing_the_peer_ends_running_and_queued_exchanges() -> None:
     ended = Ended()
     ended.time(0)
     ended.runs.on_down(2)
-    assert ended.runs.under_way == 0
+    assert ended.runs.in_flight == 0
     # Each is reported, because progress counts them all as running.
     assert len(ended.complete) == 32
     assert not any(ended.complete.values())
@@ -173,21 +173,21 @@ def test_stopping_some_partitions_does_not_affect_the_others() -> None:
     ended.time(0)
     ended.runs.stop({Partition(0), Partition(31)})
     assert ended.complete == {0: False, 31: False}
-    assert ended.runs.under_way == 30
+    assert ended.runs.in_flight == 30
 
 
 def test_queued_partition_counts_as_in_progress() -> None:
     ended = Ended()
-    assert ended.runs.is_under_way(2, Partition(31))
-    assert not ended.runs.is_under_way(3, Partition(31))
+    assert ended.runs.is_in_flight(2, Partition(31))
+    assert not ended.runs.is_in_flight(3, Partition(31))
     ended.time(0)
-    assert ended.runs.is_under_way(2, Partition(0))
+    assert ended.runs.is_in_flight(2, Partition(0))
 
 
 def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
-    ended.runs.on_tell(2, HashesResponse(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
+    ended.runs.on_response(2, HashesResponse(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
     assert ended.complete == {Partition(0): False}
 
 
@@ -198,7 +198,7 @@ def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
     def twice(source: int, target: int, message: PeerMessage) -> bool:
         if type(message).__name__.endswith("Response"):
             out = Outbox()
-            sides[target].schedule.on_tell(9, message, sides.now, out)  # type: ignore[arg-type]
+            sides[target].schedule.on_response(9, message, sides.now, out)  # type: ignore[arg-type]
             assert out.peers == out.held_peers == {}
             answers.append((source, target, message))
         return False
@@ -208,7 +208,7 @@ def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
     sides.run(5)
     for source, target, message in answers:
         out = Outbox()
-        sides[target].schedule.on_tell(source, message, sides.now, out)  # type: ignore[arg-type]
+        sides[target].schedule.on_response(source, message, sides.now, out)  # type: ignore[arg-type]
         assert out.peers == out.held_peers == {}
     assert answers
 
@@ -224,23 +224,23 @@ def to_a_pause(ended: Ended, at: int) -> int:
     The responses are those of a peer that has one extra key in each partition.
     """
     paused = 0
-    asks = ended.time(at)
-    while asks:
+    requests = ended.time(at)
+    while requests:
         out = Outbox()
-        for ask in asks:
+        for ask in requests:
             if isinstance(ask, HashesRequest):
                 hashes = (1, *(0 for _ in range(31)))
-                ended.runs.on_tell(2, HashesResponse(ask.id, True, hashes), Instant(at), out)
+                ended.runs.on_response(2, HashesResponse(ask.id, True, hashes), Instant(at), out)
             else:
                 assert isinstance(ask, KeysRequest)
                 key = StorageKey(ask.start + b"k")
                 tell = KeysResponse(ask.id, True, (key,), (7,), is_last=True, covered=b"")
-                ended.runs.on_tell(2, tell, Instant(at), out)
+                ended.runs.on_response(2, tell, Instant(at), out)
                 paused += 1
         for scan in ended.scans + out.scans:
             ended.runs.on_scanned(scan.id, [], Instant(at), out)
         ended.scans.clear()
-        asks = [*out.peers.get(2, []), *ended.time(at)]
+        requests = [*out.peers.get(2, []), *ended.time(at)]
     return paused
 
 
@@ -254,15 +254,15 @@ def test_paused_exchanges_free_their_slots() -> None:
 def test_paused_exchanges_resume_eight_at_a_time() -> None:
     ended = Ended()
     to_a_pause(ended, 0)
-    asks = ended.time(GRACE_US)
-    assert len(asks) == 8
-    assert all(isinstance(ask, KeysRequest) for ask in asks)
+    requests = ended.time(GRACE_US)
+    assert len(requests) == 8
+    assert all(isinstance(ask, KeysRequest) for ask in requests)
     # The other exchanges are due but do not wake the node. They resume when a slot is free.
     wake = ended.runs.next_wake()
     assert wake is not None
     assert wake > GRACE_US
-    tell = KeysResponse(asks[0].id, False, (), (), is_last=True, covered=b"")
-    ended.runs.on_tell(2, tell, Instant(wake), Outbox())
+    tell = KeysResponse(requests[0].id, False, (), (), is_last=True, covered=b"")
+    ended.runs.on_response(2, tell, Instant(wake), Outbox())
     assert len(ended.complete) == 1
     assert len(ended.time(GRACE_US + 1)) == 1
 
@@ -272,13 +272,13 @@ def test_paused_exchanges_resume_eight_at_a_time() -> None:
 
 def test_unexpected_responses_and_scan_results_are_ignored() -> None:
     ended = Ended()
-    asks = ended.time(0)
+    requests = ended.time(0)
     out = Outbox()
-    ended.runs.on_tell(2, HashesResponse(EXCHANGE_ID | 999, True, ()), Instant(1), out)
-    ended.runs.on_tell(3, HashesResponse(asks[0].id, True, (1, 2, 3)), Instant(1), out)
+    ended.runs.on_response(2, HashesResponse(EXCHANGE_ID | 999, True, ()), Instant(1), out)
+    ended.runs.on_response(3, HashesResponse(requests[0].id, True, (1, 2, 3)), Instant(1), out)
     ended.runs.on_scanned(EXCHANGE_ID | 999, [], Instant(1), out)
     # The exchange is waiting for the peer, not for a scan.
-    ended.runs.on_scanned(asks[0].id, [], Instant(1), out)
+    ended.runs.on_scanned(requests[0].id, [], Instant(1), out)
     assert (ended.complete, out.peers, out.scans) == ({}, {}, [])
 
 
@@ -286,12 +286,12 @@ def test_unreadable_local_range_aborts_the_exchange() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
     out = Outbox()
-    ended.runs.on_tell(
+    ended.runs.on_response(
         2, HashesResponse(ask.id, True, (1, *(0 for _ in range(31)))), Instant(1), out
     )
     (leaves,) = out.peers[2]
     hashes = (1, *(0 for _ in range(GROUP_LEAVES - 1)))
-    ended.runs.on_tell(2, HashesResponse(leaves.id, True, hashes), Instant(2), out)
+    ended.runs.on_response(2, HashesResponse(leaves.id, True, hashes), Instant(2), out)
     (scan,) = out.scans
     ended.runs.on_scanned(scan.id, None, Instant(3), out)
     assert ended.complete == {Partition(0): False}
@@ -309,8 +309,8 @@ def test_queued_exchange_wakes_the_node_immediately_if_a_slot_is_free() -> None:
 def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
     ended.side.proving.doubt([Partition(0)])
-    asks = ended.time(0)
-    assert len(asks) == 8
+    requests = ended.time(0)
+    assert len(requests) == 8
     assert ended.complete == {Partition(0): False}
 
 
@@ -319,6 +319,6 @@ def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unpro
     ask = ended.time(0)[0]
     ended.side.proving.doubt([Partition(0)])
     out = Outbox()
-    ended.runs.on_tell(2, HashesResponse(ask.id, True, tuple(range(32))), Instant(1), out)
+    ended.runs.on_response(2, HashesResponse(ask.id, True, tuple(range(32))), Instant(1), out)
     assert ended.complete == {Partition(0): False}
     assert out.peers == {}

@@ -29,18 +29,18 @@ class Told:
     """Drives a KeyRepairer and records its messages and results."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
-        self.mender = KeyRepairer(ME, RequestIdAllocator(0), window=window, per_s=per_s)
+        self.repairer = KeyRepairer(ME, RequestIdAllocator(0), window=window, per_s=per_s)
         self.done: list[bool] = []
         self.now = NOW
-        self.mender.on_time(NOW, Outbox())
+        self.repairer.on_time(NOW, Outbox())
 
-    def mend(self, *, is_held: bool = True, only_gives: bool = False) -> None:
-        self.mender.mend(KEY, PEER, self._on_done, is_held=is_held, only_gives=only_gives)
+    def repair(self, *, is_held: bool = True, is_one_way: bool = False) -> None:
+        self.repairer.repair(KEY, PEER, self._on_done, is_held=is_held, is_one_way=is_one_way)
 
     def time(self, offset_us: int) -> list[tuple[int, PeerMessage]]:
         out = Outbox()
         self.now = at(offset_us)
-        self.mender.on_time(self.now, out)
+        self.repairer.on_time(self.now, out)
         return sent(out)
 
     def read(
@@ -48,7 +48,7 @@ class Told:
     ) -> list[tuple[int, PeerMessage]]:
         out = Outbox()
         reply = ReplicaReadReply(MEND_ID | number, status, record, covers=False)
-        self.mender.on_read_reply(sender, reply, self.now, out)
+        self.repairer.on_read_reply(sender, reply, self.now, out)
         return sent(out)
 
     def merged(
@@ -56,11 +56,11 @@ class Told:
     ) -> list[tuple[int, PeerMessage]]:
         out = Outbox()
         reply = ReplicaWriteReply(MEND_ID | 1, status, record)
-        self.mender.on_write_reply(sender, reply, self.now, out)
+        self.repairer.on_write_reply(sender, reply, self.now, out)
         return sent(out)
 
-    def _on_done(self, is_mended: bool, _now: Instant, _out: Outbox) -> None:
-        self.done.append(is_mended)
+    def _on_done(self, is_repaired: bool, _now: Instant, _out: Outbox) -> None:
+        self.done.append(is_repaired)
 
 
 def sent(out: Outbox) -> list[tuple[int, PeerMessage]]:
@@ -78,7 +78,7 @@ def is_repair(message: PeerMessage, record: Encoded) -> bool:
 
 def test_local_record_is_sent_to_the_peer_and_the_merged_result_is_applied_locally() -> None:
     told = Told()
-    told.mend()
+    told.repair()
     ((node, read),) = told.time(0)
     assert (node, type(read)) == (ME, ReplicaRead)
     ((node, write),) = told.read(ME, OURS)
@@ -89,12 +89,12 @@ def test_local_record_is_sent_to_the_peer_and_the_merged_result_is_applied_local
     assert is_repair(write, BOTH)
     assert told.merged(ME) == []
     assert told.done == [True]
-    assert told.mender.under_way == 0
+    assert told.repairer.in_flight == 0
 
 
 def test_one_way_repair_does_not_apply_the_merged_result_locally() -> None:
     told = Told()
-    told.mend(only_gives=True)
+    told.repair(is_one_way=True)
     told.time(0)
     told.read(ME, OURS)
     assert told.merged(PEER, BOTH) == []
@@ -103,7 +103,7 @@ def test_one_way_repair_does_not_apply_the_merged_result_locally() -> None:
 
 def test_record_only_on_the_peer_is_fetched_and_merged_locally() -> None:
     told = Told()
-    told.mend(is_held=False)
+    told.repair(is_held=False)
     ((node, read),) = told.time(0)
     assert (node, type(read)) == (PEER, ReplicaRead)
     ((node, write),) = told.read(PEER, THEIRS, Status.UNPROVEN)
@@ -115,7 +115,7 @@ def test_record_only_on_the_peer_is_fetched_and_merged_locally() -> None:
 
 def test_peer_is_repaired_if_the_local_merge_shows_its_record_is_stale() -> None:
     told = Told()
-    told.mend(is_held=False)
+    told.repair(is_held=False)
     told.time(0)
     told.read(PEER, THEIRS)
     ((node, write),) = told.merged(ME, BOTH)
@@ -129,7 +129,7 @@ def test_missing_record_fails_the_repair_only_if_it_was_reaped_locally(is_held: 
     nothing left to merge.
     """
     told = Told()
-    told.mend(is_held=is_held)
+    told.repair(is_held=is_held)
     told.time(0)
     assert told.read(ME if is_held else PEER, NOTHING) == []
     assert told.done == [not is_held]
@@ -138,7 +138,7 @@ def test_missing_record_fails_the_repair_only_if_it_was_reaped_locally(is_held: 
 @pytest.mark.parametrize("status", [Status.ABSTAINED, Status.REFUSED_LATE])
 def test_repair_fails_without_writing_if_the_record_cannot_be_read(status: Status) -> None:
     told = Told()
-    told.mend()
+    told.repair()
     told.time(0)
     assert told.read(ME, NOTHING, status) == []
     assert told.done == [False]
@@ -146,7 +146,7 @@ def test_repair_fails_without_writing_if_the_record_cannot_be_read(status: Statu
 
 def test_refused_merge_fails_the_repair() -> None:
     told = Told()
-    told.mend()
+    told.repair()
     told.time(0)
     told.read(ME, OURS)
     assert told.merged(PEER, status=Status.REFUSED_FULL) == []
@@ -155,7 +155,7 @@ def test_refused_merge_fails_the_repair() -> None:
 
 def test_repair_gives_up_if_the_replicas_never_converge() -> None:
     told = Told()
-    told.mend()
+    told.repair()
     told.time(0)
     told.read(ME, OURS)
     for _ in range(5):
@@ -166,7 +166,7 @@ def test_repair_gives_up_if_the_replicas_never_converge() -> None:
 
 def test_response_from_the_wrong_node_is_ignored() -> None:
     told = Told()
-    told.mend()
+    told.repair()
     told.time(0)
     assert told.read(PEER, THEIRS) == []
     assert told.done == []
@@ -177,7 +177,7 @@ def test_response_from_the_wrong_node_is_ignored() -> None:
 
 def test_response_after_the_timeout_is_ignored() -> None:
     told = Told()
-    told.mend()
+    told.repair()
     told.time(0)
     told.time(6_000_000)
     assert told.done == [False]
@@ -188,7 +188,7 @@ def test_response_after_the_timeout_is_ignored() -> None:
 def test_repairs_in_flight_are_limited_by_the_window() -> None:
     told = Told(window=4)
     for _ in range(10):
-        told.mend()
+        told.repair()
     assert len(told.time(0)) == 4
     assert told.time(1_000_000) == []
     told.read(ME, NOTHING)
@@ -198,13 +198,13 @@ def test_repairs_in_flight_are_limited_by_the_window() -> None:
 def test_repairs_start_no_faster_than_the_rate_limit() -> None:
     told = Told(window=4, per_s=2)
     for _ in range(8):
-        told.mend()
+        told.repair()
     begun = len(told.time(0))
     for number in range(1, 5):
         told.read(ME, NOTHING, number=number)
     assert begun == 4  # the initial burst, which is at most one window
     assert told.time(100_000) == []
-    wake = told.mender.next_wake(told.now)
+    wake = told.repairer.next_wake(told.now)
     assert wake is not None
     assert at(100_000) < wake <= at(500_001)
     assert len(told.time(500_001)) == 1
@@ -214,14 +214,14 @@ def test_repairs_start_no_faster_than_the_rate_limit() -> None:
 def test_losing_the_peer_fails_running_and_queued_repairs() -> None:
     told = Told(window=1)
     for _ in range(3):
-        told.mend()
+        told.repair()
     told.time(0)
-    told.mender.on_down(9, told.now, Outbox())
+    told.repairer.on_down(9, told.now, Outbox())
     assert told.done == []
-    told.mender.on_down(PEER, told.now, Outbox())
+    told.repairer.on_down(PEER, told.now, Outbox())
     assert told.done == [False, False, False]
-    assert told.mender.under_way == 0
+    assert told.repairer.in_flight == 0
 
 
 def test_idle_repairer_schedules_no_wakeup() -> None:
-    assert Told().mender.next_wake(NOW) is None
+    assert Told().repairer.next_wake(NOW) is None

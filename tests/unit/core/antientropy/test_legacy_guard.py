@@ -26,10 +26,10 @@ def guard_for(level: FeatureLevel) -> LegacyGuard:
     return LegacyGuard(levels)
 
 
-def refused(asks: list[KeysRequest], level: FeatureLevel = FeatureLevel.V0_2) -> list[int]:
+def refused(requests: list[KeysRequest], level: FeatureLevel = FeatureLevel.V0_2) -> list[int]:
     """Return the positions of the refused requests, counted from 1."""
     guard = guard_for(level)
-    return [number for number, ask in enumerate(asks, 1) if guard.must_refuse(2, ask)]
+    return [number for number, ask in enumerate(requests, 1) if guard.must_refuse(2, ask)]
 
 
 def test_the_sixteenth_page_of_a_collection_is_refused_in_every_exchange() -> None:
@@ -41,9 +41,9 @@ def test_smaller_collections_in_one_range_are_listed_in_full() -> None:
 
 
 def test_recheck_between_two_pages_does_not_reset_the_page_count() -> None:
-    asks = listing(16)
-    asks.insert(8, FIRST_PAGE._replace(limit=512))
-    assert refused(asks) == [17]
+    requests = listing(16)
+    requests.insert(8, FIRST_PAGE._replace(limit=512))
+    assert refused(requests) == [17]
 
 
 def test_upgraded_peers_and_streaming_requests_are_never_refused() -> None:
@@ -61,7 +61,7 @@ def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> No
     side.peer_levels.record(2, FeatureLevel.V0_2)
     answers, out = side.answers, Outbox()
     for ask in listing(16) * 2:
-        answers.on_ask(2, ask, out)
+        answers.on_request(2, ask, out)
     assert len(out.scans) == 30
     assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(KeysResponse, False)] * 2
     assert len(answers.alarms) == 1

@@ -6,7 +6,8 @@ import pytest
 
 from kvnode.core.antientropy.responder import ANSWER_ID
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
+    ExchangeResponse,
     HashesRequest,
     HashesResponse,
     KeysRequest,
@@ -16,7 +17,6 @@ from kvnode.core.background_messages import (
     RootsRequest,
     RootsResponse,
     TakeOver,
-    Tell,
 )
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition
@@ -34,9 +34,11 @@ def one() -> Side:
     return Sides(three_owners(nodes=2))[1]
 
 
-def asked(side: Side, ask: Ask, asker: int = ASKER) -> tuple[list[Tell], Outbox]:
+def asked(
+    side: Side, ask: ExchangeRequest, asker: int = ASKER
+) -> tuple[list[ExchangeResponse], Outbox]:
     out = Outbox()
-    side.answers.on_ask(asker, ask, out)
+    side.answers.on_request(asker, ask, out)
     messages = [*out.peers.get(asker, ()), *out.held_peers.get(asker, ())]
     assert all(isinstance(each, RootsResponse | HashesResponse | KeysResponse) for each in messages)
     return messages, out
@@ -179,7 +181,7 @@ def test_key_listing_returns_keys_and_fingerprints_page_by_page() -> None:
     assert told.hashes == tuple(fingerprint(key, side.records[key]) for key in keys[:4])
     _, told = listed(side, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
     assert (told.keys, told.is_last) == (tuple(keys[4:]), True)
-    assert side.answers.under_way == 0
+    assert side.answers.in_flight == 0
 
 
 def test_streamed_records_are_sent_as_stored_and_only_once_durable() -> None:
@@ -220,10 +222,10 @@ def test_concurrent_scans_for_peers_are_bounded() -> None:
     side = filled()
     scans = 0
     for number in range(100):
-        tells, out = asked(side, KeysRequest(number, P, b"", b"", 4))
+        responses, out = asked(side, KeysRequest(number, P, b"", b"", 4))
         scans += len(out.scans)
-        assert len(tells) + len(out.scans) == 1
-    assert scans == side.answers.under_way == 64
+        assert len(responses) + len(out.scans) == 1
+    assert scans == side.answers.in_flight == 64
 
 
 def test_node_clock_is_merged_after_a_complete_exchange() -> None:

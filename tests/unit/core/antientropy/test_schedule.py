@@ -143,7 +143,7 @@ def test_exchange_started_before_the_partition_became_unproven_is_aborted() -> N
     fill(sides)
     sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
     sides.run(2.5)
-    assert sides[1].schedule.exchanges.under_way == 1
+    assert sides[1].schedule.exchanges.in_flight == 1
     sides[1].lose(P)
     sides[2].floors.add(P, dot("c1"))
     assert sides[1].schedule.progress.line(2, P).completed == 0
@@ -156,11 +156,11 @@ def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
     fill(sides)
     sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
     sides.run(2.5)
-    assert sides[1].schedule.exchanges.under_way > 0
+    assert sides[1].schedule.exchanges.in_flight > 0
     sides[1].schedule.follow({OTHER}, sides.now)
-    assert sides[1].schedule.exchanges.under_way > 0, "of another partition"
+    assert sides[1].schedule.exchanges.in_flight > 0, "of another partition"
     sides[1].schedule.follow({P}, sides.now)
-    assert sides[1].schedule.exchanges.under_way == 0
+    assert sides[1].schedule.exchanges.in_flight == 0
     sides.run(12)
     assert sides[1].records == sides[2].records == sides[3].records
 
@@ -194,7 +194,7 @@ class Asking:
         trees = HashTrees(6, {"default": 3})
         holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
-            holdings, self.side.mender, Limits(), lambda *_: None, RequestIdAllocator(0)
+            holdings, self.side.repairer, Limits(), lambda *_: None, RequestIdAllocator(0)
         )
         self.now = Instant(0)
         self.hints = 0
@@ -206,16 +206,16 @@ class Asking:
         wake = self.schedule.next_wake()
         assert wake is not None
         self.now = wake
-        return self.asks()
+        return self.requests()
 
-    def asks(self) -> list[RootsRequest]:
+    def requests(self) -> list[RootsRequest]:
         out = Outbox()
         self.schedule.on_time(self.now, out)
         return [each for each in out.held_peers.get(2, []) if isinstance(each, RootsRequest)]
 
     def tell(self, ask: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
         out = Outbox()
-        self.schedule.on_tell(2, RootsResponse(ask.id, answers, epoch=epoch), self.now, out)
+        self.schedule.on_response(2, RootsResponse(ask.id, answers, epoch=epoch), self.now, out)
         return out
 
 
@@ -231,7 +231,7 @@ def test_comparison_made_under_a_different_topology_does_not_complete(
 ) -> None:
     """The nodes may disagree on which data they share. Epoch 0 means that the peer sent none."""
     asking = Asking()
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     asking.topology = replace(asking.topology, epoch=2)
     asking.schedule.changed_after = lambda since: frozenset({P} if since < 2 else ())
     asking.tell(ask, answer(), epoch=epoch)
@@ -240,19 +240,19 @@ def test_comparison_made_under_a_different_topology_does_not_complete(
 
 def test_round_with_several_batches_of_partitions_continues_without_a_pause() -> None:
     asking = Asking()
-    (first,) = asking.asks()
-    assert asking.asks() == []  # one at a time
+    (first,) = asking.requests()
+    assert asking.requests() == []  # one at a time
     asking.tell(first)
-    (second,) = asking.asks()
+    (second,) = asking.requests()
     asking.tell(second)
-    assert asking.asks() == []
+    assert asking.requests() == []
     partitions = [line.partition for ask in (first, second) for line in ask.lines]
     assert partitions == list(range(64))
 
 
 def test_results_for_unrequested_partitions_are_ignored() -> None:
     asking = Asking()
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     asking.tell(ask, answer(partition=Partition(63)), answer(), answer())
     told = {partition: line.completed for _, partition, line in asking.schedule.progress}
     assert told == {P: 1}
@@ -260,7 +260,7 @@ def test_results_for_unrequested_partitions_are_ignored() -> None:
 
 def test_partition_that_became_unproven_after_the_request_is_not_completed() -> None:
     asking = Asking()
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     asking.side.proving.doubt([P])
     asking.tell(ask, answer())
     assert asking.schedule.progress.line(2, P).completed == 0
@@ -270,21 +270,21 @@ def test_partition_that_became_unproven_after_the_request_is_not_completed() -> 
 def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven() -> None:
     """Otherwise a pending replica would receive its data twice: streamed, and key by key."""
     asking = Asking()
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     lacking = answer(RootComparison.DIFFER)._replace(is_proven=False)
     asking.tell(ask, lacking)
-    assert asking.schedule.exchanges.under_way == 0
-    asking.tell(*asking.asks())  # the remaining partitions
+    assert asking.schedule.exchanges.in_flight == 0
+    asking.tell(*asking.requests())  # the remaining partitions
     asking.side.proving.doubt([P])
     asking.schedule.kick(asking.now)
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     asking.tell(ask, lacking)
-    assert asking.schedule.exchanges.under_way == 1
+    assert asking.schedule.exchanges.in_flight == 1
 
 
 def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -> None:
     asking = Asking()
-    (ask,) = asking.asks()
+    (ask,) = asking.requests()
     out = asking.tell(ask, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
@@ -301,7 +301,7 @@ def returned(*, hints: int) -> Asking:
     asking.hints = hints
     asking.schedule.on_down(2)
     asking.schedule.on_up(2, asking.now)
-    assert asking.asks() == []
+    assert asking.requests() == []
     return asking
 
 
@@ -324,7 +324,7 @@ def test_stalled_hint_delivery_delays_the_exchange_only_once() -> None:
 def test_kicked_exchange_does_not_wait_for_hints() -> None:
     asking = returned(hints=100)
     asking.schedule.kick(asking.now)
-    assert len(asking.asks()) == 1
+    assert len(asking.requests()) == 1
 
 
 def test_unproven_node_does_not_wait_for_hints() -> None:

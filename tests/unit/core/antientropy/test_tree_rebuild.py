@@ -49,7 +49,7 @@ def test_rebuild_of_an_idle_partition_matches_its_records() -> None:
     records = {key: state(key, "a1") for key in KEYS}
     trees, regrowth = begin()
     while True:
-        pairs = slice_of(records, regrowth.ask(), 3)
+        pairs = slice_of(records, regrowth.next_range(), 3)
         regrowth.on_slice(pairs, WriteBatch(), is_last=len(pairs) < 3)
         if len(pairs) < 3:
             break
@@ -58,7 +58,7 @@ def test_rebuild_of_an_idle_partition_matches_its_records() -> None:
 
 def test_tree_of_an_empty_partition_is_known_after_one_empty_slice() -> None:
     trees, regrowth = begin()
-    regrowth.ask()
+    regrowth.next_range()
     regrowth.on_slice([], WriteBatch(), is_last=True)
     assert grown(regrowth, trees) == [0] * LEAVES
     assert trees.is_known(PLACE)
@@ -73,23 +73,25 @@ def test_writes_before_within_and_after_the_current_slice_are_counted_once() -> 
         trees.note(key, records[key], state(key, name))
         records[key] = state(key, name)
 
-    pairs = slice_of(records, regrowth.ask(), 3)
+    pairs = slice_of(records, regrowth.next_range(), 3)
     change(1, "b1")  # The slice was read earlier, so it has the old version.
     regrowth.on_slice(pairs, WriteBatch(), is_last=False)
     change(0, "b2")  # already scanned
-    asked = regrowth.ask()
+    asked = regrowth.next_range()
     change(4, "b3")  # The slice is read later, so it has this version.
     change(1, "b4")
     regrowth.on_slice(slice_of(records, asked, 3), WriteBatch(), is_last=False)
     change(len(KEYS) - 1, "b5")  # not yet scanned or requested
-    regrowth.on_slice(slice_of(records, regrowth.ask(), len(KEYS)), WriteBatch(), is_last=True)
+    regrowth.on_slice(
+        slice_of(records, regrowth.next_range(), len(KEYS)), WriteBatch(), is_last=True
+    )
     assert grown(regrowth, trees) == fresh(records)
 
 
 def test_records_removed_and_added_while_a_slice_is_in_flight_are_counted() -> None:
     records = {key: state(key, "a1") for key in KEYS}
     trees, regrowth = begin()
-    pairs = slice_of(records, regrowth.ask(), len(KEYS) + 1)
+    pairs = slice_of(records, regrowth.next_range(), len(KEYS) + 1)
     trees.note(KEYS[0], records.pop(KEYS[0]), None)
     name = next(str(n) for n in range(200, 900) if partition(key_of(str(n))) == PLACE)
     records[key_of(name)] = state(key_of(name), "c1")
@@ -102,7 +104,7 @@ def test_writes_to_other_unknown_partitions_do_not_affect_the_rebuild() -> None:
     trees, regrowth = begin()
     other = next(key_of(str(n)) for n in range(99) if partition(key_of(str(n))) != PLACE)
     trees.doubt(partition(other))
-    regrowth.ask()
+    regrowth.next_range()
     trees.note(other, None, state(other, "a1"))
     regrowth.on_slice([], WriteBatch(), is_last=True)
     assert grown(regrowth, trees) == [0] * LEAVES
@@ -111,7 +113,7 @@ def test_writes_to_other_unknown_partitions_do_not_affect_the_rebuild() -> None:
 
 def test_damaged_record_yields_a_tree_that_differs_from_valid_ones() -> None:
     trees, regrowth = begin()
-    regrowth.ask()
+    regrowth.next_range()
     regrowth.on_slice([(KEYS[0], b"\x01")], WriteBatch(), is_last=True)
     damaged = grown(regrowth, trees)
     assert damaged not in (fresh({KEYS[0]: state(KEYS[0], "a1")}), fresh({}))

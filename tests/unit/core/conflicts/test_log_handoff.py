@@ -75,9 +75,9 @@ class Members:
     def deliver(self, source, target, message):
         part = self.parts[target]
         if isinstance(message, KeepLosers):
-            self.turn(target, lambda out: part.on_ask(source, message, out))
+            self.turn(target, lambda out: part.on_request(source, message, out))
         else:
-            part.on_tell(source, message, self.now)
+            part.on_response(source, message, self.now)
 
 
 def test_each_log_entry_goes_only_to_the_replicas_of_its_key() -> None:
@@ -144,6 +144,6 @@ def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
     members, told = Members({}), []
     members.deliver = lambda source, target, message: told.append(message)
     ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))
-    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_ask(1, ask, out))
+    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, ask, out))
     assert told == [LoggedResponse(7, is_done=False)]
     assert members.nodes[LEAVES].log() == []

@@ -48,7 +48,7 @@ class Owned(Settlers):
 
     def ask(self, ask: Any, *, wall_ms: int = WALL_MS) -> Any:
         out = self.owner.turn(
-            lambda o: self.owner.pruner.on_ask(ASKER, ask, wall_ms, o), wall_ms, ask.key
+            lambda o: self.owner.pruner.on_request(ASKER, ask, wall_ms, o), wall_ms, ask.key
         )
         assert out.peers == {}, "an answer waits for the log"
         [answer] = out.held_peers[ASKER]
@@ -200,6 +200,8 @@ def test_losers_are_not_logged_if_the_disk_or_the_log_is_full() -> None:
 def test_state_response_goes_only_to_the_requester() -> None:
     owned = Owned()
     ask = StateRequest(5, KEY, 1, b"")
-    out = owned.owner.turn(lambda o: owned.owner.pruner.on_ask(3, ask, WALL_MS, o), WALL_MS, KEY)
+    out = owned.owner.turn(
+        lambda o: owned.owner.pruner.on_request(3, ask, WALL_MS, o), WALL_MS, KEY
+    )
     assert isinstance(out, Outbox)
     assert list(out.held_peers) == [3]

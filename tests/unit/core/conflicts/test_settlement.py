@@ -10,7 +10,7 @@ from kvnode.core.background_messages import (
     LogLosers,
     Prune,
     PrunedResponse,
-    SettleTell,
+    SettleResponse,
     StateRequest,
     StateResponse,
 )
@@ -38,9 +38,9 @@ class Talk:
         self.one.start(out)
         assert out.peers == {1: [StateRequest(7, KEY, 4, b"")]}
 
-    def tell(self, sender: int, tell: SettleTell, *, w: int = 2) -> list[tuple[int, Any]]:
+    def tell(self, sender: int, tell: SettleResponse, *, w: int = 2) -> list[tuple[int, Any]]:
         out = Outbox()
-        self.one.on_tell(sender, tell, w=w, now_ms=WALL_MS, out=out)
+        self.one.on_response(sender, tell, w=w, now_ms=WALL_MS, out=out)
         return sent(out)
 
     @property
@@ -80,20 +80,20 @@ def repaired(messages: list[tuple[int, Any]]) -> dict[int, Record]:
 
 
 def test_other_replicas_are_queried_once_the_local_record_shows_a_conflict() -> None:
-    talk = Talk()
+    conversation = Talk()
     mine = digest(encode(KEY, BOTH))
-    assert talk.own() == [(node, StateRequest(7, KEY, 4, mine)) for node in (2, 3)]
+    assert conversation.own() == [(node, StateRequest(7, KEY, 4, mine)) for node in (2, 3)]
 
 
 def test_settlement_ends_if_there_is_no_conflict_or_a_replica_is_unproven() -> None:
-    talk = Talk(record(A1))
-    assert talk.own() == []
-    assert talk.one.stage is SettlementStage.OVER
+    conversation = Talk(record(A1))
+    assert conversation.own() == []
+    assert conversation.one.stage is SettlementStage.OVER
     for sender in OWNERS:
-        talk = Talk()
-        talk.own()
-        talk.tell(sender, StateResponse(7, False, 0, False, b""))
-        assert talk.one.stage is SettlementStage.OVER
+        conversation = Talk()
+        conversation.own()
+        conversation.tell(sender, StateResponse(7, False, 0, False, b""))
+        assert conversation.one.stage is SettlementStage.OVER
 
 
 def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
@@ -103,85 +103,85 @@ def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
 
 
 def test_all_replicas_prune_once_w_distinct_replicas_have_logged() -> None:
-    talk = Talk()
-    talk.log()
-    assert talk.tell(2, LoggedResponse(7, True)) == []
-    assert talk.tell(2, LoggedResponse(7, True)) == []
-    assert talk.tell(3, LoggedResponse(7, False)) == []
-    prunes = talk.tell(1, LoggedResponse(7, True))
+    conversation = Talk()
+    conversation.log()
+    assert conversation.tell(2, LoggedResponse(7, True)) == []
+    assert conversation.tell(2, LoggedResponse(7, True)) == []
+    assert conversation.tell(3, LoggedResponse(7, False)) == []
+    prunes = conversation.tell(1, LoggedResponse(7, True))
     assert [node for node, _ in prunes] == list(OWNERS)
     assert all(isinstance(m, Prune) and m.losers == VERDICT.losers for _, m in prunes)
 
 
 def test_settlement_ends_without_pruning_if_fewer_than_w_replicas_log() -> None:
-    talk = Talk()
-    talk.log()
+    conversation = Talk()
+    conversation.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
-        assert talk.tell(node, LoggedResponse(7, is_done)) == []
-    assert talk.one.stage is SettlementStage.OVER
-    assert not talk.one.has_pruned
+        assert conversation.tell(node, LoggedResponse(7, is_done)) == []
+    assert conversation.one.stage is SettlementStage.OVER
+    assert not conversation.one.has_pruned
 
 
 def test_settlement_ends_when_all_replicas_have_answered_the_prune() -> None:
-    talk = Talk()
-    talk.log()
-    talk.tell(1, LoggedResponse(7, True))
-    talk.tell(2, LoggedResponse(7, True))
-    talk.tell(3, LoggedResponse(7, True))  # a late response to the previous stage
-    talk.tell(1, PrunedResponse(7, False))
-    talk.tell(2, PrunedResponse(7, True))
-    assert (talk.one.stage, talk.one.has_pruned) == (SettlementStage.PRUNING, True)
-    talk.tell(3, PrunedResponse(7, True))
-    assert talk.one.stage is SettlementStage.OVER
+    conversation = Talk()
+    conversation.log()
+    conversation.tell(1, LoggedResponse(7, True))
+    conversation.tell(2, LoggedResponse(7, True))
+    conversation.tell(3, LoggedResponse(7, True))  # a late response to the previous stage
+    conversation.tell(1, PrunedResponse(7, False))
+    conversation.tell(2, PrunedResponse(7, True))
+    assert (conversation.one.stage, conversation.one.has_pruned) == (SettlementStage.PRUNING, True)
+    conversation.tell(3, PrunedResponse(7, True))
+    assert conversation.one.stage is SettlementStage.OVER
 
 
 def test_responses_for_other_stages_are_ignored() -> None:
-    talk = Talk()
-    talk.tell(1, LoggedResponse(7, True))
-    talk.tell(2, PrunedResponse(7, True))
-    assert talk.same(2) == []  # unrequested, because the local state has not arrived yet
-    assert not talk.one.digest
-    talk.log()
+    conversation = Talk()
+    conversation.tell(1, LoggedResponse(7, True))
+    conversation.tell(2, PrunedResponse(7, True))
+    assert conversation.same(2) == []  # unrequested, because the local state has not arrived yet
+    assert not conversation.one.digest
+    conversation.log()
     for node in OWNERS:
-        talk.tell(node, PrunedResponse(7, True))
-    talk.other(2, record(B1))
-    assert talk.stage == SettlementStage.LOGGING
+        conversation.tell(node, PrunedResponse(7, True))
+    conversation.other(2, record(B1))
+    assert conversation.stage == SettlementStage.LOGGING
 
 
 def test_differing_records_are_merged_and_sent_to_the_stale_replicas() -> None:
-    talk = Talk()
-    talk.own()
-    talk.same(2)
+    conversation = Talk()
+    conversation.own()
+    conversation.same(2)
     theirs = record(B1, votes=((3, "b1"),))
     joined = record(A1, B1, votes=((1, "a1"), (3, "b1")))
-    assert repaired(talk.other(3, theirs)) == dict.fromkeys(OWNERS, joined)
-    assert talk.one.stage is SettlementStage.REPAIRING
+    assert repaired(conversation.other(3, theirs)) == dict.fromkeys(OWNERS, joined)
+    assert conversation.one.stage is SettlementStage.REPAIRING
 
 
 def test_replica_that_already_has_the_merged_record_is_not_repaired() -> None:
-    talk = Talk()
-    talk.own()
-    talk.same(2)
+    conversation = Talk()
+    conversation.own()
+    conversation.same(2)
     joined = record(A1, B1, votes=((1, "a1"), (3, "b1")))
-    assert set(repaired(talk.other(3, joined))) == {1, 2}
+    assert set(repaired(conversation.other(3, joined))) == {1, 2}
 
 
 def test_record_returned_by_a_repaired_replica_is_applied_locally() -> None:
-    talk = Talk()
-    talk.own()
-    talk.same(2)
-    talk.tell(3, StateResponse(7, True, 13, False, b""))
+    conversation = Talk()
+    conversation.own()
+    conversation.same(2)
+    conversation.tell(3, StateResponse(7, True, 13, False, b""))
     out = Outbox()
     known = encode(KEY, record(A1, seen=BOTH.context))
-    talk.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
+    conversation.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
     assert repaired(sent(out)) == {1: record(A1, seen=BOTH.context)}
-    assert talk.one.stage is SettlementStage.OVER
+    assert conversation.one.stage is SettlementStage.OVER
 
 
 def test_damaged_record_or_dot_with_two_payloads_is_not_propagated() -> None:
     for broken in (encode(KEY, record(A1, version("b1", b"?", 2))), b"damaged"):
-        talk = Talk()
-        talk.own()
-        talk.same(2)
-        assert talk.tell(3, StateResponse(7, True, 13, False, broken)) == []
-        assert talk.one.stage is SettlementStage.OVER
+        conversation = Talk()
+        conversation.own()
+        conversation.same(2)
+        assert conversation.tell(3, StateResponse(7, True, 13, False, broken)) == []
+        assert conversation.one.stage is SettlementStage.OVER

@@ -88,10 +88,10 @@ def test_two_concurrent_checks_of_a_conflict_do_not_satisfy_the_settle_delay() -
     settlers.holds = lambda frame: isinstance(frame[2], StateResponse) and frame[0] != FIRST
     settlers.hold(BOTH)
     settlers.run(SECOND_US * 6 // 10)
-    assert settlers.settler.settling.under_way == 2
+    assert settlers.settler.settling.in_flight == 2
     settlers.release()
     assert not asked(settlers, LogLosers)
-    assert settlers.settler.settling.under_way == 0
+    assert settlers.settler.settling.in_flight == 0
 
 
 def test_late_vote_restarts_the_settle_delay() -> None:
@@ -141,7 +141,7 @@ def test_many_conflicts_are_settled_within_the_window_and_the_rate() -> None:
         settlers.hold(conflict_of(key, count), key=key)
     settlers.run(SECOND_US)
     assert len({f[2].key for f in asked(settlers, StateRequest)}) <= 110
-    assert settlers.settler.settling.under_way <= 4
+    assert settlers.settler.settling.in_flight <= 4
     settlers.run(8 * SECOND_US)
     assert settlers.settler.replica.conflicts.open == 0
     assert settlers.settler.replica.conflicts.entries == len(mine)
@@ -209,7 +209,7 @@ def test_conflict_stays_open_while_a_replica_is_unproven() -> None:
         replica.doubt(replica.proving.owned())
         settlers.run(A_WHILE_US)
         assert not asked(settlers, LogLosers)
-        assert settlers.settler.settling.under_way == 0
+        assert settlers.settler.settling.in_flight == 0
 
 
 def test_node_with_clock_skew_neither_settles_nor_purges() -> None:
@@ -259,12 +259,12 @@ def test_settlement_is_abandoned_if_its_keyspace_is_dropped() -> None:
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
     settler = settlers.settler
-    assert settler.settling.under_way > 0
+    assert settler.settling.in_flight > 0
     kept = [each for each in settlers.members.keyspaces if each.name != "default"]
     gone = (DroppedKeyspace("default", 3, 2),)
     settler.replica.follow(replace(settlers.members, epoch=2, keyspaces=tuple(kept), dropped=gone))
     settlers.release()
-    assert settler.settling.under_way == 0
+    assert settler.settling.in_flight == 0
 
 
 def test_purge_does_not_count_entries_that_were_removed_concurrently() -> None:
@@ -382,9 +382,9 @@ def test_replica_change_restarts_the_settlement() -> None:
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
-    assert settlers.settler.settling.under_way == 1
+    assert settlers.settler.settling.in_flight == 1
     settlers.move(*settlers.numbers)
-    assert settlers.settler.settling.under_way == 0
+    assert settlers.settler.settling.in_flight == 0
     settlers.release()
     assert not asked(settlers, Prune)
     settlers.run(A_WHILE_US)
@@ -435,10 +435,12 @@ def test_responses_from_non_replicas_or_for_other_conflicts_are_ignored() -> Non
         (SECOND, LoggedResponse(number + 1, True)),
     ):
         for _ in range(3):
-            settling.on_tell(sender, tell, settlers.now, settlers.wall_ms, Outbox())
+            settling.on_response(sender, tell, settlers.now, settlers.wall_ms, Outbox())
     out = Outbox()
     for _ in range(3):  # the same replica three times
-        settling.on_tell(SECOND, LoggedResponse(number, True), settlers.now, settlers.wall_ms, out)
+        settling.on_response(
+            SECOND, LoggedResponse(number, True), settlers.now, settlers.wall_ms, out
+        )
     assert out.peers == {}
 
 

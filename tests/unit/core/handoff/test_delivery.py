@@ -183,7 +183,7 @@ def test_hint_for_a_reachable_replica_is_sent_as_a_handoff_write() -> None:
     assert (write.key, write.record) == (KEY, encode(KEY, STATE))
     assert (write.kind, write.stand_in_for) == (WriteKind.HANDOFF, 0)
     assert write.deadline_us == keeper.now + TIMEOUT_US
-    assert keeper.handoff.under_way == 1
+    assert keeper.handoff.in_flight == 1
 
 
 def test_handoff_request_ids_are_distinct_from_client_operation_ids() -> None:
@@ -320,7 +320,7 @@ def test_hint_is_deleted_only_after_the_replica_acknowledges_it() -> None:
     keeper.hear(AWAY, write.id)
     assert keeper.store == {}
     assert keeper.hints.ledgers[AWAY].delivered == 1
-    assert (keeper.handoff.under_way, keeper.handoff.next_wake()) == (0, None)
+    assert (keeper.handoff.in_flight, keeper.handoff.next_wake()) == (0, None)
 
 
 @pytest.mark.parametrize("status", [each for each in Status if each is not Status.DONE])
@@ -351,7 +351,7 @@ def test_hint_with_a_lost_acknowledgement_is_resent_with_a_new_request_id() -> N
 def test_hint_in_flight_is_resent_after_the_replica_reconnects() -> None:
     keeper, write = delivering()
     keeper.down(AWAY)
-    assert keeper.handoff.under_way == 0
+    assert keeper.handoff.in_flight == 0
     keeper.wait(2 * SECOND_US)
     assert keeper.writes == []
     keeper.up(AWAY)
@@ -484,7 +484,7 @@ def test_deliveries_in_flight_are_limited_by_the_window(is_busy: bool, most: int
     keeper.keep(100)
     for _ in range(20):
         keeper.wait()
-    assert len(keeper.writes) == keeper.handoff.under_way == most
+    assert len(keeper.writes) == keeper.handoff.in_flight == most
 
 
 def test_window_of_one_still_delivers_under_client_load() -> None:
@@ -551,7 +551,7 @@ def test_handoff_does_not_poll_while_waiting_for_replies(is_busy: bool) -> None:
     keeper.is_busy = is_busy
     keeper.keep(100)
     keeper.wait()
-    assert keeper.handoff.under_way > 0
+    assert keeper.handoff.in_flight > 0
     assert keeper.handoff.next_wake() == keeper.now + TIMEOUT_US
 
 
@@ -654,7 +654,7 @@ def test_expired_hint_is_kept_if_a_replica_does_not_cover_it(
     keeper.hear_read(1, request, STATE)
     keeper.hear_read(3, request, held, status, data)
     assert keeper.store
-    assert keeper.handoff.under_way == 0
+    assert keeper.handoff.in_flight == 0
 
 
 def test_duplicate_read_response_does_not_count_for_another_replica() -> None:
@@ -780,7 +780,7 @@ def test_all_hints_are_delivered_after_any_history_once_replicas_respond(
         keeper.wait(SECOND_US)
         for node, write in keeper.take_writes():
             keeper.hear(node, write.id)
-    assert (keeper.store, keeper.handoff.under_way) == ({}, 0)
+    assert (keeper.store, keeper.handoff.in_flight) == ({}, 0)
     assert keeper.handoff.next_wake() is None
 
 
@@ -836,6 +836,6 @@ def test_deliveries_to_other_replicas_continue_when_one_goes_down() -> None:
     keeper.wait()
     sent = dict(keeper.take_writes())
     keeper.down(2)
-    assert keeper.handoff.under_way == 1
+    assert keeper.handoff.in_flight == 1
     keeper.hear(3, sent[3].id)
     assert list(keeper.store) == [hint_key(2, KEY)]

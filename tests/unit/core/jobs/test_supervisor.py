@@ -59,10 +59,15 @@ BUGS = [
     (
         JobName.ANTI_ENTROPY,
         ExchangeResponder,
-        "on_ask",
+        "on_request",
         BackgroundRequests(PEER, [RootsRequest(1, ())]),
     ),
-    (JobName.SETTLING, Pruner, "on_ask", BackgroundRequests(PEER, [StateRequest(1, KEY, 1, b"")])),
+    (
+        JobName.SETTLING,
+        Pruner,
+        "on_request",
+        BackgroundRequests(PEER, [StateRequest(1, KEY, 1, b"")]),
+    ),
     (JobName.ANTI_ENTROPY, Replica, "on_write", PeerRequests(PEER, [REPAIR], (), ())),
     (JobName.HANDOFF, Replica, "on_write", PeerRequests(PEER, [HINT], (), ())),
     (JobName.SCRUBBING, Replica, "on_read", PeerRequests(PEER, (), [RECOVERY_READ], ())),
@@ -115,10 +120,10 @@ def test_an_exception_in_a_clients_write_is_not_blamed_on_a_job(monkeypatch):
 
 def test_requests_for_a_paused_job_are_refused_while_other_jobs_are_served():
     life = with_paused(JobName.ANTI_ENTROPY)
-    asks = BackgroundRequests(
+    requests = BackgroundRequests(
         PEER, [RootsRequest(1, ()), StateRequest(2, KEY, topology(3).epoch, b"")]
     )
-    replies = sent(life.turn(asks, PeerRequests(PEER, [REPAIR], (), ())))
+    replies = sent(life.turn(requests, PeerRequests(PEER, [REPAIR], (), ())))
     assert RootsResponse(1, ()) in replies
     assert ReplicaWriteReply(REPAIR.id, Status.REFUSED_LOAD, b"") in replies
     assert [reply.is_known for reply in replies if isinstance(reply, StateResponse)] == [True]

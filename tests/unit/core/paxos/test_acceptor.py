@@ -62,7 +62,7 @@ def test_each_epoch_is_a_separate_paxos_instance() -> None:
 
 def test_acceptor_with_a_new_store_does_not_vote() -> None:
     voter, batch = Acceptor(), WriteBatch()
-    voter.begin_anew(77, batch)
+    voter.reset(77, batch)
     assert ask(voter, BallotKind.PREPARE, 1)[0] is None
     again = Acceptor()
     rows = {key: value for _, key, value in batch.changes}

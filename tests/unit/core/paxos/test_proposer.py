@@ -29,7 +29,7 @@ def names(council: Council) -> list[list[str]]:
 
 def test_any_member_can_make_a_change_and_all_learn_it() -> None:
     council = Council(3)
-    outcomes = council.wish(2, b"id", CARTS)
+    outcomes = council.propose(2, b"id", CARTS)
     council.settle()
     assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 2)]
     council.tell(2, 1)
@@ -39,8 +39,8 @@ def test_any_member_can_make_a_change_and_all_learn_it() -> None:
 
 def test_concurrent_changes_are_applied_in_successive_epochs() -> None:
     council = Council(5)
-    one = council.wish(1, b"one", CARTS)
-    other = council.wish(4, b"two", CreateKeyspace("visits", {}))
+    one = council.propose(1, b"one", CARTS)
+    other = council.propose(4, b"two", CreateKeyspace("visits", {}))
     council.settle()
     assert {each.fate for each in (*one, *other)} == {ProposalResult.MADE}
     assert sorted(each.epoch for each in (*one, *other)) == [2, 3]
@@ -49,10 +49,10 @@ def test_concurrent_changes_are_applied_in_successive_epochs() -> None:
 
 def test_change_retried_with_the_same_id_is_applied_once() -> None:
     council = Council(3)
-    council.wish(1, b"id", CARTS)
+    council.propose(1, b"id", CARTS)
     council.settle(1)
     council.tell(1, 3)
-    again = council.wish(3, b"id", CARTS)
+    again = council.propose(3, b"id", CARTS)
     council.settle(1)
     assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
     assert len(council.decided) == 2
@@ -60,12 +60,12 @@ def test_change_retried_with_the_same_id_is_applied_once() -> None:
 
 def test_accepted_change_is_completed_by_the_next_proposer() -> None:
     council = Council(3)
-    council.wish(1, b"id", CARTS)
+    council.propose(1, b"id", CARTS)
     # All nodes accept, but the proposer is killed before it learns of that.
     council.settle(0.2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     council.stop(1)
     council.letters.clear()
-    outcomes = council.wish(2, b"other", CreateKeyspace("visits", {}))
+    outcomes = council.propose(2, b"other", CreateKeyspace("visits", {}))
     council.settle()
     assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
     assert [one.name for one in council.seats[2].topology.keyspaces] == [
@@ -82,7 +82,7 @@ def test_acceptors_with_slow_disks_still_reach_agreement(change: Change) -> None
     if isinstance(change, Recover):
         council.wipe(2)
         council.wipe(3)
-    outcomes = council.wish(1, b"id", change, s=20)
+    outcomes = council.propose(1, b"id", change, s=20)
     council.settle(20, late_s=0.4)
     assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
@@ -91,7 +91,7 @@ def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -
     council = Council(5)
     for number in (3, 4, 5):
         council.stop(number)
-    outcomes = council.wish(1, b"id", CARTS)
+    outcomes = council.propose(1, b"id", CARTS)
     council.settle(6)
     assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why == "no majority: 2 of 5 members are reachable, 3 are needed"
@@ -100,13 +100,13 @@ def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -
 
 def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store() -> None:
     council = Council(3)
-    council.wish(1, b"first", CARTS)
+    council.propose(1, b"first", CARTS)
     council.settle()
     council.tell(1, 2)
     council.stop(3)
     council.stop(2)
     council.start(2)
-    outcomes = council.wish(1, b"id", CreateKeyspace("visits", {}), s=10)
+    outcomes = council.propose(1, b"id", CreateKeyspace("visits", {}), s=10)
     council.settle(1.9)
     assert outcomes == []
     council.settle(4)
@@ -115,10 +115,10 @@ def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store
 
 def test_timeout_in_the_accept_phase_is_uncertain_and_a_retry_completes_it() -> None:
     council = Council(3)
-    outcomes = council.wish(1, b"id", CARTS, s=1.0)
+    outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     assert [one.fate for one in outcomes] == [ProposalResult.UNCERTAIN]
-    again = council.wish(2, b"id", CARTS)
+    again = council.propose(2, b"id", CARTS)
     council.settle()
     assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
 
@@ -135,7 +135,7 @@ def test_impossible_change_fails_quickly_with_a_reason(
     change: CreateKeyspace, epoch: int, fate: ProposalResult
 ) -> None:
     council = Council(3)
-    outcomes = council.wish(1, b"id", change, epoch=epoch)
+    outcomes = council.propose(1, b"id", change, epoch=epoch)
     council.settle(0.4)
     assert [one.fate for one in outcomes] == [fate]
     assert outcomes[0].why
@@ -144,10 +144,10 @@ def test_impossible_change_fails_quickly_with_a_reason(
 def test_outdated_member_catches_up_instead_of_rejecting_a_valid_change() -> None:
     council = Council(3)
     council.stop(3)
-    council.wish(1, b"id", CARTS)
+    council.propose(1, b"id", CARTS)
     council.settle(1)
     council.start(3)
-    outcomes = council.wish(3, b"drop", DropKeyspace("carts"))
+    outcomes = council.propose(3, b"drop", DropKeyspace("carts"))
     council.turn(3)
     assert (council.seats[3].topology.epoch, outcomes) == (1, [])
     council.settle(2)
@@ -156,17 +156,17 @@ def test_outdated_member_catches_up_instead_of_rejecting_a_valid_change() -> Non
 
 def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes() -> None:
     council = Council(3)
-    council.wish(1, b"grow", AddNode("n4", "127.0.0.1:7004"))
+    council.propose(1, b"grow", AddNode("n4", "127.0.0.1:7004"))
     council.settle(1)
     seat = council.seats[1]
-    assert seat.agreement is not None
-    seat.agreement.propose(replace(seat.topology, epoch=3))  # a rebalancing step
+    assert seat.proposer is not None
+    seat.proposer.propose(replace(seat.topology, epoch=3))  # a rebalancing step
     council.settle(1)
     assert seat.topology.epoch == 3
-    planned = council.wish(1, b"one", CARTS, epoch=2)
+    planned = council.propose(1, b"one", CARTS, epoch=2)
     council.settle(1)
     assert [(one.fate, one.epoch) for one in planned] == [(ProposalResult.MADE, 4)]
-    late = council.wish(1, b"two", DropKeyspace("carts"), epoch=3)
+    late = council.propose(1, b"two", DropKeyspace("carts"), epoch=3)
     council.settle(1)
     assert [one.fate for one in late] == [ProposalResult.STALE]
     assert "(it is at epoch 4, the plan is for 3)" in late[0].why
@@ -177,22 +177,22 @@ def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> No
     council.wipe(3)
     council.settle(2)
     voters = {seat.topology.by_number(3).voter for seat in council.seats.values()}  # type: ignore[union-attr]
-    agreement = council.seats[3].agreement
-    assert agreement is not None
-    assert voters >= {agreement.voter.life}
+    proposer = council.seats[3].proposer
+    assert proposer is not None
+    assert voters >= {proposer.voter.life}
     council.tell(1, 2)
     council.tell(1, 3)
     council.stop(1)
-    outcomes = council.wish(2, b"id", CARTS)
+    outcomes = council.propose(2, b"id", CARTS)
     council.settle()
     assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_dead_joining_nodes_do_not_block_changes() -> None:
     council = Council(3)
-    council.wish(1, b"grow", *(AddNode(f"n{n}", f"127.0.0.1:{7000 + n}") for n in (4, 5, 6)))
+    council.propose(1, b"grow", *(AddNode(f"n{n}", f"127.0.0.1:{7000 + n}") for n in (4, 5, 6)))
     council.settle(1)
-    outcomes = council.wish(1, b"id", CARTS)
+    outcomes = council.propose(1, b"id", CARTS)
     council.settle(1)
     assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
@@ -201,10 +201,10 @@ def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
     council = Council(3)
     for seat in council.seats.values():
         seat.peer_levels = PeerLevels(seat.number)
-        seat.agreement = Proposer(seat.number, seat.number, seat.topology, seat.peer_levels)
+        seat.proposer = Proposer(seat.number, seat.number, seat.topology, seat.peer_levels)
     for here in (1, 2):
         council.meet(council.seats[here], council.seats[3 - here])
-    outcomes = council.wish(1, b"id", CARTS, s=1.0)
+    outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n3 may run an older version")
@@ -216,9 +216,9 @@ def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
         council.stop(number)
     for number in (1, 3, 4, 5):
         council.start(number)
-    others = council.wish(1, b"other", CARTS, s=1.0)
+    others = council.propose(1, b"other", CARTS, s=1.0)
     council.settle(2)
-    outcomes = council.wish(1, b"id", RemoveNode("n2", lost=True, accepts_loss=True))
+    outcomes = council.propose(1, b"id", RemoveNode("n2", lost=True, accepts_loss=True))
     council.settle(2)
     assert [one.fate for one in (*others, *outcomes)] == [
         ProposalResult.UNAVAILABLE,
@@ -229,6 +229,6 @@ def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
 def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
     council = Council(3)
     council.seats[1].peer_levels.record(3, FeatureLevel.V0_1)
-    outcomes = council.wish(1, b"id", CARTS, s=1.0)
+    outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]

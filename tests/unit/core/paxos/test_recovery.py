@@ -25,29 +25,29 @@ def broken(*lost: int) -> Council:
 
 def test_two_survivors_of_five_recover_and_agree_on_further_changes() -> None:
     council = broken()
-    alone = council.wish(1, b"id", CARTS, s=1.0)
+    alone = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [each.fate for each in alone] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.wish(1, b"recover", LOST)
+    outcomes = council.propose(1, b"recover", LOST)
     council.settle()
     assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     topology = council.seats[1].topology
     assert [member.id for member in topology.members] == ["n1", "n2"]
     assert generation_of(topology) == 1
     council.tell(1, 2)
-    later = council.wish(2, b"later", CARTS)
+    later = council.propose(2, b"later", CARTS)
     council.settle()
     assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
 def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
     council = Council(5)
-    council.wish(1, b"id", CARTS)
+    council.propose(1, b"id", CARTS)
     council.settle(0.2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     council.letters.clear()
     for number in (1, 3, 4):
         council.stop(number)
-    council.wish(2, b"recover", Recover(("n1", "n3", "n4")))
+    council.propose(2, b"recover", Recover(("n1", "n3", "n4")))
     council.settle()
     assert council.seats[2].topology.keyspace("carts") is not None
 
@@ -55,7 +55,7 @@ def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
 def test_recovery_requires_every_survivor_to_respond() -> None:
     council = broken()
     council.stop(2)
-    outcomes = council.wish(1, b"recover", LOST)
+    outcomes = council.propose(1, b"recover", LOST)
     council.settle(6)
     assert [each.fate for each in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n2 did not respond")
@@ -63,10 +63,10 @@ def test_recovery_requires_every_survivor_to_respond() -> None:
 
 def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
     council = broken()
-    first = council.wish(1, b"recover", LOST, s=1.0)
+    first = council.propose(1, b"recover", LOST, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     assert [each.fate for each in first] == [ProposalResult.UNCERTAIN]
-    again = council.wish(2, b"recover", LOST)
+    again = council.propose(2, b"recover", LOST)
     council.settle()
     assert [each.fate for each in again] == [ProposalResult.MADE]
     assert len(council.decided) == 2
@@ -79,13 +79,13 @@ def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None
     council.wipe(3)
     if not lost:
         council.wipe(4)
-    stuck = council.wish(1, b"id", CARTS, s=1.0)
+    stuck = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.wish(2, b"recover", Recover(lost))
+    outcomes = council.propose(2, b"recover", Recover(lost))
     council.settle()
     assert [each.fate for each in outcomes] == [ProposalResult.MADE]
-    later = council.wish(3, b"later", CARTS)
+    later = council.propose(3, b"later", CARTS)
     council.settle()
     assert [each.fate for each in later] == [ProposalResult.MADE]
     assert len(council.seats[3].topology.members) == 4 - len(lost)
@@ -98,27 +98,27 @@ def test_recovery_works_while_a_wiped_members_readmission_is_undecided() -> None
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     council.letters.clear()
     council.wipe(2)
-    stuck = council.wish(1, b"id", CARTS, s=1.0)
+    stuck = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
     assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.wish(4, b"recover", Recover(()))
+    outcomes = council.propose(4, b"recover", Recover(()))
     council.settle()
     assert [each.fate for each in outcomes] == [ProposalResult.MADE]
-    later = council.wish(2, b"later", CARTS)
+    later = council.propose(2, b"later", CARTS)
     council.settle()
     assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
 def test_same_member_can_run_recovery_repeatedly() -> None:
     council = broken()
-    first = council.wish(1, b"one", LOST)
+    first = council.propose(1, b"one", LOST)
     council.settle()
     council.wipe(2)
-    second = council.wish(1, b"two", Recover(()))
+    second = council.propose(1, b"two", Recover(()))
     council.settle()
     assert [each.fate for each in (*first, *second)] == [ProposalResult.MADE] * 2
     assert generation_of(council.seats[2].topology) == 2
-    outcomes = council.wish(1, b"two", Recover(()))
+    outcomes = council.propose(1, b"two", Recover(()))
     assert [each.fate for each in outcomes] == [ProposalResult.MADE], "it is made already"
 
 
@@ -135,11 +135,11 @@ def test_invalid_or_unnecessary_recovery_is_refused(lost: tuple[str, ...], words
     council = broken(5) if len(lost) < 2 else broken()
     if not lost:
         council.start(5)
-    agreement = council.seats[1].agreement
-    assert agreement is not None
+    proposer = council.seats[1].proposer
+    assert proposer is not None
     with pytest.raises(InvalidChange, match=words):
-        agreement.check([Recover(lost)])
-    outcomes = council.wish(1, b"recover", Recover(lost))
+        proposer.check([Recover(lost)])
+    outcomes = council.propose(1, b"recover", Recover(lost))
     council.settle()
     assert [each.fate for each in outcomes] == [ProposalResult.IMPOSSIBLE]
     assert words in outcomes[0].why

@@ -27,7 +27,7 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
     replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), floors)
     partition = replica.trees.partition_of(KEY)
     floors.add(partition, dot("b1"))
-    witnesses = Background(replica, LIMITS, lambda node: True).reaping
+    witnesses = Background(replica, LIMITS, lambda node: True).reaper
     for node, report in ((B, b), (C, c)):
         view = shared(TOPOLOGY, ME, node, partition)
         assert view is not None
@@ -49,5 +49,5 @@ def test_nothing_blocks_reaping_once_all_replicas_have_seen_the_tombstone() -> N
 
 def test_missing_or_malformed_report_blocks_reaping() -> None:
     silent, confused = obstacles(b=None, c=b"no report")
-    assert (silent.node, silent.is_heard) == (B, False)
+    assert (silent.node, silent.has_reported) == (B, False)
     assert (confused.node, [lack.floor for lack in confused.lacks]) == (C, [0])

@@ -18,21 +18,21 @@ def known_after(*answers: tuple[int, ...]) -> int:
     One record is reaped first. Each argument lists the members that report no hints in one round.
     """
     replica = Replica(ME, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
-    forgetting = ReapedExpiry(replica)
+    expiry = ReapedExpiry(replica)
     partition = replica.trees.partition_of(KEY)
     memory = memory_of(record(tombstone("a1")), replica.questions.last)
     for members in answers:
         replica.questions.next(0)
-        forgetting.on_asked(replica.questions.last)
+        expiry.on_requested(replica.questions.last)
         for member in members:
-            forgetting.on_nothing_kept(member)
+            expiry.on_nothing_kept(member)
     replica.begin({}, frozenset(), WALL_MS)
-    assert partition in forgetting.due(), "it was never looked at"
-    forgetting.begin(partition)
-    forgetting.take(partition, [(KEY, memory)])
-    forgetting.end(partition)
-    assert (partition in replica.tombstones.remembered) == (forgetting.remembered > 0)
-    return forgetting.remembered
+    assert partition in expiry.due(), "it was never looked at"
+    expiry.begin(partition)
+    expiry.take(partition, [(KEY, memory)])
+    expiry.end(partition)
+    assert (partition in replica.tombstones.remembered) == (expiry.remembered > 0)
+    return expiry.remembered
 
 
 def test_reaped_record_is_forgotten_once_all_members_report_no_hints() -> None:

@@ -50,7 +50,7 @@ class Grave:
         self.floors = NodeClock()
         self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.floors)
         self.background = Background(self.replica, LIMITS, lambda node: True)
-        self.reaping = self.background.reaping
+        self.reaping = self.background.reaper
         self.partition = self.replica.trees.partition_of(KEY)
         self.engine = MemoryEngine()
         self.hold(KEY, held)
@@ -120,7 +120,9 @@ class Grave:
                 self.asked.append(message)
                 if member in self.keeps:
                     nothing = not self.keeps[member]
-                    self.reaping.on_tell(member, RootsResponse(message.id, self.answers, nothing))
+                    self.reaping.on_response(
+                        member, RootsResponse(message.id, self.answers, nothing)
+                    )
         read = self.engine.scan
         return [
             Scanned(scan.id, read(scan.family, scan.start, scan.end, scan.limit))
@@ -285,11 +287,11 @@ def test_reaped_record_is_remembered_until_no_member_has_hints_for_this_node() -
         node.keeps = keeps
         node.walk_again()
     assert node.entries == [KEY]
-    assert node.reaping.forgetting.remembered == 1
+    assert node.reaping.expiry.remembered == 1
     node.keeps = {B: False, C: False}
     node.walk_again()
     assert node.entries == []
-    assert node.reaping.forgetting.remembered == 0
+    assert node.reaping.expiry.remembered == 0
 
 
 def test_hint_check_sent_before_the_reap_does_not_expire_the_reaped_record() -> None:
@@ -315,7 +317,7 @@ def test_response_to_an_earlier_request_does_not_count() -> None:
     early = node.asked[0]
     node.walk_again()
     for member in (B, C):
-        node.reaping.on_tell(member, RootsResponse(early.id, (), keeps_nothing=True))
+        node.reaping.on_response(member, RootsResponse(early.id, (), keeps_nothing=True))
     node.walk_again()
     assert node.entries == [KEY]
 

@@ -65,7 +65,7 @@ def test_only_the_first_member_proposes_the_due_step() -> None:
     second, others = mover(GROWING, 2)
     for moving in (first, second):
         for number in range(1, 5):
-            moving.on_standing(number, MemberStatus(GROWING.epoch, free_bytes=10**12))
+            moving.on_status(number, MemberStatus(GROWING.epoch, free_bytes=10**12))
         for ms in range(0, 3_000, 100):
             told(moving, ms)
     assert {each.epoch for each in proposed.proposed} == {GROWING.epoch + 1}
@@ -75,6 +75,6 @@ def test_only_the_first_member_proposes_the_due_step() -> None:
 
 def test_status_of_a_removed_member_is_forgotten() -> None:
     moving, _ = mover(GROWING)
-    moving.on_standing(4, MemberStatus(2))
+    moving.on_status(4, MemberStatus(2))
     moving.follow(founded(3))
     assert 4 not in moving.view.standings

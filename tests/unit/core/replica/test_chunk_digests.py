@@ -25,7 +25,7 @@ def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> ChunkDige
     sums = ChunkDigests()
     assert sums.told(start) is None
     summed = sums.next()
-    summed.ask()
+    summed.next_range()
     summed.on_slice(records, covered=None)
     sums.finish()
     return sums

@@ -379,10 +379,10 @@ def test_tree_rebuild_restarts_when_a_keyspace_is_created() -> None:
     where = trees.partition_of(key)
     trees.doubt(where)
     growth = TreeRebuild(trees, where)
-    first = growth.ask()
+    first = growth.next_range()
     growth.on_slice([(key, state(key, "a1"))], WriteBatch(), is_last=False)
     trees.follow(made)
-    assert growth.ask() == first
+    assert growth.next_range() == first
     assert growth.on_slice([(key, state(key, "a1"))], WriteBatch(), is_last=True)
     growth.finish(WriteBatch())
     assert trees.root(where, 1)

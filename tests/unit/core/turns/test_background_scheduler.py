@@ -44,9 +44,9 @@ class Kept:
         self.replica = SimpleNamespace(
             damaged={}, disputed={}, has_reserve=True, note_changes=lambda: None
         )
-        agreement, *jobs = self.parts = [Part(name) for name in (None, *JobName)]
+        proposer, *jobs = self.parts = [Part(name) for name in (None, *JobName)]
         self.upkeep = BackgroundScheduler(
-            self.replica, agreement, Supervisor(self.replica, jobs, {})
+            self.replica, proposer, Supervisor(self.replica, jobs, {})
         )
         self.turn(NOW)
 

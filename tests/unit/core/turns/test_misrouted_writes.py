@@ -7,7 +7,7 @@ from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWrit
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
-from kvnode.core.turns.misrouted_writes import without_strays
+from kvnode.core.turns.misrouted_writes import reject_misrouted
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import (
     KEY,
@@ -45,7 +45,7 @@ def write(number: int, key: StorageKey, *, stand_in_for: int = 0) -> ReplicaWrit
 def heard(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
     """Return the ids of the writes that pass, and of those that are refused."""
     out = Outbox()
-    left = without_strays(replica, PeerRequests(2, writes, epoch=epoch), out)
+    left = reject_misrouted(replica, PeerRequests(2, writes, epoch=epoch), out)
     replies = out.peers.get(2, [])
     refused = [each.id for each in replies if isinstance(each, ReplicaWriteReply)]
     assert all(each.status is Status.REFUSED_EPOCH for each in replies)  # type: ignore[union-attr]

@@ -23,8 +23,8 @@ from kvnode.core.replica.fast_path import apply
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
-from kvnode.core.turns import precompute
-from kvnode.core.turns.precompute import FORESEEN_FROM, foresee
+from kvnode.core.turns import precompute as precomputing
+from kvnode.core.turns.precompute import PRECOMPUTE_FROM, precompute
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
@@ -42,7 +42,7 @@ from tests.unit.core.builders import (
     version,
 )
 
-LARGE = b"v" * FORESEEN_FROM
+LARGE = b"v" * PRECOMPUTE_FROM
 SESSION = SessionId(1)
 HELD = encode(KEY, record(version("b1", LARGE)))
 OTHER = StorageKey(KEY + b"2")
@@ -71,9 +71,9 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for name, modules in {
         "apply_at_coordinator": (apply,),
         "apply_at_replica": (apply,),
-        "visible_value": (fetched, precompute),
-        "sound_digest": (fetched, precompute),
-        "verify": (fetched, precompute),
+        "visible_value": (fetched, precomputing),
+        "sound_digest": (fetched, precomputing),
+        "verify": (fetched, precomputing),
     }.items():
         noted = noting(getattr(modules[0], name))
         for module in modules:
@@ -102,7 +102,7 @@ PUT = put(value=LARGE, ms=9)
 def test_turn_does_not_repeat_precomputed_work(
     replica: Replica, called: list[str], event: Event, act: Callable[[Replica], object]
 ) -> None:
-    foresee(replica, [event], KEY, HELD)
+    precompute(replica, [event], KEY, HELD)
     assert len(called) == 1
     found = act(replica)
     assert found
@@ -114,7 +114,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
 
 
 @pytest.mark.parametrize(
-    ("event", "key", "held", "act", "asks"),
+    ("event", "key", "held", "act", "requests"),
     [
         (PeerRequests(2, writes=[REPAIR]), KEY, HELD, lambda it: it.on_write(REPAIR, NOW), 2),
         (
@@ -134,11 +134,11 @@ def test_repairs_hints_and_streamed_records_are_precomputed_too(
     key: StorageKey,
     held: bytes | None,
     act: Callable[[Replica], object],
-    asks: int,
+    requests: int,
 ) -> None:
     replica.begin({KEY: HELD, OTHER: None}, frozenset(), WALL_MS, tombstones={KEY: None})
-    foresee(replica, [event], key, held)
-    assert len(replica.ahead.done) == asks
+    precompute(replica, [event], key, held)
+    assert len(replica.ahead.done) == requests
     assert act(replica)
     assert not replica.ahead.done
 
@@ -149,7 +149,7 @@ def test_precomputed_result_is_redone_after_an_intervening_write(
     """Another write in the partition takes the dot that the precomputation assumed."""
     other = OTHER
     replica.begin({KEY: HELD, other: None}, frozenset(), WALL_MS)
-    foresee(replica, [ClientOps(SESSION, (), [PUT])], KEY, HELD)
+    precompute(replica, [ClientOps(SESSION, (), [PUT])], KEY, HELD)
     first = replica.renew(put("first", key=other), NOW)
     second = replica.renew(PUT, NOW)
     assert first is not None
@@ -161,6 +161,6 @@ def test_precomputed_result_is_redone_after_an_intervening_write(
 @pytest.mark.parametrize("brought", [[put()], [put(), put()]])
 def test_small_records_are_not_precomputed(replica: Replica, brought: list[ClientPut]) -> None:
     events: list[Event] = [ClientOps(SESSION, [get(epoch=1)], [one]) for one in brought]
-    foresee(replica, [*events, *events], KEY, HELD[:9])
-    foresee(replica, events[:1], KEY, HELD[:9])
+    precompute(replica, [*events, *events], KEY, HELD[:9])
+    precompute(replica, events[:1], KEY, HELD[:9])
     assert not replica.ahead.done

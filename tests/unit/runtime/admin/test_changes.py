@@ -32,7 +32,7 @@ class Members(Proposer):
         self.outcome = outcome
         self.wishes: list[Proposal] = []
 
-    def wish(self, wish: Proposal) -> None:
+    def submit(self, wish: Proposal) -> None:
         self.wishes.append(wish)
         asyncio.get_running_loop().call_soon(wish.done, self.outcome)
 
@@ -49,7 +49,7 @@ class Desk:
 
     def __init__(self, fate: ProposalResult = ProposalResult.MADE, *, apart: str = "") -> None:
         served = node()
-        self.members = served.agreement = Members(ProposalOutcome(fate, 2, "since it is so"))
+        self.members = served.proposer = Members(ProposalOutcome(fate, 2, "since it is so"))
         self.calls = ChangeCalls(served, why_isolated=lambda: apart, wake=lambda: None)
 
     def change(

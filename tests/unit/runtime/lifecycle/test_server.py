@@ -465,7 +465,7 @@ def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
                 pass
             (tmp_path / "n1").rename(tmp_path / "lost")
             monkeypatch.setattr(
-                ExchangeSchedule, "_ask_roots", lambda _, __, peer: peer.left.clear()
+                ExchangeSchedule, "_request_roots", lambda _, __, peer: peer.left.clear()
             )
             async with cluster.node(1) as node:
                 replica = node.server.node.replica

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.background_messages import (
-    Ask,
+    ExchangeRequest,
+    ExchangeResponse,
     HashesRequest,
     HashesResponse,
     KeysRequest,
@@ -16,7 +17,6 @@ from kvnode.core.background_messages import (
     RootsRequest,
     RootsResponse,
     TakeOver,
-    Tell,
 )
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.versions.record import Encoded
@@ -35,7 +35,7 @@ from tests.unit.runtime.peers.test_codec import codec, sent
 P, Q, TOP = Partition(3), Partition(65_535), (1 << 64) - 1
 KEYS = tuple(sorted(encode_key("default", name) for name in (b"a", b"\x00", b"c")))
 
-ASKS: list[Ask] = [
+ASKS: list[ExchangeRequest] = [
     RootsRequest(
         TOP, (PartitionRoot(P, TOP, 1, is_proven=True), PartitionRoot(Q, 0, TOP, is_proven=False))
     ),
@@ -47,7 +47,7 @@ ASKS: list[Ask] = [
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
 ]
-TELLS: list[Tell] = [
+TELLS: list[ExchangeResponse] = [
     RootsResponse(
         9,
         (
@@ -67,25 +67,25 @@ TELLS: list[Tell] = [
 ]
 
 
-def asks_of(*asks: Ask) -> peer_pb2.ExchangeAsks:
+def asks_of(*asks: ExchangeRequest) -> peer_pb2.ExchangeAsks:
     columns = peer_pb2.ExchangeAsks()
     encode_exchange_requests(columns, asks)
     return peer_pb2.ExchangeAsks.FromString(columns.SerializeToString())
 
 
-def tells_of(*tells: Tell) -> peer_pb2.ExchangeTells:
+def tells_of(*tells: ExchangeResponse) -> peer_pb2.ExchangeTells:
     columns = peer_pb2.ExchangeTells()
     encode_exchange_responses(columns, tells)
     return peer_pb2.ExchangeTells.FromString(columns.SerializeToString())
 
 
 @pytest.mark.parametrize("ask", ASKS, ids=repr)
-def test_exchange_request_round_trips(ask: Ask) -> None:
+def test_exchange_request_round_trips(ask: ExchangeRequest) -> None:
     assert decode_exchange_requests(asks_of(ask)) == [ask]
 
 
 @pytest.mark.parametrize("tell", TELLS, ids=repr)
-def test_exchange_response_round_trips(tell: Tell) -> None:
+def test_exchange_response_round_trips(tell: ExchangeResponse) -> None:
     assert decode_exchange_responses(tells_of(tell)) == [tell]
 
 
@@ -95,8 +95,8 @@ def test_one_frame_carries_every_kind_of_exchange_message() -> None:
     assert asks is not None
     assert tells is not None
     assert (asks.sender, tells.sender) == (2, 2)
-    assert sorted(asks.asks, key=repr) == sorted(ASKS, key=repr)
-    assert sorted(tells.tells, key=repr) == sorted(TELLS, key=repr)
+    assert sorted(asks.requests, key=repr) == sorted(ASKS, key=repr)
+    assert sorted(tells.responses, key=repr) == sorted(TELLS, key=repr)
 
 
 def test_a_frame_without_exchanges_has_none() -> None:
@@ -145,7 +145,9 @@ def test_oversized_hash_list_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("message", [*ASKS, *TELLS], ids=repr)
-def test_payload_estimate_covers_the_encoded_size(message: Ask | Tell) -> None:
+def test_payload_estimate_covers_the_encoded_size(
+    message: ExchangeRequest | ExchangeResponse,
+) -> None:
     frame = sent(message)
     empty = len(sent().SerializeToString())
     assert len(frame.SerializeToString()) - empty <= payload(message) + 64

@@ -11,8 +11,8 @@ from kvnode.core.background_messages import (
     LogLosers,
     Prune,
     PrunedResponse,
-    SettleAsk,
-    SettleTell,
+    SettleRequest,
+    SettleResponse,
     StateRequest,
     StateResponse,
 )
@@ -34,14 +34,14 @@ from tests.unit.runtime.peers.test_codec import codec, sent
 TOP = (1 << 64) - 1
 KEY = encode_key("default", b"\x00k")
 FENCE = Fence(TOP, TOP, b"d" * 16)
-ASKS: list[SettleAsk] = [
+ASKS: list[SettleRequest] = [
     StateRequest(TOP, KEY, 3, b""),
     StateRequest(1, KEY, 3, b"d" * 16),
     LogLosers(2, KEY, FENCE, TOP, Dot(TOP, 1), (Dot(1, TOP), Dot(2, 1)), "most votes: 2 to 1"),
     Prune(3, KEY, Fence(0, 0, b""), (Dot(1, 1),)),
     KeepLosers(4, ((b"a", b"one"), (b"b", b""))),
 ]
-TELLS: list[SettleTell] = [
+TELLS: list[SettleResponse] = [
     StateResponse(1, is_known=True, actor=TOP, is_same=False, record=b"record"),
     StateResponse(2, is_known=True, actor=1, is_same=True, record=b""),
     StateResponse(3, is_known=False, actor=0, is_same=False, record=b""),
@@ -67,10 +67,10 @@ def test_settling_responses_round_trip() -> None:
 def test_settling_messages_round_trip_in_peer_frames() -> None:
     asks = codec().asks(2, sent(*ASKS))
     assert asks is not None
-    assert asks.asks == ASKS
+    assert asks.requests == ASKS
     tells = codec().tells(2, sent(*TELLS))
     assert tells is not None
-    assert tells.tells == TELLS
+    assert tells.responses == TELLS
     assert codec().asks(2, sent(*TELLS)) is None
 
 

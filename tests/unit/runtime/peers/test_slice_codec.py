@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.background_messages import Ask, KeysRequest, Tell
+from kvnode.core.background_messages import ExchangeRequest, ExchangeResponse, KeysRequest
 from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.messages import Status
@@ -25,7 +25,7 @@ TOP = (1 << 64) - 1
 SPAN = KeyRange(b"12345678", b"", b"default\x00\x01", is_plain=True)
 DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
-ASKS: list[Ask | SliceRequest] = [
+ASKS: list[ExchangeRequest | SliceRequest] = [
     KeysRequest(1, Partition(2), b"a", b"b", 3),
     SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
     SliceRequest(
@@ -34,7 +34,7 @@ ASKS: list[Ask | SliceRequest] = [
     SliceRequest(3, Partition(0), SPAN, 512, 0, with_records=False, is_alone=False, is_brief=True),
     SliceRequest(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_alone=False),
 ]
-TELLS: list[Tell | SliceResponse] = [
+TELLS: list[ExchangeResponse | SliceResponse] = [
     SliceResponse(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),
     SliceResponse(2, Status.UNPROVEN, (KEY, KEY), (1, 2), (0, FOREVER), (), b"", 2),
     SliceResponse(3, Status.REFUSED_EPOCH, (), (), (), (), b"start"),
