@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from kvclient._routing import kinds
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.router import KeyspaceSettings, Member, Router, Topology
 from kvnode.core.ring.assignment.ownership import Owners, assign
@@ -85,7 +86,7 @@ def _following(members: Sequence[Member], owners: Owners) -> tuple[Router, float
 def _asking(router: Router, count: int) -> tuple[float, float]:
     """Return the seconds to find the partitions of `count` keys, and to also choose replicas."""
     keys = [b"user:%d" % number for number in range(count)]
-    operation = Operation("default", b"", is_put=False)
+    operation = Operation("default", b"", kinds.GET)
 
     def find() -> None:
         for key in keys:

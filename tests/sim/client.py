@@ -19,10 +19,10 @@ from typing import Any
 
 from kvclient._base.clock import hlc_of_ms
 from kvclient._base.key_names import Name
+from kvclient._routing import kinds
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import (
     GET_EXPLAIN,
-    PUT_DELETE,
     PUT_EXPLICIT,
     ConnectionState,
     NodeConnection,
@@ -181,11 +181,11 @@ class Client:
         if context is not None:
             seen = context.context if is_merged else context.shown
             explicit = seal_context(CLUSTER_KEY, name, seen)
-        flags = (PUT_DELETE if value is None else 0) | (PUT_EXPLICIT if explicit else 0)
+        flags = PUT_EXPLICIT if explicit else 0
         operation = Operation(
             keyspace,
             name_of(key),
-            is_put=True,
+            kinds.DELETE if value is None else kinds.PUT,
             value=value,
             quorum=w,
             flags=flags,
@@ -221,7 +221,7 @@ class Client:
         """Read a key, and call `then` when the read completes."""
         keyspace = keyspace or self.cluster.keyspace.name
         flags = GET_EXPLAIN if explain else 0
-        operation = Operation(keyspace, name_of(key), is_put=False, quorum=r, flags=flags)
+        operation = Operation(keyspace, name_of(key), kinds.GET, quorum=r, flags=flags)
         read = Read(storage_key(keyspace, key), self.cluster.now_us, r=r, client=self.number)
         self.cluster.watch.began(read)
         self._submit(operation, Getting(self, operation, read, then), at, timeout_us)
@@ -240,8 +240,7 @@ class Client:
     ) -> None:
         """Increment a counter, then call `then` with keyspace, key, amount, outcome and total."""
         keyspace = keyspace or self.cluster.keyspace.name
-        operation = Operation(keyspace, name_of(key), is_put=True)
-        operation.by = by
+        operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by)
         tell = partial(then, keyspace, key.decode(), by)
         self._submit(operation, Adding(self, operation, tell), None, timeout_us)
 

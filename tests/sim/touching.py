@@ -6,9 +6,9 @@ by the latest touch that applied to it, and no longer.
 
 from __future__ import annotations
 
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvnode.core.keys import StorageKey
-from kvproto import kv_pb2
 from tests.sim.calls import Call
 from tests.sim.client import DEADLINE_US, Client
 from tests.sim.history import ABSENT, OK, Touch
@@ -56,9 +56,7 @@ def touch(
 ) -> Touch:
     """Touch a key, first through node `at`. With `wait`, run until the touch completes."""
     keyspace = keyspace or client.cluster.keyspace.name
-    operation = Operation(
-        keyspace, name_of(key), is_put=True, flags=kv_pb2.PUT_TOUCH, ttl_ms=ttl_ms
-    )
+    operation = Operation(keyspace, name_of(key), kinds.TOUCH, ttl_ms=ttl_ms)
     name, one = storage_key(keyspace, key), Touch(client.cluster.now_us)
     client.cluster.watch.of(name).touches.append(one)
     client._submit(operation, _Touching(client, operation, name, one), at, timeout_us)

@@ -16,7 +16,6 @@ from kvclient._calls.responses import require_answer, value_of
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
 from kvclient.errors import InvalidRequest
-from kvproto.counter_writers import TOTAL_MAX
 
 
 class Counters(KeyspaceView[Connection]):
@@ -50,7 +49,7 @@ class Counters(KeyspaceView[Connection]):
             Uncertain: The increment may still be applied. Do not repeat it.
             KVError: Any other failure. The counter is unchanged.
         """
-        operation = _increment(self._name, key, by, ttl, self._collection)
+        operation = validation.increment(self._name, key, by, ttl=ttl, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
         return _number_of(operation)
 
@@ -72,7 +71,7 @@ class Counters(KeyspaceView[Connection]):
             Uncertain: The decrement may still be applied. Do not repeat it.
             KVError: Any other failure. The counter is unchanged.
         """
-        return self.incr(key, -_checked(by), ttl=ttl, timeout=timeout)
+        return self.incr(key, -validation.amount(by), ttl=ttl, timeout=timeout)
 
     def get_count(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> int:
         """Read a counter.
@@ -93,21 +92,6 @@ class Counters(KeyspaceView[Connection]):
         operation = validation.get(self._name, key, r, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
         return _count_of(operation)
-
-
-def _increment(keyspace: str, key: Key, by: int, ttl: TTL, collection: bytes) -> Operation:
-    name = validation.get(keyspace, key, None, collection=collection).key
-    operation = Operation(keyspace, name, is_put=True, ttl_ms=validation.ttl_milliseconds(ttl))
-    operation.by = _checked(by)
-    return operation
-
-
-def _checked(by: int) -> int:
-    if isinstance(by, bool) or not isinstance(by, int):
-        raise TypeError(f"by must be an int, got {type(by).__name__}")
-    if abs(by) > TOTAL_MAX:
-        raise InvalidRequest(f"by must be between -{TOTAL_MAX:,} and {TOTAL_MAX:,}, got {by:,}")
-    return by
 
 
 def _number_of(operation: Operation) -> int:

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from kvclient._base.key_names import Entry, Name
 from kvclient._calls.batches import BatchPart
 from kvclient._calls.responses import value_of
+from kvclient._routing.kinds import GET
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
 from kvclient.bounds import Bounds
@@ -58,7 +59,7 @@ class ReadParameters(NamedTuple):
     def gets(self, keys: Iterable[Name], *, r: int | None = None) -> Gets:
         """Return gets for other keys in the same keyspace, by default with the same r."""
         quorum = self.r if r is None else r
-        return [Operation(self.keyspace, key, is_put=False, quorum=quorum) for key in keys]
+        return [Operation(self.keyspace, key, GET, quorum=quorum) for key in keys]
 
 
 class _Replaced(Unavailable):

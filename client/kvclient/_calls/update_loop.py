@@ -21,6 +21,7 @@ from typing import TypeAlias, TypeVar
 from kvclient._base.ttl import TTL, ExpiresAt
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.validation import Key, Value
+from kvclient._routing.kinds import GET
 from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient.errors import DecodeError, InvalidRequest, KVError, Uncertain
 from kvproto.expiry import requested_expiry, stored_expiry
@@ -40,7 +41,7 @@ def put_keeping_ttl(put: Operation) -> Steps[None]:
     If the key is absent, `put` is left with the TTL that it has. Values stay in their stored form,
     so that the parts of a large value are not fetched only to be replaced.
     """
-    read = Operation(put.keyspace, put.key, is_put=False, flags=GET_EXPLAIN)
+    read = Operation(put.keyspace, put.key, GET, flags=GET_EXPLAIN)
     yield read
     responses.require_answer(read)
     if read.value is not None:

@@ -13,15 +13,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from kvclient._base.key_names import Entry, Name
 from kvclient._base.tracing import trace_request
 from kvclient._base.ttl import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
-from kvclient._routing.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Operation
+from kvclient._routing.kinds import DELETE, GET, INCREMENT, PUT, TOUCH
+from kvclient._routing.operation import GET_EXPLAIN, PUT_EXPLICIT, Operation
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
 from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
+from kvproto.counter_writers import TOTAL_MAX
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview
@@ -50,7 +52,9 @@ def gets(
     """
     keys = _checked_keys(keys, collection)
     replicas = 0 if r is None else quorum("r", r)
-    return ((key, _get(keyspace, collection, key, replicas)) for key in keys)
+    return (
+        (key, Operation(keyspace, _name_of(collection, key), GET, quorum=replicas)) for key in keys
+    )
 
 
 def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
@@ -82,7 +86,17 @@ def puts(
             _require_value(value)
     replicas, ttl_ms = 0 if w is None else quorum("w", w), ttl_milliseconds(ttl)
     return (
-        (key, _put(keyspace, collection, key, value, replicas, lifetime))
+        (
+            key,
+            Operation(
+                keyspace,
+                _name_of(collection, key),
+                PUT,
+                value=value_bytes(value),
+                quorum=replicas,
+                ttl_ms=lifetime,
+            ),
+        )
         for key, value, lifetime in map(_item, pairs, repeat(ttl_ms))
     )
 
@@ -161,6 +175,11 @@ def require_several(given: object, message: str) -> None:
 
 def key_bytes(key: Key) -> bytes:
     """Validate a key and return it as bytes."""
+    return cast("bytes", _name_of(b"", key))
+
+
+def _name_of(collection: bytes, key: Key) -> Name:
+    """Validate a key and return its full name, which includes its collection if it has one."""
     if isinstance(key, str):
         try:
             raw = key.encode()
@@ -172,12 +191,6 @@ def key_bytes(key: Key) -> bytes:
         raise TypeError(f"key must be str or bytes, got {type(key).__name__}")
     if not 1 <= len(raw) <= KEY_BYTES:
         raise InvalidRequest(f"key must be 1 to {KEY_BYTES:,} bytes, got {len(raw):,}")
-    return raw
-
-
-def _name_of(collection: bytes, key: Key) -> Name:
-    """Validate a key and return its full name, which includes its collection if it has one."""
-    raw = key_bytes(key)
     if not collection:
         return raw  # The usual case.
     if (size := len(collection) + len(raw)) > KEY_BYTES:
@@ -276,13 +289,8 @@ def get(
     keyspace: str, key: Key, r: int | None, *, explain: bool = False, collection: bytes = b""
 ) -> Operation:
     """Build a get. The connection sets its deadline."""
-    replicas = 0 if r is None else quorum("r", r)
-    return _get(keyspace, collection, key, replicas, GET_EXPLAIN if explain else 0)
-
-
-def _get(keyspace: str, collection: bytes, key: Key, r: int, flags: int = 0) -> Operation:
-    """Build a get. Validates the key; `r` must already be valid."""
-    return Operation(keyspace, _name_of(collection, key), is_put=False, quorum=r, flags=flags)
+    replicas, flags = 0 if r is None else quorum("r", r), GET_EXPLAIN if explain else 0
+    return Operation(keyspace, _name_of(collection, key), GET, quorum=replicas, flags=flags)
 
 
 def put(
@@ -296,34 +304,17 @@ def put(
     collection: bytes = b"",
 ) -> Operation:
     """Build a put. The connection sets its deadline."""
-    replicas, ttl_ms = (
-        0 if w is None else quorum("w", w),
-        0 if ttl is None else ttl_milliseconds(ttl),
-    )
-    if context is None:
-        return _put(keyspace, collection, key, value, replicas, ttl_ms)
-    return _put(keyspace, collection, key, value, replicas, ttl_ms, *explicit_context(context))
-
-
-def _put(
-    keyspace: str,
-    collection: bytes,
-    key: Key,
-    value: Value,
-    w: int,
-    ttl_ms: Lifetime,
-    context: bytes = b"",
-    flags: int = 0,
-) -> Operation:
-    """Build a put. Validates the key and the value; the other arguments must already be valid."""
+    replicas = 0 if w is None else quorum("w", w)
+    ttl_ms = 0 if ttl is None else ttl_milliseconds(ttl)
+    given, flags = (b"", 0) if context is None else explicit_context(context)
     return Operation(
         keyspace,
         _name_of(collection, key),
-        is_put=True,
+        PUT,
         value=value_bytes(value),
-        quorum=w,
+        quorum=replicas,
         flags=flags,
-        context=context,
+        context=given,
         ttl_ms=ttl_ms,
     )
 
@@ -332,14 +323,8 @@ def touch(
     keyspace: str, key: Key, w: int | None, *, ttl: TTL = None, collection: bytes = b""
 ) -> Operation:
     """Build a touch (TTL update) operation. The connection sets its deadline."""
-    return Operation(
-        keyspace,
-        _name_of(collection, key),
-        is_put=True,
-        quorum=quorum("w", w),
-        flags=pb.PUT_TOUCH,
-        ttl_ms=ttl_milliseconds(ttl),
-    )
+    name = _name_of(collection, key)
+    return Operation(keyspace, name, TOUCH, quorum=quorum("w", w), ttl_ms=ttl_milliseconds(ttl))
 
 
 def delete(
@@ -351,12 +336,23 @@ def delete(
     collection: bytes = b"",
 ) -> Operation:
     """Build a delete. The connection sets its deadline."""
-    given, flag = explicit_context(context)
-    return Operation(
-        keyspace,
-        _name_of(collection, key),
-        is_put=True,
-        quorum=0 if w is None else quorum("w", w),
-        flags=PUT_DELETE | flag,
-        context=given,
-    )
+    given, flags = explicit_context(context)
+    name = _name_of(collection, key)
+    return Operation(keyspace, name, DELETE, quorum=quorum("w", w), flags=flags, context=given)
+
+
+def increment(
+    keyspace: str, key: Key, by: int, *, ttl: TTL = None, collection: bytes = b""
+) -> Operation:
+    """Build an increment. The connection sets its deadline."""
+    name = _name_of(collection, key)
+    return Operation(keyspace, name, INCREMENT, ttl_ms=ttl_milliseconds(ttl), by=amount(by))
+
+
+def amount(by: int) -> int:
+    """Validate and return the amount of an increment."""
+    if isinstance(by, bool) or not isinstance(by, int):
+        raise TypeError(f"by must be an int, got {type(by).__name__}")
+    if abs(by) > TOTAL_MAX:
+        raise InvalidRequest(f"by must be between -{TOTAL_MAX:,} and {TOTAL_MAX:,}, got {by:,}")
+    return by

@@ -31,8 +31,9 @@ from kvclient._base.waiters import BatchWaiter
 from kvclient._routing.attempts import Attempts
 from kvclient._routing.failure_detector import FailureDetector
 from kvclient._routing.increments import IncrementQueue
+from kvclient._routing.kinds import INCREMENT
 from kvclient._routing.lost_writes import LostWrites
-from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
 from kvclient._routing.prepare import OperationPreparer
 from kvclient._routing.retry import WAS_CLOSED, Code, Refusal, error_at_deadline, error_unsent
 from kvclient._routing.router import Router
@@ -128,10 +129,10 @@ class Engine:
         self.pending[operation.id] = operation
         self.bytes_in_flight += operation.size
         self._preparer.prepare(operation, self.session, now)
-        if operation.by is None:
-            self._attempts.begin(operation, now)
-        else:
+        if operation.kind is INCREMENT:
             self._increments.join(operation, now)
+        else:
+            self._attempts.begin(operation, now)
         if operation.deadline < self._sweep_at or self._poll_at == math.inf:
             self._watch(operation.deadline, now)
 
@@ -216,8 +217,8 @@ class Engine:
         self._attempts.note_time(answered, now)
         done = []
         for operation in answered:
-            is_odd = operation.newer or operation.latest or operation.expires_ms
-            if is_odd and not operation.is_increment and self._must_restamp(operation):
+            is_unusual = operation.newer or operation.latest or operation.expires_ms
+            if is_unusual and operation.kind.may_restamp and self._must_restamp(operation):
                 self._restamp(operation, now)
             else:
                 done.append(operation)
@@ -231,9 +232,10 @@ class Engine:
         # still newer version. A put that was retried or hedged is never repeated, because the newer
         # version may be an overwrite or a delete of the put's own first attempt.
         is_first = operation.tries == 1 and not operation.may_have_applied
-        if operation.newer and is_first and not operation.is_explicit:
+        is_explicit = operation.flags & PUT_EXPLICIT
+        if operation.newer and is_first and not is_explicit:
             return True
-        if operation.latest and self._is_disowned(operation):
+        if operation.latest and not is_explicit and self._is_disowned(operation):
             operation.newer = operation.latest
             return True
         if isinstance(operation.ttl_ms, ExpiresAt):
@@ -250,7 +252,7 @@ class Engine:
         gave the put an outdated write id.
         """
         ids = self._preparer.ids_of(operation.session)
-        return not operation.is_explicit and ids.disown(operation.write_id, operation.latest)
+        return ids.disown(operation.write_id, operation.latest)
 
     def on_refusal(
         self, connection: NodeConnection, operation: Operation, refusal: Refusal, now: float

@@ -24,7 +24,8 @@ from typing import Any, Protocol
 
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt, Lifetime
-from kvclient._routing.operation import PUT_INCREMENT, Operation
+from kvclient._routing.kinds import COUNTER_TOTAL
+from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 from kvclient.errors import KVError, UnknownKeyspace
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
@@ -71,7 +72,6 @@ class IncrementQueue:
         """Queue a caller's increment. It is sent at once unless its counter has a write in
         flight.
         """
-        assert increment.by is not None
         increment.generation = self._router.generation_of(increment.keyspace)
         # If the client does not know the keyspace yet, its generation is unknown too, so key the
         # running total by the topology epoch instead. That total is used only until the next
@@ -111,9 +111,8 @@ class IncrementQueue:
         carrier = Operation(
             first.keyspace,
             first.key,
-            is_put=True,
+            COUNTER_TOTAL,
             value=leaving.value,
-            flags=PUT_INCREMENT,
             ttl_ms=_longest((one.ttl_ms for one in leaving.riders), self._clock.wall_ms(now)),
         )
         carrier.write_id, carrier.generation = leaving.write_id, first.generation

@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from kvclient._routing.kinds import GET
 from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient._routing.retry import Refusal
 from kvclient._routing.router import Router
@@ -107,7 +108,7 @@ class LostWrites:
         """Return a read of the same key in an empty session, to find out which versions still
         exist.
         """
-        witness = Operation(operation.keyspace, operation.key, is_put=False, flags=GET_EXPLAIN)
+        witness = Operation(operation.keyspace, operation.key, GET, flags=GET_EXPLAIN)
         witness.session = Session(bounds=self._bounds)
         witness.deadline = operation.deadline
         witness.waiter = _Witnessed(operation, partial(self._on_witness, epoch))

@@ -23,6 +23,7 @@ from kvclient._base.key_names import Name
 from kvclient._base.tracing import current
 from kvclient._base.ttl import Lifetime
 from kvclient._base.waiters import Waiter
+from kvclient._routing.kinds import Kind
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
 
@@ -30,10 +31,8 @@ if TYPE_CHECKING:
     from kvclient._sessions.session import Session
 
 GET_EXPLAIN = 1
-PUT_DELETE = 2
 PUT_EXPLICIT = 4
 IN_COLLECTION = 8
-PUT_INCREMENT = 16
 GET_DIRECT = 64
 OVERHEAD_BYTES = 64
 
@@ -55,7 +54,19 @@ class ConnectionState(IntEnum):
 
 
 class Operation:
-    """A get or a put: its request, the state of its attempts, and finally its result or error."""
+    """A read or a write: its request, the state of its attempts, and finally its result or error.
+
+    Args:
+        keyspace: The keyspace's name.
+        key: The key, with its collection if it has one.
+        kind: What the operation does; see `kvclient._routing.kinds`.
+        value: The value to write.
+        quorum: r or w; 0 for the keyspace's default.
+        flags: The caller's options: `GET_EXPLAIN`, or `PUT_EXPLICIT` if it supplied `context`.
+        context: The versions that the write replaces.
+        ttl_ms: The TTL of the write; 0 for the keyspace's default.
+        by: For an increment, the amount to add.
+    """
 
     __slots__ = (
         "attempts",
@@ -78,6 +89,7 @@ class Operation:
         "is_put",
         "key",
         "keyspace",
+        "kind",
         "latest",
         "may_have_applied",
         "newer",
@@ -107,22 +119,23 @@ class Operation:
         self,
         keyspace: str,
         key: Name,
+        kind: Kind,
         *,
-        is_put: bool,
         value: bytes | None = None,
         quorum: int = 0,
         flags: int = 0,
         context: bytes = b"",
         ttl_ms: Lifetime = 0,
+        by: int = 0,
     ) -> None:
-        self.keyspace, self.key, self.is_put = keyspace, key, is_put
+        self.keyspace, self.key = keyspace, key
+        self.kind, self.is_put = kind, kind.is_put
         self.value = value
         self.quorum = quorum
-        self.flags = flags
+        self.flags = kind.flag | flags
         self.context = context
         self.ttl_ms = ttl_ms
-        # For an increment, the amount to add. Increments are combined into a separate put.
-        self.by: int | None = None
+        self.by = by
         key_bytes = len(key) if isinstance(key, bytes) else len(key.collection) + len(key.key)
         self.size = OVERHEAD_BYTES + key_bytes + (len(value) if value else 0)
         self.generation = 0
@@ -164,18 +177,6 @@ class Operation:
         lost to it. For an increment, the counter's new value.
         """
         self.detail: Any = None
-
-    @property
-    def is_explicit(self) -> bool:
-        """Whether the caller supplied the context, and so chose which versions to replace."""
-        return bool(self.flags & PUT_EXPLICIT)
-
-    @property
-    def is_increment(self) -> bool:
-        """Whether this is a counter increment, whose write id is assigned by the increment queue
-        and never changed.
-        """
-        return bool(self.flags & PUT_INCREMENT)
 
     def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
-from kvclient._routing.operation import PUT_DELETE, Operation
+from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient._sessions.write_ids import WriteIds
@@ -49,7 +49,7 @@ class OperationPreparer:
         operation.partition = self._router.partition(operation.keyspace, operation.key)
         if operation.session is None:
             operation.session = session
-        if operation.session is not None and not operation.is_explicit:
+        if operation.session is not None and not operation.flags & PUT_EXPLICIT:
             operation.context, operation.watermark = operation.session.recall(
                 operation.keyspace, operation.key, operation.partition
             )
@@ -102,7 +102,7 @@ class OperationPreparer:
         With the default TTL, the time is only a local estimate and is not sent, because the node
         sets the real expiry.
         """
-        if operation.flags & PUT_DELETE:
+        if not operation.kind.has_ttl:
             return
         if isinstance(operation.ttl_ms, ExpiresAt):
             operation.expires_ms = requested_expiry(operation.ttl_ms.expires_ms)

@@ -21,7 +21,6 @@ from kvclient._base.key_names import Entry
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError, Reply
-from kvproto import kv_pb2 as pb
 
 
 class Code(IntEnum):
@@ -105,10 +104,9 @@ def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
     invalid flags. All other errors are returned unchanged.
     """
     is_older = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith("flags ")
-    is_new_kind = bool(operation.is_put and operation.flags & (pb.PUT_INCREMENT | pb.PUT_TOUCH))
     return (
         replace(refusal, code=Code.UNAVAILABLE, message=OLDER)
-        if is_older and (is_new_kind or isinstance(operation.key, Entry))
+        if is_older and (operation.kind.is_recent or isinstance(operation.key, Entry))
         else refusal
     )
 

@@ -23,7 +23,6 @@ from kvclient._routing.operation import (
     GET_DIRECT,
     GET_EXPLAIN,
     IN_COLLECTION,
-    PUT_DELETE,
     PUT_EXPLICIT,
     NodeConnection,
     Operation,
@@ -45,7 +44,7 @@ WIRE_FORMAT = 1
 _CONFIDENCES = tuple(Confidence)
 _NODE = Struct("<H")
 
-assert (GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT) == (pb.GET_EXPLAIN, pb.PUT_DELETE, pb.PUT_EXPLICIT)
+assert (GET_EXPLAIN, PUT_EXPLICIT) == (pb.GET_EXPLAIN, pb.PUT_EXPLICIT)
 assert (pb.IN_COLLECTION, pb.GET_DIRECT) == (IN_COLLECTION, GET_DIRECT)
 assert {code.name for code in Code} - {"UNSPECIFIED"} == set(pb.ErrorCode.keys()) - {
     "ERROR_UNSPECIFIED"

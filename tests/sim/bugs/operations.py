@@ -7,6 +7,7 @@ from typing import Any
 
 from kvclient._routing import attempts as client_attempts
 from kvclient._routing import direct_reads as client_direct
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._sessions import session as client_session
 from kvnode.core import backlog
@@ -67,7 +68,7 @@ def _increment_renamed() -> Sequence[Place]:
     send = client_attempts.Attempts._send
 
     def broken(self: client_attempts.Attempts, operation: Operation, *args: Any) -> None:
-        if operation.attempts and operation.is_increment:
+        if operation.attempts and operation.kind is kinds.COUNTER_TOTAL:
             writer = int.from_bytes(operation.write_id[:8]) + 1
             operation.write_id = writer.to_bytes(8) + operation.write_id[8:]
         send(self, operation, *args)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bench import ring
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 
@@ -24,7 +25,7 @@ def test_routing_benchmark_uses_a_ring_whose_replicas_are_reachable() -> None:
     router, _ = ring._following(members, owners)
     assert isinstance(router, Router)
     for key in (b"a", b"b", b"c"):
-        operation = Operation("default", key, is_put=False)
+        operation = Operation("default", key, kinds.GET)
         operation.partition = router.partition("default", key)
         connection = router.choose(operation, 0.0)
         assert connection is not None

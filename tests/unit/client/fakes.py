@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
+from kvclient._routing import kinds
 from kvclient._routing.engine import Engine
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.router import KeyspaceSettings, Topology
@@ -564,7 +565,7 @@ class Bench:
         session: Session | None = None,
         **options: Any,
     ) -> Operation:
-        operation = Operation("default", key, is_put=True, value=b"v", **options)
+        operation = Operation("default", key, kinds.PUT, value=b"v", **options)
         return self.submit(operation, timeout_s, session)
 
     def get(
@@ -575,7 +576,7 @@ class Bench:
         session: Session | None = None,
         **options: Any,
     ) -> Operation:
-        operation = Operation("default", key, is_put=False, **options)
+        operation = Operation("default", key, kinds.GET, **options)
         return self.submit(operation, timeout_s, session)
 
     def submit(

@@ -9,6 +9,7 @@ import pytest
 from opentelemetry import trace as api
 
 from kvclient._base import tracing
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvproto import kv_pb2
 from kvproto.traces import Trace, extract
@@ -33,7 +34,7 @@ def test_a_program_without_opentelemetry_sends_no_trace_context(monkeypatch):
 def test_the_callers_span_is_the_parent(state):
     frame, request = kv_pb2.PipelineRequest(), kv_pb2.ListRequest()
     with within_span(state=state):
-        operations = [Operation("default", b"k", is_put=False) for _ in range(3)]
+        operations = [Operation("default", b"k", kinds.GET) for _ in range(3)]
         tracing.trace_request(request)
     for number, operation in enumerate(operations, 7):
         operation.id = number

@@ -18,6 +18,7 @@ from kvclient._calls.batches import (
     parts_of,
     steps,
 )
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient.bounds import MIB, Bounds
 from kvclient.errors import Overloaded, PartialFailure, Timeout, Unavailable
@@ -83,7 +84,7 @@ class BatchHarness:
 
 
 def gets(count: int) -> list[Operation]:
-    return [Operation("default", b"k", is_put=False) for _ in range(count)]
+    return [Operation("default", b"k", kinds.GET) for _ in range(count)]
 
 
 def test_gets_of_large_values_stay_within_the_byte_limit() -> None:
@@ -129,7 +130,7 @@ def test_absent_keys_count_as_empty_responses() -> None:
 
 
 def test_puts_are_limited_by_the_size_of_their_values() -> None:
-    puts = [Operation("default", b"k", is_put=True, value=bytes(MIB)) for _ in range(100)]
+    puts = [Operation("default", b"k", kinds.PUT, value=bytes(MIB)) for _ in range(100)]
     harness = BatchHarness(puts, Bounds(batch_unseen=5, batch_bytes_in_flight=16 * MIB))
     assert len(harness.in_flight) == 15
     harness.answer(1)
@@ -270,7 +271,7 @@ def test_the_input_is_consumed_only_a_few_parts_ahead() -> None:
 
 def test_parts_are_limited_by_their_size_in_bytes() -> None:
     bounds = Bounds(batch_part_bytes=4 * MIB)
-    large = [("k", Operation("default", b"k", is_put=True, value=bytes(MIB))) for _ in range(10)]
+    large = [("k", Operation("default", b"k", kinds.PUT, value=bytes(MIB))) for _ in range(10)]
     assert [len(part.operations) for part in parts_of(large, bounds)] == [4, 4, 2]
     assert list(parts_of([], bounds)) == []
 
@@ -312,4 +313,4 @@ def test_results_are_in_order_and_a_partial_failure_includes_all_of_them() -> No
 
 
 def puts(count: int) -> list[Operation]:
-    return [Operation("default", b"k", is_put=True, value=b"v") for _ in range(count)]
+    return [Operation("default", b"k", kinds.PUT, value=b"v") for _ in range(count)]

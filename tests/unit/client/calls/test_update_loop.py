@@ -10,7 +10,8 @@ import pytest
 
 from kvclient._calls import validation
 from kvclient._calls.update_loop import Change, Steps, put_keeping_ttl, updated
-from kvclient._routing.operation import PUT_DELETE, PUT_EXPLICIT, Operation
+from kvclient._routing import kinds
+from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient.errors import InvalidRequest, Timeout, Unavailable, Uncertain
 from kvproto import kv_pb2 as pb
 
@@ -28,7 +29,7 @@ class Key:
             for number in json.loads(operation.context or b"[]"):
                 self.versions.pop(number, None)
             self.count += 1
-            is_deletion = operation.flags & PUT_DELETE
+            is_deletion = operation.kind is kinds.DELETE
             self.versions[self.count] = None if is_deletion else operation.value
             return
         live = {number: value for number, value in self.versions.items() if value is not None}

@@ -9,7 +9,8 @@ import pytest
 
 from kvclient import errors
 from kvclient._calls import validation
-from kvclient._routing.operation import PUT_DELETE, PUT_EXPLICIT
+from kvclient._routing.operation import PUT_EXPLICIT
+from kvproto import kv_pb2 as pb
 
 
 @pytest.mark.parametrize(
@@ -108,9 +109,9 @@ def test_any_given_context_is_flagged_as_explicit_even_if_empty() -> None:
     assert validation.put("default", "k", b"v", None).flags == 0
     assert validation.put("default", "k", b"v", None, context=b"").flags == PUT_EXPLICIT
     assert validation.put("default", "k", b"v", None, context=b"c").flags == PUT_EXPLICIT
-    assert validation.delete("default", "k", None).flags == PUT_DELETE
+    assert validation.delete("default", "k", None).flags == pb.PUT_DELETE
     deletion = validation.delete("default", "k", 2, context=b"c")
-    assert deletion.flags == PUT_DELETE | PUT_EXPLICIT
+    assert deletion.flags == pb.PUT_DELETE | PUT_EXPLICIT
     assert deletion.quorum == 2
 
 

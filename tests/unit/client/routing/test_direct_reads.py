@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing.direct_reads import BACKOFF_LEAST_S, BACKOFF_S, TIMES_WORTH
 from kvclient._routing.operation import GET_EXPLAIN, ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
@@ -328,7 +329,7 @@ def read_together(bench: Bench, count: int = 4) -> tuple[list[Operation], BatchW
     """Start a batch of gets with r = 2, and send their requests."""
     waiter, gets = BatchWaiter(), []
     for number in range(count):
-        get = Operation("default", b"%d" % number, is_put=False, quorum=2)
+        get = Operation("default", b"%d" % number, kinds.GET, quorum=2)
         get.waiter, get.deadline = waiter, bench.now + 5.0
         gets.append(get)
     bench.engine.submit_all(gets, bench.now)

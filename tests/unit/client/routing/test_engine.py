@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient._sessions.session import Session
@@ -160,7 +161,7 @@ def test_batch_operations_are_accepted_while_an_outbox_is_stuck() -> None:
     for number in range(9):
         bench.get(b"k%d" % number)
     bench.advance(1.1, heard=(bench.connections[0],))
-    alone, of_many = (Operation("default", b"late", is_put=False) for _ in range(2))
+    alone, of_many = (Operation("default", b"late", kinds.GET) for _ in range(2))
     for operation in (alone, of_many):
         operation.waiter, operation.deadline = FakeWaiter(), bench.now + 5
         bench.engine.submit(operation, bench.now, is_of_many=operation is of_many)
@@ -170,7 +171,7 @@ def test_batch_operations_are_accepted_while_an_outbox_is_stuck() -> None:
 
 def test_the_bytes_in_flight_are_bounded() -> None:
     bench = Bench(bounds=Bounds(bytes_in_flight=1000))
-    operation = bench.submit(Operation("default", b"k", is_put=True, value=b"v" * 1000))
+    operation = bench.submit(Operation("default", b"k", kinds.PUT, value=b"v" * 1000))
     assert isinstance(operation.error, Overloaded)
 
 
@@ -419,7 +420,7 @@ def test_large_values_are_excluded_from_the_latency_average(
     bench: Bench, *, is_large: bool
 ) -> None:
     value = b"v" * (100_000 if is_large else 100)
-    operation = bench.submit(Operation("default", b"k", is_put=True, value=value), 5.0, None)
+    operation = bench.submit(Operation("default", b"k", kinds.PUT, value=value), 5.0, None)
     connection = bench.connections[0]
     assert (connection.take() or connection.take_bulk()) == [operation]
     bench.advance(0.1)
@@ -510,7 +511,7 @@ def test_finished_batch_reads_do_not_reference_each_other() -> None:
     bench = Bench(n=3)
     for connection in bench.connections:
         connection.supports_digests = True
-    gets = [Operation("default", b"%d" % each, is_put=False, quorum=2) for each in range(3)]
+    gets = [Operation("default", b"%d" % each, kinds.GET, quorum=2) for each in range(3)]
     for get in gets:
         get.waiter, get.deadline = FakeWaiter(), bench.now + 5.0
     bench.engine.submit_all(gets, bench.now)

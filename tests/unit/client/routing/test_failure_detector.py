@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing.failure_detector import MAX_TIMEOUT_FACTOR, FailureDetector
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import Bounds
@@ -15,7 +16,7 @@ def connection(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
     made = NodeConnection(name, wake=lambda: None, dial=lambda: None)
     made.state = ConnectionState.READY
     if owes_since is not None:
-        operation = Operation("default", b"k", is_put=False)
+        operation = Operation("default", b"k", kinds.GET)
         operation.id = 1
         made.queue(operation, owes_since)
         made.take()
@@ -28,7 +29,7 @@ def large(name: str, *, bulk_at: list[float]) -> NodeConnection:
         name, wake=lambda: None, dial=lambda: None, listen=lambda _: (0.0, bulk_at[-1])
     )
     made.state = ConnectionState.READY
-    operation = Operation("default", b"k", is_put=True, value=bytes(Bounds().bulk_bytes))
+    operation = Operation("default", b"k", kinds.PUT, value=bytes(Bounds().bulk_bytes))
     operation.id = 1
     made.queue(operation, 0.0)
     made.take_bulk()
@@ -126,7 +127,7 @@ def test_bulk_progress_excuses_unanswered_small_operations_only_briefly() -> Non
     silence, signs = FailureDetector(Bounds()), [3.0]
     stopped = large("stopped", bulk_at=signs)
     stopped.heard_at = 3.0
-    small = Operation("default", b"k", is_put=False)
+    small = Operation("default", b"k", kinds.GET)
     small.id = 2
     stopped.queue(small, 3.0)
     stopped.take()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
@@ -11,9 +12,7 @@ from tests.unit.client.fakes import Bench
 
 
 def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Operation:
-    operation = Operation("default", key, is_put=True)
-    operation.by = by
-    return bench.submit(operation, timeout_s)
+    return bench.submit(Operation("default", key, kinds.INCREMENT, by=by), timeout_s)
 
 
 def leaving(bench: Bench) -> Operation:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing.lost_writes import LostWrites
 from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient._routing.retry import Code, Refusal
@@ -39,7 +40,7 @@ class Inquiry:
 
     def refused(self, *answers: str, code: Code = Code.UNAVAILABLE) -> Operation:
         """Refuse a get with the given per-replica answers, and return the get."""
-        get = Operation("default", b"k", is_put=False)
+        get = Operation("default", b"k", kinds.GET)
         get.id = self.questions + 1
         get.session, get.deadline, get.waiter = self.session, 9.0, FakeWaiter()
         get.context, get.watermark = self.session.recall("default", b"k", 0)

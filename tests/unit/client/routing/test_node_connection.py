@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing.operation import NodeConnection, Operation
 from kvclient.bounds import Bounds
 
@@ -19,7 +20,7 @@ def queue(
 ) -> list[Operation]:
     operations = []
     for number in range(count):
-        operation = Operation("default", b"k", is_put=True, value=b"v" * size)
+        operation = Operation("default", b"k", kinds.PUT, value=b"v" * size)
         operation.id = len(connection.unanswered) + len(connection.outbox) + 1000 * number + 1
         connection.queue(operation, now)
         operations.append(operation)

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from kvclient import errors
+from kvclient._routing import kinds
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient._routing.retry import Code, Refusal, backoff_s, error_at_deadline, error_now
 from kvclient.bounds import Bounds
@@ -14,7 +15,7 @@ from tests.unit.client.fakes import Bench
 
 
 def put() -> Operation:
-    operation = Operation("default", b"k", is_put=True, value=b"v")
+    operation = Operation("default", b"k", kinds.PUT, value=b"v")
     operation.deadline, operation.attempts = 10.0, 1
     return operation
 
@@ -128,7 +129,7 @@ def test_last_refusal_is_the_deadline_error_unless_the_put_may_have_applied(
 
 
 def test_deadline_error_of_an_unsent_operation_depends_on_the_connection_state() -> None:
-    connection, get = Bench().connections[0], Operation("default", b"k", is_put=False)
+    connection, get = Bench().connections[0], Operation("default", b"k", kinds.GET)
     for operation, error in ((put(), errors.Unavailable), (get, errors.Timeout)):
         operation.connection = connection
         connection.state = ConnectionState.READY
@@ -140,7 +141,7 @@ def test_deadline_error_of_an_unsent_operation_depends_on_the_connection_state()
 
 
 def test_a_read_that_was_refused_as_unauthenticated_does_not_end_as_a_timeout() -> None:
-    operation = Operation("default", b"k", is_put=False)
+    operation = Operation("default", b"k", kinds.GET)
     operation.others = tuple(Bench().connections[:1])
     operation.failure = Refusal(Code.UNAUTHENTICATED, "removed")
     assert type(error_at_deadline(operation)) is errors.Unauthenticated

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvclient._routing import kinds
 from kvclient._routing import router as routing
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
@@ -185,7 +186,7 @@ def company(**bounds: int) -> tuple[Router, dict[int, NodeConnection]]:
 
 def send(router: Router, key: bytes, *, attempts: int = 0) -> str:
     """Route and queue an operation, and return the chosen node."""
-    operation = Operation("default", key, is_put=False)
+    operation = Operation("default", key, kinds.GET)
     operation.partition = list(OWNERS).index(key)
     operation.attempts = attempts
     connection = router.choose(operation, 0.0)

@@ -6,22 +6,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._routing.operation import GET_EXPLAIN, PUT_DELETE, Operation
+from kvclient._routing import kinds
+from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient._routing.retry import Code
 from kvclient._transport import codec
 from kvclient.results import Confidence
 from kvproto import kv_pb2 as pb
 
 
-def put(number: int, *, keyspace: str = "default", flags: int = 0) -> Operation:
-    operation = Operation(keyspace, b"k%d" % number, is_put=True, value=b"v", flags=flags)
+def put(number: int, *, keyspace: str = "default", kind: kinds.Kind = kinds.PUT) -> Operation:
+    operation = Operation(keyspace, b"k%d" % number, kind, value=b"v")
     operation.id, operation.deadline = number, 5.0
     operation.write_id, operation.timestamp = b"w" * 16, 77
     return operation
 
 
 def get(number: int, *, flags: int = 0) -> Operation:
-    operation = Operation("default", b"k%d" % number, is_put=False, flags=flags)
+    operation = Operation("default", b"k%d" % number, kinds.GET, flags=flags)
     operation.id, operation.deadline = number, 5.0
     return operation
 
@@ -41,15 +42,17 @@ def test_a_column_of_defaults_stays_empty() -> None:
 
 @given(
     st.lists(
-        st.tuples(st.booleans(), st.sampled_from(["a", "b"]), st.sampled_from([0, PUT_DELETE])),
+        st.tuples(
+            st.booleans(), st.sampled_from(["a", "b"]), st.sampled_from([kinds.PUT, kinds.DELETE])
+        ),
         min_size=1,
         max_size=20,
     )
 )
-def test_a_column_is_empty_or_as_long_as_id(rows: list[tuple[bool, str, int]]) -> None:
+def test_a_column_is_empty_or_as_long_as_id(rows: list[tuple[bool, str, kinds.Kind]]) -> None:
     operations = [
-        put(number, keyspace=keyspace, flags=flags) if is_put else get(number)
-        for number, (is_put, keyspace, flags) in enumerate(rows)
+        put(number, keyspace=keyspace, kind=kind) if is_put else get(number)
+        for number, (is_put, keyspace, kind) in enumerate(rows)
     ]
     request = frame_of(*operations)
     for columns in (request.gets, request.puts):

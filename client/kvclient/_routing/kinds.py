@@ -1,0 +1,47 @@
+"""The kinds of operation, and the properties that decide how the engine handles each.
+
+To add an operation, add its kind here, a function that builds it to `kvclient._calls.validation`,
+and its public method to one of the `kvclient._api.async_*` modules. If its result needs decoding,
+add that to `kvclient._calls.responses`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from kvproto import kv_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Kind:
+    """One kind of operation.
+
+    Attributes:
+        name: The name, for debugging.
+        is_put: Whether the operation writes, and so travels in the `puts` columns of a frame.
+        flag: The bit that identifies the kind in the `flags` column; 0 for a plain get or put.
+        has_ttl: Whether the write gets an expiry time, from its own TTL or from the keyspace's.
+        may_restamp: Whether the write is redone with a higher timestamp and a new write id if a
+            replica holds a newer version.
+        is_recent: Whether older nodes reject `flag` as unknown. The client then tries other nodes.
+    """
+
+    name: str
+    is_put: bool = True
+    flag: int = 0
+    has_ttl: bool = True
+    may_restamp: bool = True
+    is_recent: bool = False
+
+
+GET: Final = Kind("get", is_put=False, has_ttl=False, may_restamp=False)
+PUT: Final = Kind("put")
+DELETE: Final = Kind("delete", flag=pb.PUT_DELETE, has_ttl=False)
+TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
+INCREMENT: Final = Kind("increment", flag=pb.PUT_INCREMENT)
+"""A caller's increment. It is not sent itself, but added to its counter's next `COUNTER_TOTAL`."""
+COUNTER_TOTAL: Final = Kind(
+    "counter total", flag=pb.PUT_INCREMENT, may_restamp=False, is_recent=True
+)
+"""The sum of this client's increments of one counter. See `kvclient._routing.increments`."""
