@@ -73,9 +73,9 @@ class HybridClock:
     __slots__ = (
         "_ahead_ms",
         "_before",
-        "_far",
         "_fresh_ms",
         "_last",
+        "_max_skew_ms",
         "_offsets",
         "_slept_s",
         "_until",
@@ -84,7 +84,7 @@ class HybridClock:
     def __init__(
         self, bounds: Bounds = BOUNDS, *, slept_s: Callable[[], float] = lambda: 0.0
     ) -> None:
-        self._far = hlc_of_ms(int(bounds.skew_ms))
+        self._max_skew_ms = int(bounds.skew_ms)
         self._fresh_ms = int(bounds.time_ms)
         self._slept_s = slept_s
         self._last = 0
@@ -108,7 +108,7 @@ class HybridClock:
 
     def set_max_skew(self, skew_ms: float) -> None:
         """Set how far, in ms, a timestamp may be ahead of the nodes' wall-clock time."""
-        self._far = hlc_of_ms(int(skew_ms))
+        self._max_skew_ms = int(skew_ms)
 
     def observe(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
         """Observe the time that a node reported.
@@ -127,10 +127,10 @@ class HybridClock:
         known_ms = self._offsets.get(node, ahead_ms - 1)
         # Also accept an offset that is much smaller than the known one: network delay cannot
         # explain it, so the node's clock was set back.
-        if ahead_ms > known_ms or hlc_of_ms(known_ms - ahead_ms) > self._far:
+        if ahead_ms > known_ms or known_ms - ahead_ms > self._max_skew_ms:
             self._offsets[node] = ahead_ms
             self._ahead_ms = middle_of({**self._before, **self._offsets}.values())
-        latest = hlc_of_ms(at_ms + self._ahead_ms) + self._far
+        latest = (at_ms + self._ahead_ms + self._max_skew_ms) << LOGICAL_BITS
         if self._last > latest:
             self._last = 0  # The last timestamp is too far ahead, so it came from a wrong clock.
         if self._last < hlc <= latest:
@@ -148,7 +148,7 @@ class HybridClock:
         assert self._offsets, "a timestamp was requested before any node reported the time"
         # Include the fraction of a millisecond, so that two clients rarely produce the same
         # timestamp.
-        stamp = int((now + self._slept_s()) * _A_SECOND) + hlc_of_ms(self._ahead_ms)
+        stamp = int((now + self._slept_s()) * _A_SECOND) + (self._ahead_ms << LOGICAL_BITS)
         if stamp <= self._last:
             stamp = self._last + 1
         if stamp <= above:

@@ -24,7 +24,8 @@ def require_answer(operation: Operation) -> None:
 
 def value_of(operation: Operation) -> bytes | None:
     """Return a get's value. Raise its error, or MultipleValues if the key has siblings."""
-    require_answer(operation)
+    if operation.error is not None:
+        require_answer(operation)
     if operation.detail is not None and (values := codec.live_values(operation)):
         raise MultipleValues(values, operation.seen)
     return operation.value
@@ -63,5 +64,6 @@ class AckNames(dict[bytes, tuple[str, ...]]):
 
 def write_of(operation: Operation, names: AckNames) -> WriteResult:
     """Return the result of a put or delete, or raise its error."""
-    require_answer(operation)
+    if operation.error is not None:
+        require_answer(operation)
     return WriteResult(operation.seen, names[operation.detail], operation.timestamp)

@@ -68,6 +68,10 @@ class Attempts:
     ) -> None:
         self.hedging = Hedging(bounds)
         self.budget = RetryBudget(bounds.retry_share, bounds.retry_burst)
+        self.uncredited = 0
+        """The number of operations that have started since the budgets were last credited. The
+        budgets are rarely used, so they are credited only just before they are.
+        """
         self.direct = DirectReads(router, metrics, begin=self.begin)
         self._router = router
         self._metrics = metrics
@@ -77,11 +81,6 @@ class Attempts:
         self._waiting: list[tuple[float, int, Operation]] = []
 
     # ---- sending attempts ----
-
-    def earn(self, count: int) -> None:
-        """Credit the retry and hedging budgets for `count` new operations."""
-        self.budget.earn(count)
-        self.hedging.budget.earn(count)
 
     def begin_all(self, operations: Sequence[Operation], now: float) -> None:
         """Send the operations of a batch. Those with the same replicas go to the same nodes."""
@@ -120,7 +119,7 @@ class Attempts:
 
     def begin(self, operation: Operation, now: float) -> None:
         """Send an operation to the best available node, or schedule a retry if there is none."""
-        if comes_too_late(operation, now, self._bounds):
+        if operation.attempts and comes_too_late(operation, now, self._bounds):
             return
         if (connection := self._router.choose(operation, now)) is None:
             _note_owner(operation, self._router.order(operation.partition)[0], now)
@@ -134,7 +133,7 @@ class Attempts:
             return  # the latency of a large value is not representative
         first = answered[0]
         took_s = now - first.sent_at
-        self.hedging.note(took_s)
+        self.hedging.samples.append(took_s)
         if first.connection is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
             first.connection.note_answer(took_s)
 
@@ -210,6 +209,11 @@ class Attempts:
         self._begin_later(operation, pause_s, now)
         return None
 
+    def _credit_budgets(self) -> None:
+        count, self.uncredited = self.uncredited, 0
+        self.budget.earn(count)
+        self.hedging.budget.earn(count)
+
     def _postpone(self, operation: Operation, refusal: Refusal, now: float) -> None:
         """Extend an operation's deadline because an overloaded node did not start it. This applies
         only to batch operations with a per-operation timeout (`patience_s`).
@@ -232,6 +236,7 @@ class Attempts:
             is_free, rounds = self._router.has_another(operation), 1
         else:
             is_free, rounds = False, min(operation.attempts, 5)
+        self._credit_budgets()
         if is_free or self.budget.spend():
             return asked_s
         is_refused = refusal.code is Code.OVERLOADED and not is_in_doubt(operation)
@@ -315,6 +320,7 @@ class Attempts:
             return
         operation.others = (connection,)
         other = self._router.choose(operation, now)
+        self._credit_budgets()
         if (
             other is None
             or other.state is not ConnectionState.READY

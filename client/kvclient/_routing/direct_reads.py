@@ -24,7 +24,7 @@ See DeCandia et al., "Dynamo" (2007), section 6.4 (client-driven coordination).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
 
@@ -52,7 +52,9 @@ TIMES_LATE = 3.0
 """A replica's digest counts as late once it lags the data response by both `LATE_S` seconds and
 this multiple of the data replica's latency.
 """
-_match_of = attrgetter("direct")
+_match_of, _outbox_of = attrgetter("direct"), attrgetter("outbox")
+# Cached, because looking up an enum member is slow.
+_READY, _IDLE = ConnectionState.READY, ConnectionState.IDLE
 
 
 class DigestMatch:
@@ -92,10 +94,6 @@ class DigestMatch:
         """
         self.is_over |= not digest or self.digest not in (0, digest)
         self.digest = digest
-
-    def wants_value_of(self, connection: NodeConnection) -> bool:
-        """Return whether this node is asked only for its own record, not to coordinate the read."""
-        return connection is self.lead and not self.is_over
 
     def may_take(self, digests: list[int], epoch: int) -> bool:
         """Return whether a replica's digests for the group match the earlier ones, in the same
@@ -176,23 +174,19 @@ class DirectReads:
         """Turn a get that is about to be sent to `lead` into a direct read, if r replicas are
         ready.
         """
-        more = (operation.quorum or self._router.r_of(operation.keyspace)) - 1
+        more = (operation.quorum or self._router.r_of.get(operation.keyspace, 1)) - 1
         if more < 1 or operation.flags or not lead.supports_digests:
             return
         backoff = self._backoffs.get(operation.partition)
         if backoff is not None and backoff.until > now:
             return
         owners = self._router.first_owners(operation)
-        ready = [
-            connection
-            for connection in owners
-            if connection is not lead and _is_ready(connection, now)
-        ]
+        ready = _ready(owners, (lead,), now)
         if len(ready) < more or lead not in owners:
             return
         # Prefer replicas that already have a message queued: adding to a message is cheaper than
         # sending a new one.
-        if len(ready) > more:
+        if len(ready) > more and any(map(_outbox_of, ready)):
             ready.sort(key=_has_empty_outbox)
         operation.direct = DigestMatch((lead, *ready[:more]), self._router.epoch)
         for connection in operation.direct.missing:
@@ -222,8 +216,11 @@ class DirectReads:
             if match is None:
                 settled += operations
             elif not match.together or not self._take_values(match, operations, now):
-                match.split()
-                settled += [each for each in operations if self.is_settled(each, now)]
+                if match.together:
+                    match.split()
+                for operation in operations:
+                    if self.is_settled(operation, now):
+                        settled.append(operation)
             elif match.is_over:
                 settled += operations
         return settled
@@ -301,8 +298,8 @@ class DirectReads:
         complete.
         """
         settled: list[Operation] = []
-        rows = [*pairs]
-        ids, digests = [number for number, _ in rows], [digest for _, digest in rows]
+        by_id = dict(pairs)
+        ids, digests = [*by_id], [*by_id.values()]
         at = 0
         while at < len(ids):
             operation = connection.unanswered.get(ids[at])
@@ -330,7 +327,8 @@ class DirectReads:
             # read.
             return False
         del connection.unanswered[operation.id]
-        match.missing = tuple(each for each in match.missing if each is not connection)
+        at = match.missing.index(connection)
+        match.missing = match.missing[:at] + match.missing[at + 1 :]
         match.take(digest)
         if not digest:
             connection.digests_from = now + BACKOFF_S
@@ -402,6 +400,7 @@ class DirectReads:
 
     def _note_settled(self, operation: Operation) -> None:
         """Record a successful direct read. Enough of them clear the partition's backoff."""
+        operation.direct = None
         self._metrics.direct += 1
         backoff = self._backoffs.get(operation.partition)
         if backoff is not None and backoff.is_over():
@@ -412,9 +411,10 @@ class DirectReads:
         possible.
         """
         asked, owners = match.asked, self._router.first_owners(operation)
-        spare = next((o for o in owners if o not in asked and _is_ready(o, now)), None)
-        if spare is None or len(match.missing) > 1:
+        spares = _ready(owners, asked, now)
+        if not spares or len(match.missing) > 1:
             return False
+        spare = spares[0]
         _cancel_digest(match.missing[0], operation)
         match.asked = (*asked, spare)
         match.missing, operation.connection = (spare,), spare
@@ -448,15 +448,23 @@ def _cancel_digest(connection: NodeConnection, operation: Operation) -> None:
         connection.unqueue(operation)
 
 
-def _is_ready(connection: NodeConnection, now: float) -> bool:
-    """Return whether a node can be asked for a digest. Starts to connect if the node is idle."""
-    if connection.state is ConnectionState.IDLE:
-        connection.dial()
-    return (
-        connection.state is ConnectionState.READY
-        and connection.supports_digests
-        and connection.digests_from <= now
-    )
+def _ready(
+    replicas: Iterable[NodeConnection], excluded: Container[NodeConnection], now: float
+) -> list[NodeConnection]:
+    """Return the replicas that can be asked for a digest, and start to connect to idle ones."""
+    ready = []
+    for connection in replicas:
+        if connection in excluded:
+            continue
+        if connection.state is _IDLE:
+            connection.dial()
+        if (
+            connection.state is _READY
+            and connection.supports_digests
+            and connection.digests_from <= now
+        ):
+            ready.append(connection)
+    return ready
 
 
 def _has_empty_outbox(connection: NodeConnection) -> bool:

@@ -37,13 +37,15 @@ from kvclient._routing.operation import PUT_EXPLICIT, ConnectionState, NodeConne
 from kvclient._routing.prepare import OperationPreparer
 from kvclient._routing.retry import WAS_CLOSED, Code, Refusal, error_at_deadline, error_unsent
 from kvclient._routing.router import Router
-from kvclient._sessions.session import Answer, Session
+from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Overloaded, Unavailable
 from kvclient.results import Metrics
 
 _SWEEP_GAP_S = 0.005
-_waiter_of = attrgetter("waiter")
+_SUSPECTED = ConnectionState.SUSPECTED  # cached, because looking up an enum member is slow
+_session_of, _waiter_of = attrgetter("session"), attrgetter("waiter")
+_size_of, _flags_of = attrgetter("size"), attrgetter("flags")
 
 
 class Engine:
@@ -113,16 +115,21 @@ class Engine:
         if operation.deadline <= now:
             self._end(operation, error_unsent(operation))
             return
-        if self._is_full(operation, is_of_many=is_of_many):
+        bounds, count = self._bounds, len(self.pending)
+        if (
+            count >= bounds.operations_in_flight
+            or self.bytes_in_flight + operation.size > bounds.bytes_in_flight
+            or (self._is_stuck and count > bounds.frame_operations and not is_of_many)
+        ):
             self.metrics.overloaded += 1
             message = (
-                f"client overloaded: {len(self.pending):,} operations are in flight; reduce "
+                f"client overloaded: {count:,} operations are in flight; reduce "
                 "concurrency or retry later"
             )
             self._end(operation, Overloaded(message, retry_after=0.01))
             return
         self.metrics.operations += 1
-        self._attempts.earn(1)
+        self._attempts.uncredited += 1
         operation.began = now
         operation.id = self._next_id
         self._next_id += 1
@@ -141,14 +148,14 @@ class Engine:
 
         This is equivalent to calling `submit` for each, but cheaper.
         """
-        size, deadline = sum([each.size for each in operations]), operations[0].deadline
+        size, deadline = sum(map(_size_of, operations)), operations[0].deadline
         may_begin = deadline > now and self.has_room(len(operations), size)
-        if self._is_closed or not may_begin or any(map(attrgetter("flags"), operations)):
+        if self._is_closed or not may_begin or any(map(_flags_of, operations)):
             for operation in operations:
                 self.submit(operation, now, is_of_many=True)
             return
         self.metrics.operations += len(operations)
-        self._attempts.earn(len(operations))
+        self._attempts.uncredited += len(operations)
         for number, operation in enumerate(operations, self._next_id):
             operation.began, operation.id = now, number
             self.pending[number] = operation
@@ -174,7 +181,7 @@ class Engine:
         apply.
         """
         if not operation.is_done and operation.id in self.pending:
-            self._release(operation)
+            self._release((operation,))
 
     def close(self) -> None:
         """Fail all pending operations with the outcome known so far, and reject all later ones."""
@@ -193,8 +200,9 @@ class Engine:
         """Record that a node sent a message, and update the client's clock from the node's times,
         if the message has them.
         """
-        self._detector.on_frame(connection, now)
-        if connection.state is ConnectionState.SUSPECTED:
+        connection.main_stream_at = now
+        self._detector.on_activity(connection, now)
+        if connection.state is _SUSPECTED:
             connection.state = ConnectionState.READY
         if hlc and wall_ms:
             self.clock.observe(hlc, wall_ms, now, connection.number)
@@ -202,15 +210,18 @@ class Engine:
     def on_gets(self, answered: Sequence[Operation], now: float) -> None:
         """Handle a node's responses to gets."""
         self._attempts.note_time(answered, now)
-        self._end_all(self._attempts.direct.on_values(answered, now))
-        for operation in self._losses.take_found():
-            self._restart_read(operation, now)
+        if complete := self._attempts.direct.on_values(answered, now):
+            self._end_all(complete)
+        if self._losses.found:
+            for operation in self._losses.take_found():
+                self._restart_read(operation, now)
 
     def on_digests(
         self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float
     ) -> None:
         """Handle a replica's digests, given as (operation id, digest) pairs."""
-        self._end_all(self._attempts.direct.on_digests(connection, pairs, now))
+        if complete := self._attempts.direct.on_digests(connection, pairs, now):
+            self._end_all(complete)
 
     def on_puts(self, answered: Sequence[Operation], now: float) -> None:
         """Handle a node's acknowledgements of puts."""
@@ -337,26 +348,16 @@ class Engine:
             self._attempts.on_silent(connection, now)
         # Computed here and not in `submit`, where it took a seventh of the CPU time with a thousand
         # operations in flight.
-        self._is_stuck = bool(self.pending) and any(
-            connection.is_stuck(now) for connection in self.connections
-        )
+        self._is_stuck = False
+        for connection in self.connections if self.pending else ():
+            if connection.outbox and connection.is_stuck(now):
+                self._is_stuck = True
         self._attempts.direct.poll(now)
         # If nothing is pending, pass an infinite time so that the records of all sent messages are
         # discarded.
         self._attempts.hedge(self.connections, now if self.pending else math.inf)
 
     # ---- starting operations ----
-
-    def _is_full(self, operation: Operation, *, is_of_many: bool) -> bool:
-        """Return whether a new operation must be rejected, because an in-flight limit is reached or
-        a send queue is backed up.
-        """
-        bounds, count = self._bounds, len(self.pending)
-        if count >= bounds.operations_in_flight:
-            return True
-        if self._is_stuck and count > bounds.frame_operations and not is_of_many:
-            return True
-        return self.bytes_in_flight + operation.size > bounds.bytes_in_flight
 
     def _restart_read(self, operation: Operation, now: float) -> None:
         """Restart a read, requiring the versions that its session has seen as of now."""
@@ -395,30 +396,46 @@ class Engine:
         increment when their combined write completes.
         """
         if not operation.is_done:
-            self._release(operation)
+            self._release((operation,))
             self._end(operation, error)
 
     def _end_all(self, answered: Sequence[Operation]) -> None:
         """Finish successful operations: update their sessions and notify their waiters."""
-        for session, group in groupby(answered, attrgetter("session")):
+        for session, group in groupby(answered, _session_of):
             if session is not None:
-                session.remember_all(map(_session_answer, group))
-        for operation in answered:
-            self._release(operation)
+                session.remember_all(
+                    [
+                        (
+                            (o.keyspace, o.key),
+                            o.partition,
+                            o.seen,
+                            o.context,
+                            b"" if o.is_put else o.watermark,
+                        )
+                        for o in group
+                    ]
+                )
+        self._release(answered)
         for waiter, group in groupby(answered, _waiter_of):
-            ended = list(group)
+            ended = [*group]
             if len(ended) > 1:
                 cast("BatchWaiter", waiter).set_results(ended)
-            else:
-                self._end(ended[0], None)
+            elif not waiter.done():
+                waiter.set_result(ended[0])
 
-    def _release(self, operation: Operation) -> None:
-        operation.is_done = True
-        del self.pending[operation.id]
-        self.bytes_in_flight -= operation.size
-        self._withdraw(operation)
-        # Free the digest state, which references the other reads of the batch and their values.
-        operation.direct = None
+    def _release(self, operations: Iterable[Operation]) -> None:
+        """Mark operations as done, and remove every reference that the engine has to them."""
+        pending = self.pending
+        for operation in operations:
+            operation.is_done = True
+            del pending[operation.id]
+            self.bytes_in_flight -= operation.size
+            if operation.others or operation.direct is not None:
+                self._withdraw(operation)
+                # Free the digest state, which references the other reads of the batch.
+                operation.direct = None
+            elif operation.connection is not None:
+                operation.connection.unanswered.pop(operation.id, None)
 
     def _withdraw(self, operation: Operation) -> None:
         """Stop waiting for responses. An attempt that is still in an outbox will not be sent."""
@@ -446,10 +463,3 @@ class Engine:
         for connection in self.connections:
             connection.check()
             assert connection.unanswered.keys() <= self.pending.keys()
-
-
-def _session_answer(operation: Operation) -> Answer:
-    """Return the parts of a response that the session records."""
-    sent = operation.context, b"" if operation.is_put else operation.watermark
-    name = operation.keyspace, operation.key
-    return name, operation.partition, operation.seen, *sent

@@ -47,6 +47,7 @@ class FailureDetector:
 
     def __init__(self, bounds: Bounds) -> None:
         self._silence_s = bounds.silence_ms / 1000
+        self._shortest_s = self._silence_s / GAP_FACTOR
         self._longest_s = self._silence_s * MAX_TIMEOUT_FACTOR / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
@@ -55,15 +56,12 @@ class FailureDetector:
         removed from the set when it next sends something.
         """
 
-    def on_frame(self, connection: NodeConnection, now: float) -> None:
-        """Record that a node sent a frame of any kind."""
-        connection.main_stream_at = now
-        self._on_activity(connection, now)
-
-    def _on_activity(self, connection: NodeConnection, at: float) -> None:
+    def on_activity(self, connection: NodeConnection, at: float) -> None:
+        """Record that a node sent a frame, or gave another sign of life."""
         if self._spared:
             self._spared.discard(connection)
-        if connection.has_outstanding:
+        # A gap of at most `_shortest_s` would not stretch the timeout, so it is not recorded.
+        if at - connection.heard_at > self._shortest_s and connection.has_outstanding:
             gap_s = min(at - connection.heard_at, self._longest_s)
             if gap_s > self._recent_gap_s(at):
                 self._gap_s, self._gap_at = gap_s, at
@@ -78,7 +76,7 @@ class FailureDetector:
             # node's kernel can keep that stream moving while small operations go unanswered.
             bulk_at = min(bulk_at, connection.main_stream_at + self._silence_s * MAX_TIMEOUT_FACTOR)
         if (at := max(own_at, bulk_at)) > connection.heard_at:
-            self._on_activity(connection, at)
+            self.on_activity(connection, at)
 
     def timed_out(
         self, connections: Sequence[NodeConnection], now: float, late_s: float
@@ -86,17 +84,18 @@ class FailureDetector:
         """Return the nodes that have timed out since the last poll. `late_s` is how many seconds
         late this poll is running.
         """
+        quiet = []
         for connection in connections:
             if connection.has_outstanding and connection.state < ConnectionState.SUSPECTED:
                 self._listen(connection, now)
+                if now - connection.heard_at >= self._silence_s:
+                    quiet.append(connection)
         if late_s > self._silence_s / 2:
             self._spare(connections, now)
+        if not quiet:
+            return quiet
         factor = self._timeout_factor(connections, now)
-        return [
-            connection
-            for connection in connections
-            if connection.state < ConnectionState.SUSPECTED and connection.is_silent(now, factor)
-        ]
+        return [connection for connection in quiet if connection.is_silent(now, factor)]
 
     def _spare(self, connections: Sequence[NodeConnection], now: float) -> None:
         """Restart the timeouts after this process was stalled, since responses may be waiting

@@ -25,43 +25,16 @@ cluster.
 """
 
 
-class LatencyEstimate:
-    """Estimates tail latency from recent responses. One sample per frame is enough."""
-
-    def __init__(self) -> None:
-        self._samples: deque[float] = deque(maxlen=SAMPLES)
-        self._tail_s = 0.0
-        self._is_stale = True
-
-    def note(self, seconds: float) -> None:
-        """Add a latency sample."""
-        self._samples.append(seconds)
-        self._is_stale = True
-
-    def tail_s(self) -> float | None:
-        """Return the 95th percentile, or None while there are too few samples."""
-        count = len(self._samples)
-        if count < SAMPLES_LEAST:
-            return None
-        if self._is_stale:
-            self._tail_s = sorted(self._samples)[int(TAIL * count)]
-            self._is_stale = False
-        return self._tail_s
-
-
 class Hedging:
     """The hedging policy and budget for all operations of one client."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.budget = RetryBudget(bounds.hedge_share, bounds.hedge_burst)
-        self._latency = LatencyEstimate()
+        self.samples: deque[float] = deque(maxlen=SAMPLES)
+        """The most recent response latencies in seconds, one for each frame."""
         self._least_s = bounds.hedge_least_ms / 1000
         self._suspension_s = bounds.hedge_rest_ms / 1000
         self._suspended_until = 0.0
-
-    def note(self, seconds: float) -> None:
-        """Add a latency sample."""
-        self._latency.note(seconds)
 
     def suspend(self, now: float) -> None:
         """Suspend hedging for a while, because a node is overloaded."""
@@ -71,7 +44,8 @@ class Hedging:
         """Return the latency after which to hedge an operation, or None if hedging is off for
         now.
         """
-        tail_s = self._latency.tail_s()
-        if tail_s is None or now < self._suspended_until:
+        count = len(self.samples)
+        if count < SAMPLES_LEAST or now < self._suspended_until:
             return None
+        tail_s = sorted(self.samples)[int(TAIL * count)]
         return max(self._least_s, TIMES_TAIL * tail_s)

@@ -68,7 +68,8 @@ class LostWrites:
         """The refused reads that wait for the result of the hint check that is in flight."""
         self._asked_in = 0
         """The topology epoch in which the current check for pending hints began."""
-        self._found: list[Operation] = []
+        self.found: list[Operation] = []
+        """The reads that `take_found` will return."""
 
     def on_refusal(self, operation: Operation, refusal: Refusal, owners: Iterable[str]) -> None:
         """Handle a refused read: poll for hints if all replicas responded and it still failed."""
@@ -95,7 +96,7 @@ class LostWrites:
         """Return the reads to restart, now that their session no longer requires the lost
         writes.
         """
-        found, self._found = self._found, []
+        found, self.found = self.found, []
         return [operation for operation in found if not operation.is_done]
 
     def _ask(self) -> None:
@@ -122,7 +123,7 @@ class LostWrites:
             if session.renounce(*place, unmet=unmet, found=witness.seen):
                 self._on_loss(operation)
             # Restart the read even if another response had already updated the session.
-            self._found.append(operation)
+            self.found.append(operation)
 
 
 class _Witnessed:

@@ -288,7 +288,7 @@ class NodeConnection:
 
     def queue(self, operation: Operation, now: float) -> None:
         """Queue an operation for sending."""
-        if not self.has_outstanding:
+        if not (self.unanswered or self.outbox or self.bulk):
             self.heard_at = now  # The failure timeout starts with the first outstanding request.
         if operation.size > self._bounds.bulk_bytes and self.has_bulk_stream:
             self.bulk.append(operation)
@@ -315,7 +315,8 @@ class NodeConnection:
         """Return the seconds until the next frame should be sent, or None if nothing is queued."""
         if not self.outbox:
             return None
-        if len(self.outbox) >= self._small_unanswered():
+        small = self._small_unanswered() if self._bulk_ids else len(self.unanswered)
+        if len(self.outbox) >= small:
             return 0.0
         bounds = self._bounds
         patience_ms = min(bounds.flush_share * self.answer_ms, bounds.flush_most_ms)
@@ -328,14 +329,20 @@ class NodeConnection:
 
     def take(self) -> list[Operation]:
         """Return the operations of the next frame, and mark them as unanswered."""
-        count = self._frame_length()
-        frame = [operation for operation in self.outbox[:count] if not operation.is_done]
-        del self.outbox[:count]
-        if self.outbox:
-            self.queued_at = self.outbox[0].sent_at
-        unanswered = self.unanswered
-        for operation in frame:
-            unanswered[operation.id] = operation
+        outbox, unanswered = self.outbox, self.unanswered
+        frame: list[Operation] = []
+        count, bytes_left = 0, self._bounds.frame_bytes
+        for operation in outbox[: self._bounds.frame_operations]:
+            bytes_left -= operation.size
+            if bytes_left < 0 and count:
+                break
+            count += 1
+            if not operation.is_done:
+                frame.append(operation)
+                unanswered[operation.id] = operation
+        del outbox[:count]
+        if outbox:
+            self.queued_at = outbox[0].sent_at
         if frame:
             self._sent.append(frame)
         return frame
@@ -377,8 +384,10 @@ class NodeConnection:
         overdue: list[Operation] = []
         while self._sent and self._sent[0][-1].sent_at <= limit:
             frame = self._sent.popleft()
-            if after_s is not None:
-                overdue += [operation for operation in frame if operation.id in self.unanswered]
+            if after_s is not None and self.unanswered:
+                for operation in frame:
+                    if operation.id in self.unanswered:
+                        overdue.append(operation)  # noqa: PERF401 (a frame often has one operation)
         return overdue
 
     def empty(self) -> tuple[list[Operation], list[Operation]]:
@@ -420,14 +429,6 @@ class NodeConnection:
             self.has_outstanding
             and now - self.heard_at >= self._bounds.silence_ms / 1000 * patience
         )
-
-    def _frame_length(self) -> int:
-        size = 0
-        for count, operation in enumerate(self.outbox[: self._bounds.frame_operations]):
-            size += operation.size
-            if size > self._bounds.frame_bytes:
-                return max(count, 1)
-        return min(len(self.outbox), self._bounds.frame_operations)
 
     def check(self) -> None:
         """Assert the invariants of the connection."""

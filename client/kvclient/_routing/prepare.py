@@ -57,7 +57,8 @@ class OperationPreparer:
         if operation.is_put and not operation.timestamp:
             operation.timestamp = stamp = self._clock.tick(now)
             operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
-            self.stamp_expiry(operation, now)
+            if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
+                self.stamp_expiry(operation, now)
 
     def prepare_all(
         self, operations: Sequence[Operation], session: Session | None, now: float
@@ -84,7 +85,7 @@ class OperationPreparer:
             put.timestamp, put.write_id = stamp, put.write_id or name
             if put.ttl_ms:
                 self.stamp_expiry(put, now)
-        if self._usual_ttl_ms(puts[0].keyspace):
+        if puts[0].keyspace in self._router.default_ttl_ms:
             for put in puts:
                 self.stamp_expiry(put, now)
 
@@ -106,10 +107,5 @@ class OperationPreparer:
             return
         if isinstance(operation.ttl_ms, ExpiresAt):
             operation.expires_ms = requested_expiry(operation.ttl_ms.expires_ms)
-        elif ttl_ms := operation.ttl_ms or self._usual_ttl_ms(operation.keyspace):
+        elif ttl_ms := operation.ttl_ms or self._router.default_ttl_ms.get(operation.keyspace):
             operation.expires_ms = self._clock.wall_ms(now) + ttl_ms
-
-    def _usual_ttl_ms(self, keyspace: str) -> int:
-        topology = self._router.topology
-        settings = topology.keyspaces.get(keyspace) if topology else None
-        return settings.ttl_ms if settings else 0

@@ -100,6 +100,8 @@ class Router:
 
     def __init__(self, bounds: Bounds = BOUNDS) -> None:
         self.topology: Topology | None = None
+        self.epoch = 0
+        """The epoch of the current topology; 0 if there is none."""
         self._company = bounds.company_operations
         self._avoid_s = bounds.avoid_ms / 1000
         self._avoided: dict[int, dict[NodeConnection, float]] = {}
@@ -107,7 +109,10 @@ class Router:
         until which each is tried last.
         """
         self._n_of: dict[str, int] = {}
-        self._r_of: dict[str, int] = {}
+        self.r_of: dict[str, int] = {}
+        """Each keyspace's read quorum, r."""
+        self.default_ttl_ms: dict[str, int] = {}
+        """The default TTL of each keyspace that has one."""
         self._connections: Mapping[int, NodeConnection] = {}
         self._walks: Sequence[tuple[int, ...]] = ()
         self.owners_of: Sequence[tuple[NodeConnection, ...]] = ()
@@ -123,7 +128,7 @@ class Router:
         The record of which nodes recently failed to reach a quorum is kept, because the topology
         changes constantly during rebalancing.
         """
-        self.topology = topology
+        self.topology, self.epoch = topology, topology.epoch
         self._shift = TOKEN_BITS - topology.partition_bits
         here = frozenset(connections.values())
         self._avoided = {
@@ -133,7 +138,10 @@ class Router:
             for partition, avoided in self._avoided.items()
         }
         self._n_of = {name: settings.n for name, settings in topology.keyspaces.items()}
-        self._r_of = {name: settings.r for name, settings in topology.keyspaces.items()}
+        self.r_of = {name: settings.r for name, settings in topology.keyspaces.items()}
+        self.default_ttl_ms = {
+            name: each.ttl_ms for name, each in topology.keyspaces.items() if each.ttl_ms
+        }
         self._connections = connections
         self._walks = topology.walks or ((),) * topology.partitions
         self.owners_of = [
@@ -245,15 +253,6 @@ class Router:
         keyspace is not in the current topology.
         """
         return self.topology.generations.get(keyspace, 0) if self.topology else 0
-
-    def r_of(self, keyspace: str) -> int:
-        """Return a keyspace's read quorum, r."""
-        return self._r_of.get(keyspace, 1)
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the current topology; 0 if there is none."""
-        return self.topology.epoch if self.topology else 0
 
     def order(self, partition: int) -> tuple[NodeConnection, ...]:
         """Return all connections in order of preference for a partition. Costs 0.1 us per node."""

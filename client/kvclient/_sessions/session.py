@@ -202,7 +202,7 @@ class Session(ForkAware):
             entry = self._entries.get((keyspace, key))
             if entry is not None:
                 return entry.context, entry.extra
-            return self._recall_unknown(partition)
+            return self._recall_unknown(partition) if self._marks else _NOTHING_SEEN
 
     def recall_all(self, keys: Sequence[tuple[str, Name, int]]) -> Sequence[tuple[bytes, bytes]]:
         """Like `recall`, for several (keyspace, key, partition) tuples."""
@@ -246,7 +246,7 @@ class Session(ForkAware):
                     continue
                 old = entries.get(name)
                 if old is None:
-                    extra = self._extra_pairs(partition, context, watermark)
+                    extra = self._extra_pairs(partition, context, watermark) if self._marks else b""
                     entries[name] = _Entry(context, partition, extra)
                 elif old.extra or old.context != context:
                     if old.context == sent and old.extra == watermark:

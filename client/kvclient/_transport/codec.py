@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from itertools import repeat
+from operator import attrgetter
 from struct import Struct
-from typing import Any, TypeVar
+from typing import Any, TypeAlias
 
 from kvclient._base.key_names import Entry
 from kvclient._base.tracing import trace_frame
@@ -51,7 +51,9 @@ assert {code.name for code in Code} - {"UNSPECIFIED"} == set(pb.ErrorCode.keys()
 }
 assert [confidence.name for confidence in Confidence] == pb.Confidence.keys()
 
-T = TypeVar("T")
+Columns: TypeAlias = dict[str, list[Any] | None]
+"""The repeated fields of one section of a frame, by name. None leaves a column empty."""
+_id_of, _key_of = attrgetter("id"), attrgetter("key")
 
 
 def encode_hello(*, cluster_id: bytes, epoch: int, pair: bytes, is_bulk: bool = False) -> bytes:
@@ -87,121 +89,127 @@ def encode_frame(
         connection: The destination. A direct read asks one node for the value and others for
             digests.
     """
-    table: dict[str, int] = {}
+    keyspaces: dict[str, int] = {}
+    gets: list[Operation] = []
+    digests: list[Operation] = []
+    puts: list[Operation] = []
+    has_collections = is_traced = False
     for operation in operations:
-        table.setdefault(operation.keyspace, len(table))
-    gets = [operation for operation in operations if not operation.is_put]
-    digests = [o for o in gets if o.direct is not None and connection in o.direct.missing]
+        if operation.keyspace not in keyspaces:
+            keyspaces[operation.keyspace] = len(keyspaces)
+        if type(operation.key) is Entry:
+            has_collections = True
+        if operation.trace is not None:
+            is_traced = True
+        if operation.is_put:
+            puts.append(operation)
+        elif operation.direct is not None and connection in operation.direct.missing:
+            digests.append(operation)
+        else:
+            gets.append(operation)
+
+    # Protobuf fills a nested message from a dict in place, whereas it would copy a message.
+    sections: dict[str, Any] = {}
+    if gets:
+        sections["gets"] = _get_columns(gets, now, connection)
     if digests:
-        gets = [o for o in gets if o.direct is None or connection not in o.direct.missing]
-    puts = [operation for operation in operations if operation.is_put]
-    values = [operation.value or b"" for operation in puts]
-    is_large = len(values) == 1 and len(values[0]) >= LARGE_BYTES
+        sections["digests"] = {"id": [*map(_id_of, digests)], "key": [*map(_key_of, digests)]}
+    if puts:
+        sections["puts"] = _put_columns(puts, now)
+    if has_collections or len(keyspaces) > 1:
+        for name, members in (("gets", gets), ("digests", digests), ("puts", puts)):
+            if members:
+                _qualify_keys(sections[name], members, keyspaces)
+
+    is_large = len(puts) == 1 and len(puts[0].value or b"") >= LARGE_BYTES
+    large_values = sections["puts"].pop("value") if is_large else None
+    sent_ms = int((now + slept_s) * 1000)
     request = pb.PipelineRequest(
-        format=WIRE_FORMAT,
-        epoch=epoch,
-        keyspaces=list(table),
-        gets=_gets(gets, table, now, connection) if gets else None,
-        puts=_puts(puts, () if is_large else values, table, now) if puts else None,
-        sent_ms=int((now + slept_s) * 1000),
-        digests=_digests(digests, table) if digests else None,
+        format=WIRE_FORMAT, epoch=epoch, keyspaces=[*keyspaces], sent_ms=sent_ms, **sections
     )
-    trace_frame(request, operations)
-    if is_large:
-        return with_values(request, "puts", "value", values)
+    if is_traced:
+        trace_frame(request, operations)
+    if large_values is not None:
+        return with_values(request, "puts", "value", large_values)
     return request.SerializeToString()
 
 
-def _digests(operations: list[Operation], table: dict[str, int]) -> pb.Digests:
-    keys, collections, _ = _names(operations)
-    return pb.Digests(
-        id=[o.id for o in operations],
-        key=keys,
-        keyspace=_places(operations, table),
-        collection=collections,
-    )
+def _get_columns(gets: list[Operation], now: float, connection: NodeConnection | None) -> Columns:
+    ids, keys, contexts, watermarks, quorums, timeouts, flags = [], [], [], [], [], [], []
+    deadline, timeout_ms = None, 0
+    for get in gets:
+        if get.deadline != deadline:  # The operations of a batch share one deadline.
+            deadline, timeout_ms = get.deadline, time_left_ms(get.deadline - now)
+        ids.append(get.id)
+        keys.append(get.key)
+        contexts.append(get.context)
+        watermarks.append(get.watermark)
+        quorums.append(get.quorum)
+        timeouts.append(timeout_ms)
+        # In a direct read, the lead replica returns its own record instead of coordinating.
+        match = get.direct
+        is_direct = match is not None and not match.is_over and match.lead is connection
+        flags.append(get.flags | GET_DIRECT if is_direct and connection else get.flags)
+    return {
+        "id": ids,
+        "key": keys,
+        "context": contexts if any(contexts) else None,
+        "watermark": watermarks if any(watermarks) else None,
+        "r": quorums if any(quorums) else None,
+        "timeout_ms": timeouts,
+        "flags": flags if any(flags) else None,
+    }
 
 
-def _gets(
-    operations: list[Operation],
-    table: dict[str, int],
-    now: float,
-    connection: NodeConnection | None,
-) -> pb.Gets:
-    keys, collections, flags = _names(operations)
-    if connection is not None:
-        flags = [
-            flag
-            if o.direct is None or not o.direct.wants_value_of(connection)
-            else flag | GET_DIRECT
-            for flag, o in zip(flags, operations, strict=True)
-        ]
-    return pb.Gets(
-        id=[o.id for o in operations],
-        key=keys,
-        keyspace=_places(operations, table),
-        context=_sparse([o.context for o in operations]),
-        watermark=_sparse([o.watermark for o in operations]),
-        r=_sparse([o.quorum for o in operations]),
-        timeout_ms=_time_left(operations, now),
-        flags=_sparse(flags),
-        collection=collections,
-    )
-
-
-def _puts(
-    operations: list[Operation], values: Sequence[bytes], table: dict[str, int], now: float
-) -> pb.Puts:
-    keys, collections, flags = _names(operations)
-    return pb.Puts(
-        id=[o.id for o in operations],
-        key=keys,
-        keyspace=_places(operations, table),
-        value=_sparse(values),
-        context=_sparse([o.context for o in operations]),
-        write_id=[o.write_id for o in operations],
-        timestamp=[o.timestamp for o in operations],
+def _put_columns(puts: list[Operation], now: float) -> Columns:
+    ids, keys, values, contexts, write_ids, timestamps = [], [], [], [], [], []
+    expiries, generations, quorums, timeouts, flags = [], [], [], [], []
+    deadline, timeout_ms = None, 0
+    for put in puts:
+        if put.deadline != deadline:  # The operations of a batch share one deadline.
+            deadline, timeout_ms = put.deadline, time_left_ms(put.deadline - now)
+        ids.append(put.id)
+        keys.append(put.key)
+        values.append(put.value or b"")
+        contexts.append(put.context)
+        write_ids.append(put.write_id)
+        timestamps.append(put.timestamp)
         # Send an expiry only for an explicit TTL. The node applies the keyspace's default TTL
         # itself, because the client's copy of that setting may be out of date.
-        expires_ms=_sparse([o.expires_ms if o.ttl_ms else 0 for o in operations]),
-        generation=_sparse([o.generation for o in operations]),
-        w=_sparse([o.quorum for o in operations]),
-        timeout_ms=_time_left(operations, now),
-        flags=_sparse(flags),
-        collection=collections,
-    )
+        expiries.append(put.expires_ms if put.ttl_ms else 0)
+        generations.append(put.generation)
+        quorums.append(put.quorum)
+        timeouts.append(timeout_ms)
+        flags.append(put.flags)
+    return {
+        "id": ids,
+        "key": keys,
+        "value": values if any(values) else None,
+        "context": contexts if any(contexts) else None,
+        "write_id": write_ids,
+        "timestamp": timestamps,
+        "expires_ms": expiries if any(expiries) else None,
+        "generation": generations if any(generations) else None,
+        "w": quorums if any(quorums) else None,
+        "timeout_ms": timeouts,
+        "flags": flags if any(flags) else None,
+    }
 
 
-def _names(operations: list[Operation]) -> tuple[Sequence[Any], Sequence[bytes], list[int]]:
-    """Return the keys, collection names and flags of the operations, as three parallel lists."""
-    names, flags = [o.key for o in operations], [o.flags for o in operations]
-    if Entry not in set(map(type, names)):
-        return names, (), flags  # The common case: no key is in a collection.
-    entries = [name if isinstance(name, Entry) else Entry(b"", name) for name in names]
-    flags = [
-        flag | IN_COLLECTION if entry.collection else flag
-        for flag, entry in zip(flags, entries, strict=True)
-    ]
-    return [entry.key for entry in entries], [entry.collection for entry in entries], flags
-
-
-def _sparse(column: Sequence[T]) -> Sequence[T]:
-    return column if any(column) else ()
-
-
-def _places(operations: list[Operation], table: dict[str, int]) -> list[int]:
-    """Return the keyspace column: indexes into `table`, or empty if there is only one keyspace."""
-    return [table[o.keyspace] for o in operations] if len(table) > 1 else []
-
-
-def _time_left(operations: list[Operation], now: float) -> list[int]:
-    """Return the timeout column, slightly shortened so that a node's error arrives before the
-    deadline.
-    """
-    deadlines = [o.deadline for o in operations]
-    # Compute each distinct deadline only once, since a batch shares one.
-    left_ms = {each: time_left_ms(each - now) for each in set(deadlines)}
-    return [left_ms[each] for each in deadlines]
+def _qualify_keys(columns: Columns, operations: list[Operation], keyspaces: dict[str, int]) -> None:
+    """Add the columns that name each key's keyspace and collection, where they are needed."""
+    if len(keyspaces) > 1:
+        columns["keyspace"] = [keyspaces[o.keyspace] for o in operations]
+    if Entry not in map(type, map(_key_of, operations)):
+        return
+    entries = [o.key if isinstance(o.key, Entry) else Entry(b"", o.key) for o in operations]
+    columns["key"] = [entry.key for entry in entries]
+    columns["collection"] = [entry.collection for entry in entries]
+    if "flags" in columns:  # Digest requests have no flags.
+        columns["flags"] = [
+            flag | IN_COLLECTION if entry.collection else flag
+            for flag, entry in zip(columns["flags"] or [0] * len(entries), entries, strict=True)
+        ]
 
 
 def time_left_ms(left_s: float) -> int:
@@ -214,16 +222,18 @@ def time_left_ms(left_s: float) -> int:
 
 def read_gets(results: pb.GetResults, unanswered: dict[int, Operation]) -> list[Operation]:
     """Store get results in their operations, remove those from `unanswered`, and return them."""
-    ids = list(results.id)
+    # Slicing is the cheapest way to copy a repeated field. All rows are built first, so that a
+    # frame with inconsistent columns completes no operation.
+    ids = results.id[:]
+    zeros, blanks = [0] * len(ids), [b""] * len(ids)
     columns = (
-        _column(results.value, b"", len(ids)),
-        _column(results.found, 1, len(ids)),
-        _column(results.context, b"", len(ids)),
-        _column(results.timestamp, 0, len(ids)),
-        _column(results.confidence, 0, len(ids)),
-        _column(results.digest, 0, len(ids)),
+        results.value[:] or blanks,
+        results.found[:] or [1] * len(ids),
+        results.context[:] or blanks,
+        results.timestamp[:] or zeros,
+        results.confidence[:] or zeros,
+        results.digest[:] or zeros,
     )
-    # Build all rows first, so that a frame with inconsistent columns completes no operation.
     rows = list(zip(ids, *columns, strict=True))
     answered = []
     for number, value, found, context, timestamp, confidence, digest in rows:
@@ -254,13 +264,14 @@ def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[
 
     An operation's `newer` field stays 0 unless a replica holds a version newer than the put.
     """
-    ids = list(results.id)
+    ids = results.id[:]
+    zeros, blanks = [0] * len(ids), [b""] * len(ids)
     columns = (
-        _column(results.context, b"", len(ids)),
-        _column(results.acked, b"", len(ids)),
-        _column(results.newer, 0, len(ids)),
-        _column(results.latest, 0, len(ids)),
-        _column(results.number, b"", len(ids)),
+        results.context[:] or blanks,
+        results.acked[:] or blanks,
+        results.newer[:] or zeros,
+        results.latest[:] or zeros,
+        results.number[:] or blanks,
     )
     rows = list(zip(ids, *columns, strict=True))
     answered = []
@@ -275,10 +286,6 @@ def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[
         operation.shown = counted
         answered.append(operation)
     return answered
-
-
-def _column(repeated: Sequence[T], default: T, length: int) -> Iterable[T]:
-    return list(repeated) if repeated else repeat(default, length)
 
 
 def acked_numbers(acked: bytes) -> tuple[int, ...]:

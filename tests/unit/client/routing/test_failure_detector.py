@@ -43,9 +43,9 @@ def names(connections: list[NodeConnection]) -> list[str]:
 def test_only_a_silent_node_with_outstanding_requests_times_out() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("dead"), connection("idle", owes_since=None), connection("alive")]
-    silence.on_frame(connections[2], 0.06)
-    silence.on_frame(connections[2], 0.12)
-    silence.on_frame(connections[2], 0.18)
+    silence.on_activity(connections[2], 0.06)
+    silence.on_activity(connections[2], 0.12)
+    silence.on_activity(connections[2], 0.18)
     assert silence.timed_out(connections, SILENCE_S - 0.01, 0.0) == []
     assert names(silence.timed_out(connections, SILENCE_S, 0.0)) == ["dead"]
 
@@ -54,7 +54,7 @@ def test_regular_heartbeats_do_not_extend_the_timeout() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("dead"), connection("alive")]
     for beat in range(1, 11):
-        silence.on_frame(connections[1], beat / 10)
+        silence.on_activity(connections[1], beat / 10)
     connections[0].heard_at = 0.8
     assert names(silence.timed_out(connections, 0.81 + SILENCE_S, 0.0)) == ["dead"]
 
@@ -77,7 +77,7 @@ def test_repeated_local_stalls_still_detect_only_the_dead_node() -> None:
     connections = [connection("dead"), connection("alive")]
     for now in (0.19, 0.38):  # each poll is late, and frames are read only after it
         assert silence.timed_out(connections, now, 0.18) == []
-        silence.on_frame(connections[1], now)
+        silence.on_activity(connections[1], now)
     assert names(silence.timed_out(connections, 0.57, 0.18)) == ["dead"]
 
 
@@ -100,7 +100,7 @@ def test_timeout_is_not_extended_while_an_idle_node_is_ready() -> None:
 def test_timeout_grows_with_recent_gaps_up_to_a_limit(gap_s: float, patience_s: float) -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("slow"), connection("quiet")]
-    silence.on_frame(connections[0], gap_s)
+    silence.on_activity(connections[0], gap_s)
     connections[1].heard_at = gap_s
     assert silence.timed_out(connections[1:], gap_s + patience_s - 0.02, 0.0) == []
     assert names(silence.timed_out(connections[1:], gap_s + patience_s + 0.02, 0.0)) == ["quiet"]
@@ -109,7 +109,7 @@ def test_timeout_grows_with_recent_gaps_up_to_a_limit(gap_s: float, patience_s: 
 def test_old_gaps_do_not_extend_the_timeout() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("was stopped"), connection("quiet")]
-    silence.on_frame(connections[0], 5.0)
+    silence.on_activity(connections[0], 5.0)
     connections[1].heard_at = 10.0
     assert names(silence.timed_out(connections[1:], 10.0 + SILENCE_S + 0.01, 0.0)) == ["quiet"]
 
