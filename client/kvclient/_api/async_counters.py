@@ -50,7 +50,8 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
         """
         operation = validation.increment(self._name, key, by, ttl=ttl, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
-        return _number_of(operation)
+        require_answer(operation)
+        return int(operation.shown)
 
     async def decr(
         self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None
@@ -95,11 +96,6 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
         operation = validation.get(self._name, key, r, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
         return _count_of(operation)
-
-
-def _number_of(operation: Operation) -> int:
-    require_answer(operation)
-    return int(operation.shown)
 
 
 def _count_of(operation: Operation) -> int:

@@ -50,7 +50,8 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         """
         operation = validation.touch(self._name, key, w, ttl=ttl, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
-        return _is_found(operation)
+        require_answer(operation)
+        return operation.shown != _NOTHING_THERE
 
     async def ttl(
         self, key: Key, *, r: int | None = None, timeout: float | None = None
@@ -70,14 +71,10 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         Raises:
             KVError: The read failed.
         """
+        # Nodes report the expiry time of a value without siblings only to an explained read.
         operation = validation.get(self._name, key, r, explain=True, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session, as_stored=True)
         return _seconds_left(operation, self._connection.wall_ms())
-
-
-def _is_found(operation: Operation) -> bool:
-    require_answer(operation)
-    return operation.shown != _NOTHING_THERE
 
 
 def _seconds_left(operation: Operation, wall_ms: int) -> float | None:

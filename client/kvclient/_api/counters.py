@@ -51,7 +51,8 @@ class Counters(KeyspaceView[Connection]):
         """
         operation = validation.increment(self._name, key, by, ttl=ttl, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
-        return _number_of(operation)
+        require_answer(operation)
+        return int(operation.shown)
 
     def decr(self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None) -> int:
         """Subtract from a counter. This is `incr` with the amount negated.
@@ -92,11 +93,6 @@ class Counters(KeyspaceView[Connection]):
         operation = validation.get(self._name, key, r, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
         return _count_of(operation)
-
-
-def _number_of(operation: Operation) -> int:
-    require_answer(operation)
-    return int(operation.shown)
 
 
 def _count_of(operation: Operation) -> int:

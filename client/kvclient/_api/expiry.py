@@ -51,7 +51,8 @@ class Expiry(KeyspaceView[Connection]):
         """
         operation = validation.touch(self._name, key, w, ttl=ttl, collection=self._collection)
         self._connection.finish(operation, timeout, self._session)
-        return _is_found(operation)
+        require_answer(operation)
+        return operation.shown != _NOTHING_THERE
 
     def ttl(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> float | None:
         """Read the remaining TTL of a key.
@@ -69,14 +70,10 @@ class Expiry(KeyspaceView[Connection]):
         Raises:
             KVError: The read failed.
         """
+        # Nodes report the expiry time of a value without siblings only to an explained read.
         operation = validation.get(self._name, key, r, explain=True, collection=self._collection)
         self._connection.finish(operation, timeout, self._session, as_stored=True)
         return _seconds_left(operation, self._connection.wall_ms())
-
-
-def _is_found(operation: Operation) -> bool:
-    require_answer(operation)
-    return operation.shown != _NOTHING_THERE
 
 
 def _seconds_left(operation: Operation, wall_ms: int) -> float | None:

@@ -324,7 +324,8 @@ def touch(
 ) -> Operation:
     """Build a touch (TTL update) operation. The connection sets its deadline."""
     name = _name_of(collection, key)
-    return Operation(keyspace, name, TOUCH, quorum=quorum("w", w), ttl_ms=ttl_milliseconds(ttl))
+    replicas = 0 if w is None else quorum("w", w)
+    return Operation(keyspace, name, TOUCH, quorum=replicas, ttl_ms=ttl_milliseconds(ttl))
 
 
 def delete(
@@ -346,7 +347,8 @@ def increment(
 ) -> Operation:
     """Build an increment. The connection sets its deadline."""
     name = _name_of(collection, key)
-    return Operation(keyspace, name, INCREMENT, ttl_ms=ttl_milliseconds(ttl), by=amount(by))
+    ttl_ms = 0 if ttl is None else ttl_milliseconds(ttl)
+    return Operation(keyspace, name, INCREMENT, ttl_ms=ttl_ms, by=amount(by))
 
 
 def amount(by: int) -> int:

@@ -135,10 +135,10 @@ class Engine:
         self._next_id += 1
         self.pending[operation.id] = operation
         self.bytes_in_flight += operation.size
-        self._preparer.prepare(operation, self.session, now)
         if operation.kind is INCREMENT:
             self._increments.join(operation, now)
         else:
+            self._preparer.prepare(operation, self.session, now)
             self._attempts.begin(operation, now)
         if operation.deadline < self._sweep_at or self._poll_at == math.inf:
             self._watch(operation.deadline, now)

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, Protocol
 
 from kvclient._base.clock import HybridClock
@@ -89,41 +88,38 @@ class IncrementQueue:
             self.join(self._refused.popleft(), now)
         while self._finished:
             writer = self._finished.pop()
-            if writer.under_way is None:
-                self._send_next(writer, now)
-            # The nodes have a later write under this writer id, which this client never made. Send
-            # the increments again under a new writer id.
-            else:
+            if writer.under_way is not None:
+                # The nodes have a later write under this writer id, which this client never made.
+                # Send the increments again under a new writer id.
                 wall_ms = self._clock.wall_ms(now)
-                self._carry(writer, writer.leave_anew(wall_ms, self._random_bytes), now)
+                self._submit(writer, writer.leave_anew(wall_ms, self._random_bytes), now)
+            elif writer.waiting:
+                self._send_next(writer, now)
 
     def _send_next(self, writer: CounterWriter[Operation], now: float) -> None:
         # Drop increments that timed out or were cancelled before being sent.
         writer.waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
         leaving = writer.leave(self._clock.wall_ms(now), self._random_bytes)
         if leaving is not None:
-            self._carry(writer, leaving, now)
+            self._submit(writer, leaving, now)
 
-    def _carry(
+    def _submit(
         self, writer: CounterWriter[Operation], leaving: PendingIncrement[Operation], now: float
     ) -> None:
         first = leaving.riders[0]
-        carrier = Operation(
-            first.keyspace,
-            first.key,
-            COUNTER_TOTAL,
-            value=leaving.value,
-            ttl_ms=_longest((one.ttl_ms for one in leaving.riders), self._clock.wall_ms(now)),
-        )
+        carrier = Operation(first.keyspace, first.key, COUNTER_TOTAL, value=leaving.value)
         carrier.write_id, carrier.generation = leaving.write_id, first.generation
-        carrier.deadline = max(increment.deadline for increment in leaving.riders)
-        carrier.session = first.session
-        carrier.waiter = _Arrival(partial(self._on_over, writer))
+        carrier.session, carrier.ttl_ms = first.session, first.ttl_ms
+        carrier.waiter = _CarrierWaiter(self._on_finished, writer)
         for increment in leaving.riders:
             increment.may_have_applied = True
+            carrier.deadline = max(carrier.deadline, increment.deadline)
+            if increment.ttl_ms != carrier.ttl_ms:
+                lifetimes = carrier.ttl_ms, increment.ttl_ms
+                carrier.ttl_ms = _longest(lifetimes, self._clock.wall_ms(now))
         self._engine.submit(carrier, now)
 
-    def _on_over(self, writer: CounterWriter[Operation], carrier: Operation) -> None:
+    def _on_finished(self, writer: CounterWriter[Operation], carrier: Operation) -> None:
         error = carrier.error
         self._finished.append(writer)
         if error is None and carrier.latest:
@@ -160,13 +156,17 @@ def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
     return max(lifetimes, key=rank)
 
 
-class _Arrival:
-    """Waits for a combined increment write, and passes the finished operation to a callback."""
+class _CarrierWaiter:
+    """Waits for a combined increment write, and passes it to a callback with its writer."""
 
-    __slots__ = ("_on_over",)
+    __slots__ = ("_on_finished", "_writer")
 
-    def __init__(self, on_over: Callable[[Operation], None]) -> None:
-        self._on_over = on_over
+    def __init__(
+        self,
+        on_finished: Callable[[CounterWriter[Operation], Operation], None],
+        writer: CounterWriter[Operation],
+    ) -> None:
+        self._on_finished, self._writer = on_finished, writer
 
     def done(self) -> bool:
         """Return False, because the result is always needed."""
@@ -174,4 +174,4 @@ class _Arrival:
 
     def set_result(self, result: Any, /) -> None:
         """Report that the combined increment write has finished."""
-        self._on_over(result)
+        self._on_finished(self._writer, result)
