@@ -25,7 +25,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
-from kvnode.core.versions.record import Encoded, encode, seal
+from kvnode.core.versions.record import Encoded, encode, make_version
 from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
 from kvnode.runtime.settings.config import initial_topology
 from kvnode.storage.data_directory import DataDirectory
@@ -132,7 +132,7 @@ def _records(
             continue
         counters[partition] += 1
         dot = Dot(_ACTOR, counters[partition])
-        version = seal(
+        version = make_version(
             key,
             dot=dot,
             timestamp=stamp,

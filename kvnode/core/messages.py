@@ -40,9 +40,9 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientLists, ListResult, SliceRequest, SliceResponse
-from kvnode.core.versions.counter_state import RemoteCounterState
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import Encoded
+from kvnode.core.versions.types.counter import RemoteCounterState
 
 Instant = NewType("Instant", int)  # monotonic microseconds
 NodeNumber = int

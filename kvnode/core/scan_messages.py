@@ -90,7 +90,7 @@ class SliceResponse(NamedTuple):
     """
     lasts: tuple[int, ...]
     """The expiry of each key's value in ms since 1970, or a special value for a tombstone, a key
-    without a TTL, or siblings. See kvnode.core.versions.record.lasts_until.
+    without a TTL, or siblings. See kvnode.core.versions.record.expiry_of.
     """
     records: tuple[bytes, ...]
     """The encoded records, if they were requested."""

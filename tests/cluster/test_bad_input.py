@@ -20,7 +20,7 @@ from grpc import StatusCode
 
 import kvclient
 from kvnode.core.keys import encode_key
-from kvnode.core.versions.context import seal_context
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
 from tests.support import seeds, wire
@@ -352,7 +352,7 @@ def test_write_id_of_wrong_length_is_rejected(channel: grpc.Channel, length: int
 def sealed(trio: Nodes, key: bytes, pairs: int, *, secret: bytes | None = None) -> bytes:
     """Return a signed context for `key` with `pairs` actors."""
     vector = dict.fromkeys(range(1, pairs + 1), 1)
-    return seal_context(secret or trio.birth.key, encode_key("default", key), Context(vector))
+    return sign_context(secret or trio.birth.key, encode_key("default", key), Context(vector))
 
 
 @pytest.mark.parametrize("method", ["KV/Get", "KV/Put", "KV/Delete"])

@@ -17,7 +17,7 @@ from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import encode, seal
+from kvnode.core.versions.record import encode, make_version
 from kvproto import kv_pb2, peer_pb2
 from tests.support import seeds
 from tests.support.nodes import Nodes
@@ -218,7 +218,9 @@ def record_of(name: bytes, value: bytes, *, counter: int = 1, key: bytes = b"") 
     """Return a valid record for n3's write with this counter."""
     place = StorageKey(key) or key_of(name)
     dot = Dot(7, counter)
-    version = seal(place, dot=dot, timestamp=Timestamp(1 << 40), write_id=bytes(16), value=value)
+    version = make_version(
+        place, dot=dot, timestamp=Timestamp(1 << 40), write_id=bytes(16), value=value
+    )
     return encode(place, Record(Context({dot.actor: counter}), (version,), ()))
 
 
@@ -303,7 +305,7 @@ def test_repair_succeeds_when_the_merged_context_exceeds_the_entry_limit(
     key = key_of(b"full")
     for half in range(2):
         vector = dict.fromkeys(range(100 + half, 100 + 2 * CONTEXT_ENTRIES_MAX, 2), 1)
-        version = seal(
+        version = make_version(
             key,
             dot=Dot(100 + half, 1),
             timestamp=Timestamp(1),

@@ -22,9 +22,8 @@ from kvnode.core.conflicts import settler
 from kvnode.core.keys import encode_key
 from kvnode.core.settings import Limits
 from kvnode.core.versions import duplicates, record
-from kvnode.core.versions.counter_read import count_of
-from kvnode.core.versions.counter_state import born_at
 from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.types.counter import COUNTER, first_writer_id
 from kvproto import kv_pb2
 from tests.support import wire
 from tests.support.nodes import until
@@ -187,8 +186,8 @@ def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
         "kvnode.core.constants.COUNTER_GONE_MS": HOUR_MS,
     }
     minute = int(time.time()) // 60
-    old = [born_at(minute - 120) + number for number in range(gone)]
-    *young, late = [born_at(minute) + number for number in range(most - gone + 1)]
+    old = [first_writer_id(minute - 120) + number for number in range(gone)]
+    *young, late = [first_writer_id(minute) + number for number in range(most - gone + 1)]
     with rig_for(tmp_path, recovery, lowered=lowered) as rig:
         [key] = rig.names("visits ", 1)
         survivor = next(node for node in rig.replicas(key) if node != VICTIM)
@@ -205,7 +204,10 @@ def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
         until(lambda: increment(rig, VICTIM, key, [late]) == 0, what="folding the old writers")
         rig.expect(key, b"%d" % (most + 2))
         rig.stop_and_check_replicas()
-        assert set(count_of(stored_record(rig, VICTIM, key)).totals.of) == {*young, late}
+        assert set(COUNTER.state_of(stored_record(rig, VICTIM, key).versions).totals.of) == {
+            *young,
+            late,
+        }
 
 
 def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
@@ -300,4 +302,6 @@ def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflo
             rig.expect(b"torn", *siblings)
         until(lambda: rig.total("records") == 3 * len(rig.expected), what="cleanup")
         rig.stop_and_check_replicas()
-        assert len(count_of(stored_record(rig, VICTIM, counters[0])).totals.of) == 2
+        assert (
+            len(COUNTER.state_of(stored_record(rig, VICTIM, counters[0]).versions).totals.of) == 2
+        )

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.keys import encode_key
-from kvnode.core.versions.context import ForgedContext, open_context, seal_context
+from kvnode.core.versions.context import ForgedContext, open_context, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
 
 CLUSTER_KEY = b"the key that the cluster got at birth"[:32]
@@ -23,12 +23,12 @@ contexts = st.builds(
 
 @given(contexts)
 def test_signed_context_round_trips(context: Context) -> None:
-    assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, context)) == context
+    assert open_context(CLUSTER_KEY, KEY, sign_context(CLUSTER_KEY, KEY, context)) == context
 
 
 @given(contexts, st.data())
 def test_any_flipped_or_missing_byte_is_refused(context: Context, data: st.DataObject) -> None:
-    sealed = seal_context(CLUSTER_KEY, KEY, context)
+    sealed = sign_context(CLUSTER_KEY, KEY, context)
     place = data.draw(st.integers(0, len(sealed) - 1))
     flip = data.draw(st.integers(1, 255))
     _assert_refused(sealed[:place] + bytes([sealed[place] ^ flip]) + sealed[place + 1 :])
@@ -38,8 +38,8 @@ def test_any_flipped_or_missing_byte_is_refused(context: Context, data: st.DataO
 
 @given(contexts)
 def test_context_of_another_key_or_cluster_is_refused(context: Context) -> None:
-    _assert_refused(seal_context(CLUSTER_KEY, OTHER_KEY, context))
-    _assert_refused(seal_context(bytes(32), KEY, context))
+    _assert_refused(sign_context(CLUSTER_KEY, OTHER_KEY, context))
+    _assert_refused(sign_context(bytes(32), KEY, context))
 
 
 @given(st.binary(min_size=1, max_size=100))

@@ -15,23 +15,13 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvnode.core.messages import ClientPut, Instant
-from kvnode.core.versions.counter_read import count_of, is_counter, shown
-from kvnode.core.versions.counter_state import TYPE, RemoteCounterState, encode
 from kvnode.core.versions.counter_update import NeedsRemoteState, after, counts, require_heard
-from kvnode.core.versions.dvvset import (
-    EMPTY,
-    NOTHING_SEEN,
-    Dot,
-    Record,
-    accept,
-    check,
-    prune,
-    put,
-    sync,
-    take_over,
-)
+from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Dot, Record, check
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import seal
+from kvnode.core.versions.merge import accept, merge_hint, prune, put, sync
+from kvnode.core.versions.record import make_version
+from kvnode.core.versions.types.counter import COUNTER, RemoteCounterState, encode
+from kvnode.core.versions.types.table import type_of, visible
 from tests.unit.core.builders import DEFAULT, KEY, WALL_MS
 
 OWNERS, NODES = (0, 1, 2), range(5)
@@ -98,10 +88,12 @@ class World:
             known = EMPTY
             for record in heard:
                 known = sync(known, record)
-            request = request._replace(beside=RemoteCounterState(count_of(known), was_asked))
+            request = request._replace(
+                beside=RemoteCounterState(COUNTER.state_of(known.versions), was_asked)
+            )
         record, version = self.write(node, mine, request)
         self.records[node] = record
-        acked, meets = {node} if node in OWNERS else set(), is_counter(record)
+        acked, meets = {node} if node in OWNERS else set(), type_of(record) is COUNTER
         for other in OWNERS:
             if other == node:
                 continue
@@ -115,7 +107,7 @@ class World:
                 if self.reaches(node, other) and (other == node or self.rng.random() < 0.8):
                     self.take(other, record, version)
                     acked.add(other)
-        if meets and version.type_tag != TYPE:
+        if meets and version.type_tag != COUNTER.tag:
             for other in OWNERS:  # The coordinator now learns of the counter.
                 if other in acked:
                     self.records[node] = sync(self.records[node], self.records[other])
@@ -129,12 +121,12 @@ class World:
         if counts(mine, request):
             value = encode(after(mine, request, WALL_MS))
             own = dot.actor.to_bytes(8) + dot.counter.to_bytes(8)
-            version = seal(
+            version = make_version(
                 KEY, dot=dot, timestamp=stamp, write_id=own, value=value, is_explicit=True,
-                type_tag=TYPE,
+                type_tag=COUNTER.tag,
             )  # fmt: skip
             return put(mine, version, seen=mine.context, holds_all=node in OWNERS), version
-        version = seal(
+        version = make_version(
             KEY, dot=dot, timestamp=stamp, write_id=request.write_id, value=request.value,
             is_tombstone=request.is_delete, is_explicit=request.is_explicit,
         )  # fmt: skip
@@ -143,7 +135,7 @@ class World:
     def take(self, node: int, record: Record, version: Any) -> bool:
         """Apply a replicated write, and return whether the node's record is a counter."""
         self.records[node] = accept(self.records[node], record, version.dot)
-        return is_counter(self.records[node])
+        return type_of(self.records[node]) is COUNTER
 
     # ---- events ----------------------------------------------------------------------------------
 
@@ -215,7 +207,7 @@ class World:
     def hand_over(self) -> None:
         node, owner = self.rng.choice((3, 4)), self.rng.choice(OWNERS)
         if self.reaches(node, owner):
-            self.records[owner] = take_over(self.records[owner], self.records[node])
+            self.records[owner] = merge_hint(self.records[owner], self.records[node])
 
     def lose_disk(self) -> None:
         if self.lost is None:
@@ -244,7 +236,7 @@ class World:
         for owner in OWNERS:
             joined = sync(joined, self.records[owner])
         for node in (3, 4):
-            joined = take_over(joined, self.records[node])
+            joined = merge_hint(joined, self.records[node])
         for owner in OWNERS:
             self.records[owner] = joined
         self.records[3] = self.records[4] = EMPTY
@@ -256,10 +248,10 @@ class World:
         self.heal()
         record = self.records[0]
         check(record)
-        if not is_counter(record):
+        if type_of(record) is not COUNTER:
             return
-        count = count_of(record)
-        text = shown(record, WALL_MS).value or b"0"
+        count = COUNTER.state_of(record.versions)
+        text = visible(record, WALL_MS)[0].value or b"0"
         base = self.puts.get(count.base.write_id) if count.base else None
         number = int(text) - int((count.base and count.base.value) or 0)
         for one in self.increments:

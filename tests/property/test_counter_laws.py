@@ -1,12 +1,16 @@
-"""Properties of kvnode.core.versions.counter_state: states merge in any order without loss."""
+"""Properties of kvnode.core.versions.types.counter: states merge in any order without loss."""
 
 from __future__ import annotations
+
+from functools import reduce
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.versions.counter_state import (
+from kvnode.core.versions.dvvset import Dot, Version
+from kvnode.core.versions.types.counter import (
+    COUNTER,
     CounterBase,
     CounterState,
     WriterTotal,
@@ -14,8 +18,8 @@ from kvnode.core.versions.counter_state import (
     decode,
     encode,
     merge,
-    outdone,
 )
+from tests.unit.core.builders import version
 
 HORIZON = 2
 WRITERS = st.integers(0, 4)
@@ -64,12 +68,11 @@ def test_a_merge_has_the_newest_total_of_each_writer(a: CounterState, b: Counter
 
 @pytest.mark.slow
 @given(st.lists(counts(), max_size=5))
-def test_dropping_outdone_states_does_not_change_the_merge(states: list[CounterState]) -> None:
-    encoded = {at: encode(state) for at, state in enumerate(states)}
-    gone = outdone(encoded)
-    whole, left = CounterState(), CounterState()
-    for at, state in enumerate(states):
-        assert decode(encoded[at]) == state
-        whole = merge(whole, state)
-        left = left if at in gone else merge(left, state)
-    assert left == whole
+def test_dropping_dominated_states_does_not_change_the_merge(states: list[CounterState]) -> None:
+    versions = [
+        version(f"a{at}", encode(state), type_tag=COUNTER.tag) for at, state in enumerate(states, 1)
+    ]
+    assert [decode(one.value) for one in versions] == states
+    kept: dict[Dot, Version] = {}
+    COUNTER.supersede(kept, versions)
+    assert COUNTER.state_of(list(kept.values())) == reduce(merge, states, CounterState())

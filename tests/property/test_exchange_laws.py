@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import PeerMessage
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import Dot, covers, find, put, sync
+from kvnode.core.versions.dvvset import Dot, covers, find
+from kvnode.core.versions.merge import put, sync
 from tests.support.sides import Sides, keys_of
 from tests.unit.core.builders import version
 

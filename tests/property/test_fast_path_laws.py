@@ -20,8 +20,8 @@ from kvnode.core.versions.context import (
     ForgedContext,
     open_context,
     open_context_py,
-    seal_vector,
-    seal_vector_py,
+    sign_vector,
+    sign_vector_py,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import HybridClock
@@ -31,7 +31,7 @@ from kvnode.core.versions.record import (
     digest_of,
     encode,
     encode_pairs,
-    sound_digest,
+    verified_digest,
     visible_value,
     visible_value_py,
 )
@@ -201,8 +201,8 @@ def test_c_context_signing_matches_python_implementation(
     secret: bytes, name: bytes, vector: dict[int, int], place: int
 ) -> None:
     key, pairs = StorageKey(name), encode_pairs(Context(vector))
-    sealed = seal_vector(secret, key, pairs)
-    assert sealed == seal_vector_py(secret, key, pairs)
+    sealed = sign_vector(secret, key, pairs)
+    assert sealed == sign_vector_py(secret, key, pairs)
     assert open_context(secret, key, sealed) == open_context_py(secret, key, sealed)
     forged = bytearray(sealed)
     forged[place % len(sealed)] ^= 1
@@ -218,11 +218,11 @@ def test_c_record_reader_matches_python_implementation(
     assert kept is not None
     assert visible_value(KEY, kept.record) == visible_value_py(KEY, kept.record)
     assert visible_value(KEY, kept.record) is not None
-    assert sound_digest(KEY, kept.record) in (None, digest_of(kept.record))
+    assert verified_digest(KEY, kept.record) in (None, digest_of(kept.record))
     spoilt = bytearray(kept.record)
     spoilt[place % len(spoilt)] ^= 1 << bit
     assert visible_value(KEY, bytes(spoilt)) is None
-    assert sound_digest(KEY, bytes(spoilt)) is None
+    assert verified_digest(KEY, bytes(spoilt)) is None
 
 
 _PART = next(parts.Manifest(size=1, part_bytes=1, name=bytes(32)).keys(b"k"))

@@ -12,10 +12,10 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import (
     DamagedRecord,
     Encoded,
-    core_of,
     decode,
     encode,
-    seal,
+    make_version,
+    metadata_of,
     verify,
 )
 
@@ -38,7 +38,7 @@ def records(draw: st.DrawFn, key: StorageKey) -> Record:
 
 
 def _version(draw: st.DrawFn, key: StorageKey, dot: Dot) -> Version:
-    return seal(
+    return make_version(
         key,
         dot=dot,
         timestamp=Timestamp(draw(_U64)),
@@ -107,7 +107,7 @@ def test_random_bytes_are_refused(noise: bytes) -> None:
 def test_votes_are_not_part_of_the_metadata(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair
     bare = encode(key, record._replace(votes=()))
-    assert core_of(encode(key, record)) == core_of(bare)
+    assert metadata_of(encode(key, record)) == metadata_of(bare)
 
 
 def _assert_refused(key: StorageKey, data: bytes) -> None:

@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, join, newest_rival
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, join
+from kvnode.core.versions.merge import newest_rival
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled
 

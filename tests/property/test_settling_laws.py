@@ -24,16 +24,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.dvvset import (
-    NOTHING_SEEN,
-    Context,
-    Dot,
-    Record,
-    covers,
-    find,
-    join,
-    prune,
-)
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record, covers, find, join
+from kvnode.core.versions.merge import prune
 from kvnode.core.versions.resolve import SettlementDecision, settle
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled

@@ -20,8 +20,9 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, check, sync
+from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, check
 from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import decode, encode
 from kvnode.core.versions.resolve import decide
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, at, put, topology, version
@@ -125,7 +126,7 @@ class World:
         held = self.held(owner)
         check(held)
         winner = decide(
-            held, owners=OWNERS, unheard=2, now_ms=WALL_MS, resolve=Resolve.MAJORITY
+            held, owners=OWNERS, unanswered=2, now_ms=WALL_MS, resolve=Resolve.MAJORITY
         ).winner
         return {each.write_id for each in held.versions}, winner.write_id if winner else None
 

@@ -25,14 +25,11 @@ from kvnode.core.versions.dvvset import (
     find,
     is_same_state,
     join,
-    leave_out,
-    newest_rival,
-    put,
-    sync,
-    take_over,
     with_vote,
+    without_hidden,
 )
 from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.merge import merge_hint, newest_rival, put, sync
 from kvnode.core.versions.resolve import losers_to
 from tests.sim.owners import Owners, Sent
 
@@ -161,7 +158,7 @@ def test_put_replaces_the_siblings_that_its_writer_read_and_keeps_the_others(
     alive = [version.dot for version in state.versions]
     hidden = data.draw(st.lists(st.sampled_from(alive), unique=True)) if alive else []
     shown = [dot for dot in alive if dot not in hidden]
-    seen = leave_out(state.context, hidden, shown=shown)
+    seen = without_hidden(state.context, hidden, shown=shown)
     assert covers_all(state.context, seen)
     assert all(covers(seen, dot) for dot in shown)
     for dot in hidden:
@@ -189,7 +186,7 @@ def test_read_modify_write_wins_the_next_read_over_hidden_siblings(
     winner = owners.answer(tuple(range(OWNERS)), resolve).winner
     hidden = losers_to(winner, state, 0)
     shown = [version.dot for version in state.versions if version.dot not in hidden]
-    seen = leave_out(state.context, hidden, shown=shown)
+    seen = without_hidden(state.context, hidden, shown=shown)
     first, second, third = order
     owners.merge(first, state)  # read repair
     sent = owners.write(
@@ -278,7 +275,7 @@ def test_covers_all_means_that_every_dot_is_covered(a: Context, b: Context) -> N
 @given(histories)
 def test_hint_removes_only_versions_older_than_its_plain_puts(owners: Owners) -> None:
     mine, hint, _ = owners.records
-    merged, taken = sync(mine, hint), take_over(mine, hint)
+    merged, taken = sync(mine, hint), merge_hint(mine, hint)
     check(taken)
     assert taken.context == merged.context
     plain = [v for v in merged.versions if find(hint, v.dot) and not v.is_explicit]
@@ -290,19 +287,19 @@ def test_hint_removes_only_versions_older_than_its_plain_puts(owners: Owners) ->
 @given(histories)
 def test_merging_a_hint_keeps_the_votes_of_survivors_and_adds_none(owners: Owners) -> None:
     mine, hint, _ = owners.records
-    merged, taken = sync(mine, hint), take_over(mine, hint)
+    merged, taken = sync(mine, hint), merge_hint(mine, hint)
     assert taken.votes == tuple(v for v in merged.votes if find(taken, v.dot))
     for version in taken.versions:
         voted = with_vote(mine, Vote(9, version.dot))
         expected = with_vote(taken, Vote(9, version.dot)) if voted != mine else taken
-        assert take_over(voted, hint) == expected
+        assert merge_hint(voted, hint) == expected
 
 
 @given(histories)
 def test_merging_a_hint_is_idempotent(owners: Owners) -> None:
     mine, hint, _ = owners.records
-    once = take_over(mine, hint)
-    assert take_over(once, hint) == once
+    once = merge_hint(mine, hint)
+    assert merge_hint(once, hint) == once
 
 
 stamps = st.lists(st.integers(1, 9), min_size=2, max_size=5, unique=True)
@@ -319,7 +316,7 @@ def test_whatever_the_order_of_hints_the_newest_plain_put_survives_and_all_are_c
     first, *others = data.draw(st.permutations(hints))
     held = first
     for hint in others:
-        held = take_over(held, hint)
+        held = merge_hint(held, hint)
     assert max(v.timestamp for v in held.versions) == max(offsets)
     assert held.context == Context(dict.fromkeys(range(1, len(offsets) + 1), 1))
     # A put survives only if no newer put arrived after it.

@@ -35,9 +35,9 @@ from kvnode.core.versions.dvvset import (
     Vote,
     find,
     join,
-    sync,
     with_vote,
 )
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.resolve import Confidence, Decision, decide
 from tests.property.test_version_laws import OWNERS, histories
 from tests.sim.owners import Owners, Sent
@@ -62,7 +62,7 @@ def by_newest(owners: Owners, merged: Record) -> bytes | None:
 
 
 def by_facts(owners: Owners, merged: Record) -> bytes | None:
-    heard = decide(merged, owners=owners.numbers, unheard=0, now_ms=0, resolve=Resolve.MAJORITY)
+    heard = decide(merged, owners=owners.numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY)
     return None if heard.winner is None else heard.winner.value
 
 
@@ -210,16 +210,16 @@ def test_winner_is_a_surviving_version_and_no_replica_counts_twice(owners: Owner
 @given(histories)
 def test_missing_replica_cannot_overturn_a_result_that_is_not_provisional(owners: Owners) -> None:
     merged = owners.joined(owners.numbers)
-    decision = _decided(merged, unheard=1)
+    decision = _decided(merged, unanswered=1)
     if decision.confidence is not Confidence.PROVISIONAL:
         for version in merged.versions:
             heard = with_vote(merged, Vote(UNHEARD, version.dot))
             assert _decided(heard).winner == decision.winner
 
 
-def _decided(record: Record, *, unheard: int = 0) -> Decision:
+def _decided(record: Record, *, unanswered: int = 0) -> Decision:
     owners = (*range(OWNERS), UNHEARD)
-    return decide(record, owners=owners, unheard=unheard, now_ms=0, resolve=Resolve.MAJORITY)
+    return decide(record, owners=owners, unanswered=unanswered, now_ms=0, resolve=Resolve.MAJORITY)
 
 
 def _most(votes: list[Version], merged: Record) -> bytes | None:

@@ -48,7 +48,7 @@ from kvnode.core.versions.dvvset import (
     join,
 )
 from kvnode.core.versions.hlc import timestamp
-from kvnode.core.versions.record import core_of
+from kvnode.core.versions.record import metadata_of
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.answers import Answers
 from tests.sim.excuses import Excuse, Excuses, Granted, Rule
@@ -566,5 +566,5 @@ def cores(cluster: Cluster, key: StorageKey) -> dict[NodeNumber, bytes]:
     found = {}
     for node in cluster.owners(key):
         (data,) = cluster.hosts[node].engine.multi_get(Family.RECORDS, [key])
-        found[node] = core_of(data) if isinstance(data, bytes) else b""
+        found[node] = metadata_of(data) if isinstance(data, bytes) else b""
     return found

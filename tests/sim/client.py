@@ -36,7 +36,7 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import split_hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
-from kvnode.core.versions.context import seal_context
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, covers_all, join
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
@@ -180,7 +180,7 @@ class Client:
         explicit = None
         if context is not None:
             seen = context.context if is_merged else context.shown
-            explicit = seal_context(CLUSTER_KEY, name, seen)
+            explicit = sign_context(CLUSTER_KEY, name, seen)
         flags = PUT_EXPLICIT if explicit else 0
         operation = Operation(
             keyspace,

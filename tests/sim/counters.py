@@ -8,7 +8,7 @@ often each was applied.
   increments that were acknowledged before it began.
 
 The rules for ordinary keys skip counters, because a counter's versions supersede each other by
-their state (kvnode.core.versions.counter_read), not by dots and timestamps.
+their state (kvnode.core.versions.types.base), not by dots and timestamps.
 """
 
 from __future__ import annotations

@@ -237,7 +237,7 @@ def _check_orders(cluster: Cluster, key: StorageKey, states: list[Record]) -> No
                 cluster.watch.fail("7-order-of-repair", key, f"left by the order of repair: {told}")
     assert first is not None
     winner = decide(
-        first, owners=owners, unheard=0, now_ms=cluster.wall_ms, resolve=keyspace.resolve
+        first, owners=owners, unanswered=0, now_ms=cluster.wall_ms, resolve=keyspace.resolve
     ).winner
     if first.versions and (winner is None or winner not in first.versions):
         cluster.watch.fail("7-order-of-repair", key, "the winner is none of the survivors")

@@ -23,15 +23,13 @@ from kvnode.core.versions.dvvset import (
     Record,
     Version,
     Vote,
-    accept,
     check,
     find_write,
-    put,
-    sync,
     with_vote,
 )
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import seal
+from kvnode.core.versions.merge import accept, put, sync
+from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import Decision, decide
 
 KEY = encode_key("default", b"k")
@@ -73,7 +71,7 @@ class Owners:
         version = find_write(mine, write_id)
         if version is None:
             self._counters[coordinator] += 1
-            version = seal(
+            version = make_version(
                 KEY,
                 dot=Dot(coordinator + 1, self._counters[coordinator]),
                 timestamp=Timestamp(stamp),
@@ -108,7 +106,7 @@ class Owners:
         """Return the result of a read from these replicas."""
         unheard = len(self.numbers) - len(owners)
         merged = self.joined(owners)
-        return decide(merged, owners=self.numbers, unheard=unheard, now_ms=0, resolve=resolve)
+        return decide(merged, owners=self.numbers, unanswered=unheard, now_ms=0, resolve=resolve)
 
     def _hold(self, owner: int, record: Record) -> None:
         check(record)

@@ -16,7 +16,7 @@ from kvnode.core.messages import (
     PutResult,
 )
 from kvnode.core.ring.topology import Keyspace, Resolve
-from kvnode.core.versions.context import seal_context
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record
 from kvnode.core.versions.record import encode
 from tests.sim.checks import OK, Read, Write
@@ -120,7 +120,7 @@ class World:
             self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, False, False,
             name.encode(), write_id(name), stamp(), 0,
         )  # fmt: skip
-        sealed = seal_context(CLUSTER_KEY, NAME, seen)
+        sealed = sign_context(CLUSTER_KEY, NAME, seen)
         self.watch.on_request(self.owners[0], 1, put)
         acked = by or self.owners[:2]
         self.watch.on_answer(self.owners[0], 1, PutResult(put.id, sealed, acked, 0))
@@ -129,7 +129,7 @@ class World:
         """Simulate a node returning a value to a client."""
         self._requests += 1
         get = ClientGet(self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, b"", False)
-        sealed = seal_context(CLUSTER_KEY, NAME, seen)
+        sealed = sign_context(CLUSTER_KEY, NAME, seen)
         self.watch.on_request(self.owners[0], 1, get)
         self.watch.on_answer(self.owners[0], 1, GetResult(get.id, value, sealed, 0, 0, None))
 

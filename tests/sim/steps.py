@@ -38,7 +38,7 @@ from kvnode.core.messages import NodeNumber, PeerMessage, ReplicaWrite, WriteKin
 from kvnode.core.replica.conflict_log import decode_entry
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
-from kvnode.core.versions.duplicates import named
+from kvnode.core.versions.duplicates import identity_of
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,
@@ -507,7 +507,7 @@ class Steps:
         A writer was denied a version if its read hid that version as a losing sibling.
         """
         dots = self._fates.dots.get(version.write_id, {version.dot: None})
-        heirs = self._fates.ahead_of(key, named(version))
+        heirs = self._fates.ahead_of(key, identity_of(version))
         return {
             dot: heir
             for dot, heir in heirs.items()

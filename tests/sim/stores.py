@@ -21,7 +21,7 @@ from kvnode.core.handoff.hints import UnreadableHint, decode_hint, hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
 from kvnode.core.versions.context import open_context
-from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, read_memory
+from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, decode_replaced
 from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,
@@ -206,7 +206,7 @@ class Stores:
 class _Names:
     """An index of the versions of one key that replace one client's writes by write id.
 
-    It evaluates kvnode.core.versions.duplicates.is_behind against all versions at once.
+    It evaluates kvnode.core.versions.duplicates.is_replaced_by against all versions at once.
     """
 
     def __init__(self) -> None:
@@ -252,7 +252,7 @@ class Fates:
             return
         noted[version.dot] = write_id, extension
         self.dots.setdefault(write_id, {})[version.dot] = None
-        memory = read_memory(extension)
+        memory = decode_replaced(extension)
         heir = version.dot, write_id
         if not version.is_explicit:
             self._names_of(key, write_id).note_plain(write_id, heir)

@@ -34,7 +34,7 @@ from kvnode.core.messages import (
     Result,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
-from kvnode.core.versions.record import DamagedRecord, decode, is_core
+from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
 
 KEPT = 800
 """The number of events kept per key. For a longer failure, shrink the plan instead."""
@@ -245,7 +245,7 @@ def _voters(record: Record, version: Version) -> str:
 
 
 def _held(key: StorageKey, data: bytes) -> str:
-    if is_core(data):
+    if is_metadata_only(data):
         return "the same but for votes and values"
     try:
         return brief_record(decode(key, data))

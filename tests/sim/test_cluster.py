@@ -23,7 +23,7 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record, check
-from kvnode.core.versions.record import Encoded, decode, encode, seal
+from kvnode.core.versions.record import Encoded, decode, encode, make_version
 from tests.sim.checks import FAILED, NOT_APPLIED, OK, UNCERTAIN, cores
 from tests.sim.client import DEADLINE_US, Client
 from tests.sim.cluster import Cluster
@@ -307,7 +307,7 @@ def test_replica_with_a_different_value_under_the_same_dot_is_outvoted_and_repai
     assert isinstance(data, bytes)
     state = decode(NAME, data)
     (wrong,) = state.versions
-    duplicate = seal(
+    duplicate = make_version(
         NAME, dot=wrong.dot, timestamp=wrong.timestamp, write_id=wrong.write_id, value=b"w"
     )
     cluster.hosts[c].disk.put(

@@ -5,7 +5,12 @@ from __future__ import annotations
 import random
 
 from kvnode.core.keys import encode_key
-from kvnode.core.versions.duplicates import WriteIdentity, is_behind, named, remember
+from kvnode.core.versions.duplicates import (
+    WriteIdentity,
+    encode_replaced,
+    identity_of,
+    is_replaced_by,
+)
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
 from tests.sim.stores import Fates
@@ -40,7 +45,7 @@ def test_index_of_replaced_writes_matches_is_behind_on_each_version() -> None:
             new = chance.choice(names)
             replaced = chance.sample(names, chance.randrange(4))
             older = [each.extension for each in chance.sample(held, min(len(held), 2))]
-            held.append(version(counter, new, remember(new, replaced, older)))
+            held.append(version(counter, new, encode_replaced(new, replaced, older)))
             fates.note_version(KEY, held[-1])
             fates.note_version(KEY, chance.choice(held))
 
@@ -48,7 +53,7 @@ def test_index_of_replaced_writes_matches_is_behind_on_each_version() -> None:
             told = {
                 each.dot: each.write_id
                 for each in held
-                if is_behind(name, named(each), each.extension)
+                if is_replaced_by(name, identity_of(each), each.extension)
             }
             assert fates.ahead_of(KEY, name) == told
             assert fates.ahead_of(OTHER, name) == {}

@@ -11,7 +11,7 @@ from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import encode, seal
+from kvnode.core.versions.record import encode, make_version
 from tests.sim import steps
 from tests.sim.checks import OK, cores
 from tests.sim.client import Client
@@ -23,7 +23,7 @@ def written_in(
     cluster: Cluster, life: int, *, but: NodeNumber = 0, is_delete: bool = False
 ) -> None:
     """Write the key as the actor `life` to all its replicas except `but`."""
-    version = seal(
+    version = make_version(
         NAME,
         dot=Dot(life, 1),
         timestamp=Timestamp((cluster.wall_ms << 16) + life),

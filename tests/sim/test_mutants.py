@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.quorum.put_op import PutOp
-from kvnode.core.versions import dvvset
+from kvnode.core.versions import dvvset, merge
 from tests.sim import mutants
 from tests.sim.bugs import MUTANTS
 from tests.sim.mutants import SEEDS, Hunt, hunt, hunt_all, sample
@@ -80,10 +80,10 @@ def test_mutant_is_reverted_when_the_run_raises() -> None:
 
 
 def test_a_function_is_replaced_wherever_it_was_imported() -> None:
-    found = everywhere(dvvset.sync, dvvset.sync)
+    found = everywhere(merge.sync, merge.sync)
     owners = {getattr(owner, "__name__", "") for owner, _, _ in found}
     assert {
-        "kvnode.core.versions.dvvset",
+        "kvnode.core.versions.merge",
         "kvnode.core.replica.replica",
         "kvnode.core.quorum.replies",
     } <= owners
@@ -94,7 +94,7 @@ def test_mutant_is_relevant_only_if_a_function_that_it_replaces_is_called() -> N
     called, idle = MUTANTS["a sibling dropped"], MUTANTS["expiry ignored"]
     with noted([called, idle]) as matter:
         assert matter == set()
-        dvvset.sync(dvvset.EMPTY, dvvset.EMPTY)
+        merge.sync(dvvset.EMPTY, dvvset.EMPTY)
     assert matter == {called.name}
 
 

@@ -13,7 +13,7 @@ import pytest
 from kvnode.core.constants import SIBLINGS_KEPT
 from kvnode.core.quorum import explain
 from kvnode.core.ring.topology import Keyspace, Resolve
-from kvnode.core.versions.resolve import AT_A_TIME_MS
+from kvnode.core.versions.resolve import CONCURRENCY_WINDOW_MS
 from tests.sim.checks import OK, Read, Write
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -102,7 +102,7 @@ def test_sibling_hidden_before_an_outage_does_not_outvote_a_write_made_during_it
     one, *others = cluster.owners(NAME)
     for node in others:
         cluster.hosts[node].kill()
-    cluster.run(1_100 * AT_A_TIME_MS)
+    cluster.run(1_100 * CONCURRENCY_WINDOW_MS)
     assert reader.put(KEY, b"bread", context=read, at=one).outcome == OK
     for node in others:
         cluster.hosts[node].start()

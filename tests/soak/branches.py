@@ -20,7 +20,8 @@ LEAST = 98.0
 
 PARTS: dict[str, tuple[str, ...]] = {
     "versions": (
-        "core/versions/dvvset", "core/versions/hlc", "core/versions/duplicates",
+        "core/versions/dvvset", "core/versions/merge", "core/versions/hlc",
+        "core/versions/duplicates",
     ),
     "resolve": (
         "core/versions/resolve",

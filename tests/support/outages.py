@@ -27,7 +27,8 @@ from kvclient.testing import Cluster
 from kvnode.core.batch import Family
 from kvnode.core.keys import KeyName, StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.versions import record
-from kvnode.core.versions.counter_read import count_of, is_counter
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import type_of
 from kvnode.storage.engine import open_read_only
 from tests.support import lowered_node
 from tests.support.nodes import until
@@ -291,8 +292,8 @@ def _live_values(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[KeyName
     now_ms = time.time_ns() // 1_000_000
     for key, data in pairs:
         held = record.decode(StorageKey(key), data)
-        if is_counter(held):
-            values = [b"%d" % count_of(held).number()]
+        if type_of(held) is COUNTER:
+            values = [b"%d" % COUNTER.state_of(held.versions).number()]
         else:
             # A write that was retried at a second coordinator is stored twice, with one write id.
             live = (each for each in held.versions if not each.is_absence(now_ms))

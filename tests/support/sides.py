@@ -40,8 +40,9 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join, sync
-from kvnode.core.versions.record import Encoded, core_of, decode, encode
+from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from tests.support.peer_frames import check_sendable
 from tests.support.spaces import Spaces
 
@@ -220,7 +221,7 @@ class Side:
         for version in theirs.versions:
             self.floors.add(place, version.dot)
         data = encode(key, merged)
-        is_same = core_of(data) == core_of(message.record)
+        is_same = metadata_of(data) == metadata_of(message.record)
         return ReplicaWriteReply(message.id, Status.DONE, Encoded(b"" if is_same else data))
 
 

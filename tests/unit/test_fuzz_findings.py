@@ -8,7 +8,7 @@ from kvnode.core.constants import VOTES_MAX
 from kvnode.core.replica.fast_path import encoded
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
-from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord, encode, verify
 from kvnode.runtime.clients.validation import decode_failure
 from kvproto import kv_pb2
@@ -69,7 +69,7 @@ def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
 
 def with_votes(*owners):
     data = encode(KEY, record(version("a1")))
-    end = core_end(data)
+    end = metadata_end(data)
     votes = VOTE_HEAD.pack(0, len(owners)) + b"".join(VOTE.pack(owner, 0) for owner in owners)
     return resealed(KEY, data[:end] + votes + data[end + VOTE_HEAD.size :])
 

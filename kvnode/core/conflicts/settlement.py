@@ -38,7 +38,8 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     WriteKind,
 )
-from kvnode.core.versions.dvvset import EMPTY, Record, clashes, sync
+from kvnode.core.versions.dvvset import EMPTY, Record, clashes
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import SettlementDecision, is_conflict

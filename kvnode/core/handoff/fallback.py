@@ -34,9 +34,10 @@ from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import Record, Version, accept, clashes, find_write, sync
+from kvnode.core.versions.dvvset import Record, Version, clashes, find_write
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import DamagedRecord, Encoded, core_of, encode
+from kvnode.core.versions.merge import accept, sync
+from kvnode.core.versions.record import DamagedRecord, Encoded, encode, metadata_of
 from kvnode.core.versions.record_size import fits, measure
 
 _NOTHING = Encoded(b"")
@@ -177,7 +178,7 @@ class Fallback:
         encoded = self._keep(owner, key, merged, w=keyspace.w)
         for version in theirs.versions:
             self._replica.note_hint(key, version)
-        is_same = core_of(encoded) == core_of(request.record)
+        is_same = metadata_of(encoded) == metadata_of(request.record)
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _covers_own(self, mine: Record, request: ClientPut) -> bool:

@@ -33,7 +33,8 @@ import mmh3
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
-from kvnode.core.versions.dvvset import EMPTY, Dot, Record, sync
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.record_size import fits
 

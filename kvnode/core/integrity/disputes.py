@@ -29,9 +29,10 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.request_ids import RequestIdAllocator
-from kvnode.core.versions.dvvset import EMPTY, Record, sync
-from kvnode.core.versions.payloads import prevailing, with_payloads
-from kvnode.core.versions.record import DamagedRecord, core_of, decode, encode
+from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.payloads import majority_payloads, with_payloads
+from kvnode.core.versions.record import DamagedRecord, decode, encode, metadata_of
 from kvnode.core.versions.record_size import fits
 
 DISPUTE_ID = 0b1111 << 60
@@ -107,7 +108,7 @@ class Disputes:
             self._settle(job, now, out)
 
     def _settle(self, job: _Job, now: Instant, out: Outbox) -> None:
-        chosen = prevailing([job.held[node] for node in job.owners])
+        chosen = majority_payloads([job.held[node] for node in job.owners])
         if not chosen:
             return  # Another node has resolved the dispute.
         joined = EMPTY
@@ -119,7 +120,7 @@ class Disputes:
         state, deadline = encode(job.key, joined), Instant(now + TIMEOUT_US)
         for node in job.owners:
             mine = job.held[node]
-            if mine == EMPTY or core_of(encode(job.key, mine)) != core_of(state):
+            if mine == EMPTY or metadata_of(encode(job.key, mine)) != metadata_of(state):
                 write = ReplicaWrite(job.id, job.key, state, deadline, WriteKind.OVERRULE, 0)
                 out.send(node, write)
 

@@ -22,7 +22,8 @@ from kvnode.core.integrity.inquiry import Inquiries, Inquiry
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
 from kvnode.core.request_ids import RequestIdAllocator
-from kvnode.core.versions.dvvset import EMPTY, Record, sync
+from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
 RECOVERY_ID = 0b1101 << 60

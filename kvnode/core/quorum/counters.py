@@ -38,9 +38,9 @@ from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.counter_read import count_of, is_absence
-from kvnode.core.versions.counter_state import RemoteCounterState, born_at
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
+from kvnode.core.versions.types.counter import COUNTER, RemoteCounterState, first_writer_id
+from kvnode.core.versions.types.table import is_absence
 
 _NONE = 0
 """No operation has this id."""
@@ -94,7 +94,7 @@ class Counters:
         ops = self._ops
         if op.count is None or len(op.count.totals.of) < COUNTER_WRITERS_KEPT:
             return
-        horizon = born_at((ops.wall_ms - COUNTER_GONE_MS) // _MINUTE_MS)
+        horizon = first_writer_id((ops.wall_ms - COUNTER_GONE_MS) // _MINUTE_MS)
         if ops.now < self._folds_at or min(op.count.totals.of) >= horizon:
             return
         self._folds_at = Instant(ops.now + _REST_US)
@@ -110,7 +110,7 @@ class Counters:
     def _go_on(
         self, origin: int, request: ClientPut, held: Record | None, is_by_owners: bool
     ) -> None:
-        heard = RemoteCounterState(count_of(held or EMPTY), is_by_owners)
+        heard = RemoteCounterState(COUNTER.state_of((held or EMPTY).versions), is_by_owners)
         self._forwards.send_on(origin, request._replace(beside=heard), self._replica.number)
 
     def _touch(self, origin: int, request: ClientPut, found: Record | None, _: bool) -> None:
@@ -128,7 +128,7 @@ class Counters:
     ) -> None:
         is_as_asked = self._ops.renewed(request) is request  # by the n that it has
         if held is not None and is_by_owners and is_as_asked and self._is_whole():
-            heard = RemoteCounterState(count_of(held).fold(horizon), is_by_owners)
+            heard = RemoteCounterState(COUNTER.state_of(held.versions).fold(horizon), is_by_owners)
             here = self._replica.number
             # The answer comes back here, to no operation.
             self._forwards.send_on(-here, request._replace(id=_NONE, beside=heard), here)

@@ -24,11 +24,11 @@ from kvnode.core.messages import ClientDigest, ClientGet, DigestResult, GetResul
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.context import open_watermark, seal_context, seal_vector
-from kvnode.core.versions.counter_read import shown
+from kvnode.core.versions.context import open_watermark, sign_context, sign_vector
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, covers_all
 from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, digest_of
 from kvnode.core.versions.resolve import Confidence
+from kvnode.core.versions.types.table import visible
 
 NO_DIGEST = 0
 """The digest value with which a node indicates that it cannot answer authoritatively for a key."""
@@ -74,7 +74,7 @@ class DirectReader:
         Returns None if the client's session has already seen a newer version.
         """
         value, stamp, expires_ms, is_tombstone, vector, digest = told
-        sealed = seal_vector(self._cluster_key, get.key, vector)
+        sealed = sign_vector(self._cluster_key, get.key, vector)
         if get.seen is not NOTHING_SEEN and get.sealed != sealed:
             context = decode_pairs(vector, 0, len(vector) // 16, 0)
             if not covers_all(context, get.seen):
@@ -87,7 +87,7 @@ class DirectReader:
     def _found(self, get: ClientGet) -> GetResult | None:
         """Return the read result by decoding the whole record, or None if a quorum read is needed.
 
-        This general path also handles absent keys and counters.
+        This general path also handles absent keys and typed values.
 
         Raises:
             UnreadableRecord: The local record is damaged.
@@ -98,12 +98,12 @@ class DirectReader:
             return None
         value, sealed, stamp, expires_ms = None, b"", 0, 0
         if record.versions:
-            (version,), now_ms = record.versions, self._ops.wall_ms
-            version = shown(record, now_ms) if version.type_tag else version
+            now_ms = self._ops.wall_ms
+            (version,) = visible(record, now_ms)
             value = None if version.is_absence(now_ms) else version.value
             stamp, expires_ms = version.timestamp, version.expires_ms
         if record.context != NOTHING_SEEN:
-            sealed = seal_context(self._cluster_key, get.key, record.context)
+            sealed = sign_context(self._cluster_key, get.key, record.context)
         digest = (digest_of(held) if held else 0) or _NOTHING_HELD
         return GetResult(get.id, value, sealed, stamp, _AGREED, None, expires_ms, digest)
 

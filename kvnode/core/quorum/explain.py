@@ -17,8 +17,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.read import UNREADABLE, ReadOp
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.context import seal_context
-from kvnode.core.versions.counter_read import is_counter
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,
@@ -26,18 +25,19 @@ from kvnode.core.versions.dvvset import (
     Record,
     Version,
     join,
-    leave_out,
-    youngest,
+    trim_context,
+    without_hidden,
 )
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import Decision, counted_votes, losers_to
+from kvnode.core.versions.types.table import type_of
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     """Return the details of a finished read."""
-    if decision.winner is not None and is_counter(merged):
-        # A counter's versions together form one number with one expiry, so report them as a single
-        # version and not as siblings.
+    if decision.winner is not None and type_of(merged).is_convergent:
+        # The versions together form one value with one expiry, so report them as a single version
+        # and not as siblings.
         merged = Record(merged.context, (decision.winner,), ())
     index = {version.dot: at for at, version in enumerate(merged.versions)}
     explained = op.request.explain
@@ -84,14 +84,14 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
         return heard, heard  # The usual case: the key has no siblings.
     alive = [version.dot for version in merged.versions]
     if op.replies.reaped is not NOTHING_SEEN:
-        heard = youngest(join(heard, op.replies.reaped), alive)
+        heard = trim_context(join(heard, op.replies.reaped), alive)
     if len(alive) < 2 or op.request.keyspace.resolve is Resolve.SIBLINGS:
         return heard, heard
     hidden = losers_to(decision.winner, merged, op.judged_ms)
     if not hidden:
         return heard, heard
     shown = [dot for dot in alive if dot not in hidden]
-    return heard, youngest(leave_out(heard, hidden, shown=shown), shown)
+    return heard, trim_context(without_hidden(heard, hidden, shown=shown), shown)
 
 
 def sibling_reports(
@@ -111,7 +111,7 @@ def name_dot(dot: Dot) -> str:
 
 
 def _seal(cluster_key: bytes, op: ReadOp, seen: Context) -> bytes:
-    return seal_context(cluster_key, op.request.key, seen) if seen != NOTHING_SEEN else b""
+    return sign_context(cluster_key, op.request.key, seen) if seen != NOTHING_SEEN else b""
 
 
 def _sibling(version: Version, now_ms: int, *, won: bool) -> SiblingReport:

@@ -39,12 +39,12 @@ from kvnode.core.quorum.refusals import refused
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.settings import Limits
-from kvnode.core.versions.context import seal_context
-from kvnode.core.versions.counter_state import NotCountable
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.counter_update import NeedsRemoteState, increment_result
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
+from kvnode.core.versions.types.counter import NotCountable
 
 _NO_OWNER = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
 _NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
@@ -377,7 +377,7 @@ class PutCoordinator:
         if not isinstance(op, PutOp):
             return
         if isinstance(result, PutResult):
-            context = seal_context(self._cluster_key, op.request.key, op.result_context())
+            context = sign_context(self._cluster_key, op.request.key, op.result_context())
             result = result._replace(context=context)
             if op.count is not None:
                 said = increment_result(op.request, op.count, self._ops.wall_ms)

@@ -37,20 +37,11 @@ from kvnode.core.messages import (
     ReplyReport,
     WriteKind,
 )
-from kvnode.core.versions.counter_read import count_of
-from kvnode.core.versions.counter_state import TYPE as COUNTER
-from kvnode.core.versions.counter_state import CounterState, merge
-from kvnode.core.versions.dvvset import (
-    NOTHING_SEEN,
-    Context,
-    Record,
-    Version,
-    join,
-    newest_rival,
-    youngest,
-)
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, Version, join, trim_context
 from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.merge import newest_rival
 from kvnode.core.versions.touch_note import touched_after
+from kvnode.core.versions.types.counter import COUNTER, CounterState, merge
 
 
 class WriteQuorum(NamedTuple):
@@ -275,11 +266,11 @@ class PutOp:
         """Return what the writer may say that it has seen: its own write and what that
         superseded, never a sibling that survives beside it."""
         if self._stands_alone:
-            return youngest(self._context, self._own)
+            return trim_context(self._context, self._own)
         if self.message.kind is not WriteKind.WRITE and not self.request.is_touch:
             return self.request.seen
         seen = latest(self.request.seen, WRITER_DOTS_MAX)
-        return youngest(join(seen, Context({}, self._own)), self._own)
+        return trim_context(join(seen, Context({}, self._own)), self._own)
 
     def _learn(self, state: Record) -> None:
         if self.message.kind is not WriteKind.WRITE and not self.request.is_touch:
@@ -288,8 +279,8 @@ class PutOp:
         if self.request.is_touch:
             later = touched_after(state.versions, self._version, self.request.timestamp)
             self._newer = max(self._newer, Timestamp(later))
-        if self._version.type_tag == COUNTER:
-            self.count = merge(self.count or CounterState(), count_of(state))
+        if self._version.type_tag == COUNTER.tag:
+            self.count = merge(self.count or CounterState(), COUNTER.state_of(state.versions))
         if len(state.versions) == 1 and state.versions[0].dot == self._version.dot:
             self._context = join(state.context, self._context)
             return

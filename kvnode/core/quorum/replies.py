@@ -16,18 +16,17 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientGet, NodeNumber, ReplicaReadReply, ReplyReport, Status
 from kvnode.core.versions.context import widen_watermark
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import (
-    EMPTY,
-    NOTHING_SEEN,
-    Context,
-    Record,
-    clashes,
-    covers_all,
-    sync,
-    take_over,
+from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, clashes, covers_all
+from kvnode.core.versions.merge import merge_hint, sync
+from kvnode.core.versions.payloads import majority_payloads, with_payloads
+from kvnode.core.versions.record import (
+    DamagedRecord,
+    Encoded,
+    decode,
+    encode,
+    is_metadata_only,
+    metadata_of,
 )
-from kvnode.core.versions.payloads import prevailing, with_payloads
-from kvnode.core.versions.record import DamagedRecord, Encoded, core_of, decode, encode, is_core
 from kvnode.core.versions.resolve import Confidence, Decision, decide
 
 KEEPS_NOTHING = "keeps nothing"
@@ -107,7 +106,7 @@ class ReadReplies:
             self.answered[node] = reply
             self.failed.pop(node, None)
             self._believe(node, reply, 1)
-            if is_core(reply.record):
+            if is_metadata_only(reply.record):
                 self.cores[node] = None
 
     def has(self, node: NodeNumber) -> bool:
@@ -168,7 +167,7 @@ class ReadReplies:
             held = self._decoded(node, data)
             self.is_disputed |= merged is not EMPTY and bool(clashes(merged, held))
             states.append(held)
-            join = sync if node in self._holders else take_over
+            join = sync if node in self._holders else merge_hint
             merged = held if merged is EMPTY else join(merged, held)
             # With a single version there is no conflict, so the votes do not matter. If all
             # responses also have equal metadata, decoding one of them is enough.
@@ -185,7 +184,7 @@ class ReadReplies:
         decision = decide(
             self.merged,
             owners=self._holders,
-            unheard=len(self._owners) - self.owners_believed,
+            unanswered=len(self._owners) - self.owners_believed,
             now_ms=now_ms,
             resolve=request.keyspace.resolve,
         )
@@ -214,7 +213,7 @@ class ReadReplies:
         """Return the replicas whose record differs from the merged one."""
         if self._is_unanimous or self.merged is EMPTY:
             return []
-        state = core_of(encode(self._key, self.merged))
+        state = metadata_of(encode(self._key, self.merged))
         return [
             node
             for node, reply in self.answered.items()
@@ -264,7 +263,7 @@ class ReadReplies:
             (n, reply.record) for n, reply in self.answered.items() if reply.record and n in whole
         ]
         owners = [decode(self._key, data) for node, data in held if node in self._holders]
-        return with_payloads(merged, prevailing(owners))
+        return with_payloads(merged, majority_payloads(owners))
 
     def _decoded(self, node: NodeNumber, data: Encoded) -> Record:
         try:
@@ -299,7 +298,7 @@ def asking_floors(request: ClientGet) -> ClientGet | None:
 
 
 def _core(data: Encoded) -> bytes:
-    return core_of(data) if data else b""
+    return metadata_of(data) if data else b""
 
 
 def _are_alike(sound: Encoded, records: Sequence[tuple[NodeNumber, Encoded]]) -> bool:
@@ -307,5 +306,5 @@ def _are_alike(sound: Encoded, records: Sequence[tuple[NodeNumber, Encoded]]) ->
 
     The others are compared by prefix and not parsed, because they may be truncated.
     """
-    core = core_of(sound)
+    core = metadata_of(sound)
     return all(data.startswith(core) for _, data in records)

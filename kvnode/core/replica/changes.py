@@ -26,7 +26,8 @@ from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, 
 from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Durability, Topology
-from kvnode.core.versions.dvvset import Dot, Record, prune
+from kvnode.core.versions.dvvset import Dot, Record
+from kvnode.core.versions.merge import prune
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, verify
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open

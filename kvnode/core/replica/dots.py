@@ -10,10 +10,10 @@ import struct
 
 from kvnode.core.keys import Partition
 from kvnode.core.messages import ClientPut
-from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import seal
+from kvnode.core.versions.record import make_version
+from kvnode.core.versions.types.counter import COUNTER
 
 _CHANCE_BITS = 37
 _NAME = struct.Struct(">QQ")
@@ -43,7 +43,7 @@ class DotIssuer:
         The dot is not consumed until `spend` is called. `memory` lists the writes that this one
         replaces (kvnode.core.versions.duplicates).
         """
-        return seal(
+        return make_version(
             request.key,
             dot=Dot(self.actor, self._counters.get(partition, 0) + 1),
             timestamp=Timestamp(request.timestamp),
@@ -63,14 +63,14 @@ class DotIssuer:
         different state.
         """
         dot = Dot(self.actor, self._counters.get(partition, 0) + 1)
-        return seal(
+        return make_version(
             request.key,
             dot=dot,
             timestamp=Timestamp(request.timestamp),
             write_id=_NAME.pack(*dot),
             value=state,
             is_explicit=True,
-            type_tag=COUNTER,
+            type_tag=COUNTER.tag,
         )
 
     def last(self, partition: Partition) -> Dot:

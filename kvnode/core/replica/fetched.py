@@ -19,7 +19,7 @@ from kvnode.core.versions.record import (
     VisibleValue,
     decode,
     digest_of,
-    sound_digest,
+    verified_digest,
     verify,
     visible_value,
 )
@@ -106,7 +106,7 @@ class Fetched:
         if not data:
             return None
         ahead = self.ahead
-        found = ahead.call(sound_digest, key, data) if ahead.done else sound_digest(key, data)
+        found = ahead.call(verified_digest, key, data) if ahead.done else verified_digest(key, data)
         return digest_of(self._read(key) or b"") if found is None else found
 
     def _read_raw(self, key: StorageKey) -> bytes | None:

@@ -18,7 +18,7 @@ from typing import Protocol
 import mmh3
 
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.versions.record import core_of
+from kvnode.core.versions.record import metadata_of
 
 LEAF_BITS = 10
 LEAVES = 1 << LEAF_BITS
@@ -68,7 +68,7 @@ def unpack(data: bytes) -> array[int]:
 def fingerprint(key: StorageKey, data: bytes) -> int:
     """Return the 64-bit hash of a key and its valid record, excluding the votes."""
     # This is the fastest of the mmh3 functions that give this hash.
-    digest: int = mmh3.mmh3_x64_128_uintdigest(core_of(data) + key, SEED)
+    digest: int = mmh3.mmh3_x64_128_uintdigest(metadata_of(data) + key, SEED)
     return digest & _MASK
 
 

@@ -22,13 +22,14 @@ from kvnode.core.messages import (
 from kvnode.core.replica.changes import RecordLimitExceeded
 from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.hash_trees import HashTrees
-from kvnode.core.versions.counter_read import is_counter
 from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.duplicates import WriteIdentity
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.touch import renew
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import type_of
 
 
 class LocalWrite(NamedTuple):
@@ -101,7 +102,7 @@ def _merge(owner: Owner, request: ClientPut, state: Record, now: Instant) -> Non
 
 
 def _renewed(owner: Owner, request: ClientPut, held: Record) -> tuple[Record, Version | None]:
-    if is_counter(held):
+    if type_of(held) is COUNTER:
         return owner.put_over(held, request)
     last = owner.last_own(owner.trees.partition_of(request.key))
     return renew(held, request, Dot(last.actor, last.counter + 1), owner.wall_ms)

@@ -46,10 +46,10 @@ from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.counter_update import count_on, counts, require_heard
 from kvnode.core.versions.duplicates import (
     drop_duplicates,
+    encode_replaced,
     has_replaced,
+    identity_of,
     latest_of,
-    named,
-    remember,
 )
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
@@ -58,29 +58,18 @@ from kvnode.core.versions.dvvset import (
     Record,
     Version,
     Vote,
-    accept,
     clashes,
+    cover_superseded,
     covers,
     find,
     find_write,
     join,
-    put,
-    replaced_at_put,
-    standing,
-    sync,
-    take_over,
-    with_forgotten,
     with_vote,
 )
 from kvnode.core.versions.hlc import HybridClock, Timestamp
+from kvnode.core.versions.merge import accept, merge_hint, put, replaced_at_put, survivor, sync
 from kvnode.core.versions.payloads import with_payloads
-from kvnode.core.versions.record import (
-    DamagedRecord,
-    Encoded,
-    core_of,
-    decode,
-    encode,
-)
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, metadata_of
 from kvnode.core.versions.resolve import is_open
 
 _NOTHING = Encoded(b"")
@@ -243,7 +232,7 @@ class Replica(FastPath):
         is_proven = self.proving.is_proven(self._partition(request.key))
         status = Status.DONE if is_proven else Status.UNPROVEN
         if data and request.core_will_do:
-            data = core_of(data)
+            data = metadata_of(data)
         return ReplicaReadReply(request.id, status, Encoded(data or b""), passed)
 
     def _merge(self, request: ReplicaWrite) -> ReplicaWriteReply:
@@ -276,10 +265,12 @@ class Replica(FastPath):
             self.clock.observe(version.timestamp, self._wall_ms)
         self._pass_single_dots(key, merged.context)
         self._pass_single_dots(key, theirs.context)
-        if (told := with_forgotten(merged, theirs)) is not kept:
+        if (told := cover_superseded(merged, theirs)) is not kept:
             encoded = encode(key, told)
         # Who hands over forgets what it had: it has no use for ours.
-        is_same = request.kind is WriteKind.HANDOFF or core_of(encoded) == core_of(request.record)
+        is_same = request.kind is WriteKind.HANDOFF or metadata_of(encoded) == metadata_of(
+            request.record
+        )
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _pass_single_dots(self, key: StorageKey, context: Context) -> None:
@@ -306,12 +297,12 @@ class Replica(FastPath):
             case WriteKind.WRITE:
                 written = theirs.versions[request.version]
                 merged = accept(mine, theirs, written.dot)
-                alive = standing(merged, written) or written
+                alive = survivor(merged, written) or written
                 return with_vote(merged, Vote(self.number, alive.dot))
             case WriteKind.REPAIR | WriteKind.OVERRULE:
                 return sync(mine, theirs)
             case WriteKind.HANDOFF:
-                return take_over(mine, theirs)
+                return merge_hint(mine, theirs)
         assert_never(request.kind)
 
     def _filled(self, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
@@ -358,7 +349,9 @@ class Replica(FastPath):
         seen = request.seen if explicit else join(request.seen, self._mistimed(mine))
         replaced = replaced_at_put(mine, stamp, seen=seen, is_explicit=explicit)
         older = [old.extension for old in replaced]
-        version = self._seal(request, remember(named_by(request), map(named, replaced), older))
+        version = self._seal(
+            request, encode_replaced(named_by(request), map(identity_of, replaced), older)
+        )
         return put(mine, version, seen=seen, holds_all=holds_all), version
 
     def _mistimed(self, mine: Record) -> Context:

@@ -10,7 +10,8 @@ Invariants:
 - The newest version and the write itself are always kept, so owners that receive writes in
   different orders never drop a version that the others rely on.
 - Nothing is removed if the conflict log is full.
-- Nothing is removed from a counter, or in a keyspace whose clients merge siblings.
+- Versions of a convergent type are never removed, and nothing is removed in a keyspace whose
+  clients merge siblings.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ from kvnode.core.constants import SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.ring.topology import Resolve, Topology
-from kvnode.core.versions.counter_state import TYPE as COUNTER
-from kvnode.core.versions.duplicates import has_replaced, named
-from kvnode.core.versions.dvvset import Dot, Record, Version, find, find_write, prune
+from kvnode.core.versions.duplicates import has_replaced, identity_of
+from kvnode.core.versions.dvvset import Dot, Record, Version, find, find_write
 from kvnode.core.versions.hlc import wall_ms
+from kvnode.core.versions.merge import prune
 from kvnode.core.versions.record_size import fits
+from kvnode.core.versions.types.table import is_convergent
 
 CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
 
@@ -68,10 +70,10 @@ def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, le
         one.dot
         for one in mine.versions
         if one.timestamp >= newest_plain
-        and one.type_tag != COUNTER
+        and not is_convergent(one)
         and find(left, one.dot) is None
         and find_write(left, one.write_id) is None
-        and not has_replaced(theirs, named(one))
+        and not has_replaced(theirs, identity_of(one))
     ]
     if gone:
         winner = max(left.versions, key=_age)
@@ -85,7 +87,7 @@ def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
     for version in sorted(record.versions, key=_age)[:-1]:
         if count <= SIBLINGS_KEPT and size <= SIBLINGS_KEPT_BYTES:
             break
-        if version.dot != written and version.type_tag != COUNTER:
+        if version.dot != written and not is_convergent(version):
             gone.append(version.dot)
             count, size = count - 1, size - len(version.value)
     return tuple(gone)

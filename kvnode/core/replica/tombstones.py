@@ -27,7 +27,13 @@ from typing import NamedTuple
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
-from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, is_behind, named, remember
+from kvnode.core.versions.duplicates import (
+    CLIENT_BYTES,
+    WriteIdentity,
+    encode_replaced,
+    identity_of,
+    is_replaced_by,
+)
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import absent_from
@@ -73,12 +79,14 @@ class ReapedRecord(NamedTuple):
         if before is not None:
             stamps.append(before.stamp)
             older.append(before.names)
-        names = remember(_NOBODY, writes, older)
+        names = encode_replaced(_NOBODY, writes, older)
         return cls(max(stamps, default=Timestamp(0)), asked, names)
 
     def outranks(self, version: Version) -> bool:
         """Return whether the purged (reaped) record would have superseded this version."""
-        return version.timestamp < self.stamp or is_behind(named(version), _NOBODY, self.names)
+        return version.timestamp < self.stamp or is_replaced_by(
+            identity_of(version), _NOBODY, self.names
+        )
 
 
 def superseded(
@@ -121,7 +129,7 @@ def _gone_with(version: Version) -> list[WriteIdentity]:
     client's previous write, because a touch (a TTL update) of this value may still arrive.
     """
     if version.is_tombstone or not version.write_id:
-        return [named(version)] if version.write_id else []
+        return [identity_of(version)] if version.write_id else []
     client, number = version.write_id[:CLIENT_BYTES], version.write_id[CLIENT_BYTES:]
     if version.is_explicit or not any(number):
         return []

@@ -46,7 +46,7 @@ from kvnode.core.scan.page import PagePart, ScanPage
 from kvnode.core.scan.slices import SliceReader
 from kvnode.core.scan_messages import ClientList, ClientLists, ListedKey, ScanDetail, SliceResponse
 from kvnode.core.timer_wheel import earliest
-from kvnode.core.versions.context import seal_context, seal_vector
+from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 
@@ -345,12 +345,12 @@ class ScanCoordinator:
         # The usual case: one ordinary version, which needs no full decoding.
         if (found := visible_value(key, record)) is not None:
             is_bare = request.is_bare
-            context = b"" if is_bare else seal_vector(self._cluster_key, key, found.vector)
+            context = b"" if is_bare else sign_vector(self._cluster_key, key, found.vector)
             return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)
         with suppress(DamagedRecord):
             held = decode(key, record)
             (version,) = held.versions
-            context = seal_context(self._cluster_key, key, held.context)
+            context = sign_context(self._cluster_key, key, held.context)
             return ListedKey(key, version.value, context, version.timestamp, version.expires_ms)
         return None
 

@@ -19,8 +19,8 @@ import mmh3
 from kvnode.core.keys import StorageKey
 from kvnode.core.scan_messages import SliceResponse
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import sync
-from kvnode.core.versions.payloads import prevailing, with_payloads
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import DELETED, UNDECIDED, DamagedRecord, decode, encode, verify
 
 V = TypeVar("V")
@@ -140,7 +140,7 @@ def _joined(key: StorageKey, records: Sequence[bytes]) -> bytes:
     merged, *others = every = [decode(key, data) for data in dict.fromkeys(records)]
     for held in others:
         merged = drop_duplicates(sync(merged, held), merged, held)
-    return encode(key, with_payloads(merged, prevailing(every)) if others else merged)
+    return encode(key, with_payloads(merged, majority_payloads(every)) if others else merged)
 
 
 def _may_be_there(lasts: int, now_ms: int) -> bool:

@@ -30,7 +30,7 @@ from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
 from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
-from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, lasts_until, verify
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
 
 _compiled = compiled("sliced")
 SLICE_ID = 0b0100 << 60
@@ -187,13 +187,13 @@ def _fitting(rows: Sequence[tuple[bytes, bytes]], room: int) -> int:
 
 
 def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
-    """Return a record's hash (fingerprint) and the expiry of its value, as `lasts_until` gives
+    """Return a record's hash (fingerprint) and the expiry of its value, as `expiry_of` gives
     it.
     """
     try:
         if is_alone:
             verify(key, data)
-        return fingerprint(key, data), lasts_until(data)
+        return fingerprint(key, data), expiry_of(data)
     except (DamagedRecord, IndexError):
         return fingerprint_of_any(key, b""), UNDECIDED
 

@@ -15,7 +15,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, Event, PeerRequests
 from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.record import DamagedRecord, sound_digest, verify, visible_value
+from kvnode.core.versions.record import DamagedRecord, verified_digest, verify, visible_value
 
 PRECOMPUTE_FROM = 64 << 10
 """Bytes. What a turn does with fewer takes it less than to look for the result."""
@@ -66,7 +66,7 @@ def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: byt
         if any(get.key == key and get.epoch for get in event.gets):
             ahead.work(visible_value, key, held)
         if any(digest.key == key for digest in event.digests):
-            ahead.work(sound_digest, key, held)
+            ahead.work(verified_digest, key, held)
     elif isinstance(event, PeerRequests) and any(read.key == key for read in event.reads):
         with suppress(DamagedRecord):  # the turn will find that, too
             ahead.work(verify, key, held)

@@ -30,30 +30,30 @@ _HEAD = struct.Struct("<BH")
 _PAIR = struct.Struct("<QQ")
 _NO_DOTS = _HEAD.pack(FORMAT, 0)
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
-_sealed, _opened = compiled("sealed"), compiled("opened")
+_sign, _open = compiled("sealed"), compiled("opened")
 
 
 class ForgedContext(Exception):
     """The bytes are not a context that this cluster issued for this key."""
 
 
-def seal_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes:
+def sign_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes:
     """Encode and sign a context of `key`. This takes about 2 microseconds."""
     body = _HEAD.pack(FORMAT, len(context.dots)) + encode_pairs(context)
     return body + _mac(cluster_key, key, body)
 
 
-def seal_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
+def sign_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
     """Sign a context that consists only of a version vector, given in its encoded form.
 
-    The result equals that of `seal_context`.
+    The result equals that of `sign_context`.
     """
-    sealed: bytes | None = _sealed(cluster_key, key, vector)
-    return seal_vector_py(cluster_key, key, vector) if sealed is None else sealed
+    signed: bytes | None = _sign(cluster_key, key, vector)
+    return sign_vector_py(cluster_key, key, vector) if signed is None else signed
 
 
-def seal_vector_py(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
-    """The Python implementation of `seal_vector`."""
+def sign_vector_py(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
+    """The Python implementation of `sign_vector`."""
     body = _NO_DOTS + vector
     return body + _mac(cluster_key, key, body)
 
@@ -66,7 +66,7 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     """
     if not data:
         return NOTHING_SEEN
-    vector: dict[int, int] | None = _opened(cluster_key, key, data, CONTEXT_ENTRIES_MAX)
+    vector: dict[int, int] | None = _open(cluster_key, key, data, CONTEXT_ENTRIES_MAX)
     if vector is None:
         return open_context_py(cluster_key, key, data)
     return tuple.__new__(Context, (vector, _NO_SINGLE_DOTS))

@@ -20,19 +20,21 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from kvnode.core.constants import COUNTER_WRITER_MS, EXPIRES_MS_MAX
-from kvnode.core.versions.counter_read import count_of, is_counter
-from kvnode.core.versions.counter_state import (
+from kvnode.core.versions.dvvset import Record, Version
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.merge import put
+from kvnode.core.versions.types.counter import (
+    COUNTER,
     CounterBase,
     CounterState,
     NotCountable,
     RemoteCounterState,
     WriterTotal,
-    born_at,
     encode,
+    first_writer_id,
     merge,
 )
-from kvnode.core.versions.dvvset import Record, Version, put
-from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.types.table import type_of
 
 _MINUTE_MS = 60_000
 
@@ -87,7 +89,7 @@ class NeedsRemoteState(Exception):
 
 def counts(mine: Record, request: CounterWrite) -> bool:
     """Say whether a write is one of a counter."""
-    return request.is_increment or is_counter(mine)
+    return request.is_increment or type_of(mine) is COUNTER
 
 
 def count_on(
@@ -127,7 +129,7 @@ def increment_result(request: CounterWrite, count: CounterState, now_ms: int) ->
     is_disowned = known is not None and known != WriterTotal(number, int(request.value))
     return IncrementResult(
         latest=known.number if known is not None and is_disowned else 0,
-        number=b"%d" % (0 if count.is_over(now_ms) else count.number()),
+        number=b"%d" % (0 if count.is_expired(now_ms) else count.number()),
     )
 
 
@@ -135,11 +137,11 @@ def require_heard(mine: Record, request: CounterWrite, now_ms: int) -> None:
     """Raises: Unheard, if a write sets the base of a counter and others were not asked yet."""
     if request.beside is not None:
         return
-    if not is_counter(mine):
+    if type_of(mine) is not COUNTER:
         # Others may hold what was counted in a window that is over.
         is_base = request.is_increment and request.expires_ms > 0
     elif request.is_increment:
-        count = count_of(mine)
+        count = COUNTER.state_of(mine.versions)
         is_base = _begins_anew(count, request, now_ms) or _gives_expiry(count, request)
     else:
         is_base = True
@@ -149,7 +151,7 @@ def require_heard(mine: Record, request: CounterWrite, now_ms: int) -> None:
 
 def after(mine: Record, request: CounterWrite, now_ms: int) -> CounterState:
     """Return the state of a counter after a write. Raises: NotCountable."""
-    count, is_sure = count_of(mine), False
+    count, is_sure = COUNTER.state_of(mine.versions), False
     if request.is_touch:
         return count.touch(request.timestamp, request.expires_ms)
     if request.beside is not None:
@@ -173,7 +175,7 @@ def after(mine: Record, request: CounterWrite, now_ms: int) -> CounterState:
         latest = max(count.base.stamp, count.base.touched) if count.base else 0
         count = count.touch(max(request.timestamp, latest + 1), request.expires_ms)
     writer, number = split_id(request.write_id)
-    if writer < born_at((now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
+    if writer < first_writer_id((now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
         raise NotCountable("this counter writer id is more than a day old: use a new one")
     return count.add(writer, WriterTotal(number, int(request.value)))
 
@@ -181,8 +183,8 @@ def after(mine: Record, request: CounterWrite, now_ms: int) -> CounterState:
 def _begins_anew(count: CounterState, request: CounterWrite, now_ms: int) -> bool:
     """Say whether an increment finds a counter that has expired; or one that was deleted, and is to
     expire from now on."""
-    return count.is_over(now_ms) or bool(
-        request.expires_ms and count.base is not None and count.shown(now_ms) is None
+    return count.is_expired(now_ms) or bool(
+        request.expires_ms and count.base is not None and count.value(now_ms) is None
     )
 
 

@@ -31,9 +31,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_write, join
 from kvnode.core.versions.touch_note import is_touched, without_note
+from kvnode.core.versions.types.table import is_convergent
 
 CLIENTS_MAX = 4
 """A version remembers which writes it replaced. This is the maximum number of clients for which it
@@ -70,7 +70,7 @@ class ReplacedWrites(NamedTuple):
 _NOTHING = ReplacedWrites()
 
 
-def remember(
+def encode_replaced(
     new: WriteIdentity, replaced: Iterable[WriteIdentity], older: Iterable[bytes]
 ) -> bytes:
     """Encode the ids of the writes that a new version replaces, for its `extension` field.
@@ -84,18 +84,18 @@ def remember(
     explicit: dict[bytes, None] = {}
     for write_id, is_explicit in replaced:
         _note(plain, explicit, write_id, is_explicit=is_explicit)
-    for memory in map(read_memory, older):
-        for write_id in memory.plain:
+    for listed in map(decode_replaced, older):
+        for write_id in listed.plain:
             _note(plain, explicit, write_id, is_explicit=False)
-        explicit.update(dict.fromkeys(memory.explicit))
+        explicit.update(dict.fromkeys(listed.explicit))
     if not new.is_explicit:
         # The new write's own id already implies that its client's earlier plain puts are replaced.
         plain.pop(new.write_id[:CLIENT_BYTES], None)
     return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
 
 
-def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> bytes:
-    """Like `remember`, for the common case of one replaced version, in a third of the time.
+def encode_replaced_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> bytes:
+    """Like `encode_replaced`, for the common case of one replaced version, in a third of the time.
 
     An empty write id in `held` means that nothing is replaced.
     """
@@ -103,7 +103,7 @@ def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> b
         return b""
     is_plain = not (new.is_explicit or held.is_explicit)
     if not is_plain or (extension and not _is_all_plain(extension)):
-        return remember(new, (held,), (extension,))
+        return encode_replaced(new, (held,), (extension,))
     own, other = new.write_id[:CLIENT_BYTES], held.write_id[:CLIENT_BYTES]
     if not extension:
         return b"" if own == other else _pack([held.write_id], [])
@@ -115,7 +115,7 @@ def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> b
     return _pack(ids[:CLIENTS_MAX], [])
 
 
-def read_memory(extension: bytes) -> ReplacedWrites:
+def decode_replaced(extension: bytes) -> ReplacedWrites:
     """Decode the ids of replaced writes from a version's `extension` field.
 
     If the field has an unknown format, the result is empty.
@@ -127,7 +127,7 @@ def read_memory(extension: bytes) -> ReplacedWrites:
     return ReplacedWrites(tuple(ids[: extension[1]]), tuple(ids[extension[1] :]))
 
 
-def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
+def is_replaced_by(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
     """Return whether the stored write `held` has replaced `write`, or a later write of the same
     client.
 
@@ -138,17 +138,17 @@ def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bo
     client = write.write_id[:CLIENT_BYTES]
     if not extension or client not in extension:
         return False
-    memory = read_memory(extension)
+    listed = decode_replaced(extension)
     if write.is_explicit:
-        return write.write_id in memory.explicit
-    return any(write.write_id <= last for last in memory.plain if last.startswith(client))
+        return write.write_id in listed.explicit
+    return any(write.write_id <= last for last in listed.plain if last.startswith(client))
 
 
 def has_replaced(record: Record, write: WriteIdentity) -> bool:
     """Return whether a version in the record has replaced `write` or a later write of the same
     client.
     """
-    return any(is_behind(write, named(held), held.extension) for held in record.versions)
+    return any(is_replaced_by(write, identity_of(held), held.extension) for held in record.versions)
 
 
 def latest_of(record: Record, write: WriteIdentity) -> int:
@@ -158,12 +158,12 @@ def latest_of(record: Record, write: WriteIdentity) -> int:
     client = write.write_id[:CLIENT_BYTES]
     known = [held.write_id for held in record.versions if not held.is_explicit]
     for held in record.versions:
-        known += read_memory(held.extension).plain
+        known += decode_replaced(held.extension).plain
     own = (each[CLIENT_BYTES:] for each in known if each.startswith(client))
     return int.from_bytes(max(own, default=b""), "big")
 
 
-def named(version: Version) -> WriteIdentity:
+def identity_of(version: Version) -> WriteIdentity:
     """Return the identity of the write that created a version."""
     return WriteIdentity(version.write_id, version.is_explicit)
 
@@ -183,12 +183,12 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
             is_alive = version.dot in alive
             if not is_alive and version.write_id in touched:
                 is_alive = not any(_has_replaced(other, version) for other in sources)
-            _bury_behind(version, is_alive, bounds, explicit)
+            _collect_superseded(version, is_alive, bounds, explicit)
     gone = frozenset(
         version.dot
         for version in merged.versions
         if (
-            version.write_id in explicit and version.type_tag != COUNTER
+            version.write_id in explicit and not is_convergent(version)
             if version.is_explicit
             else version.write_id < bounds.get(version.write_id[:CLIENT_BYTES], b"")
         )
@@ -210,7 +210,7 @@ def _has_replaced(source: Record, version: Version) -> bool:
     return is_seen and find_write(source, version.write_id) is None
 
 
-def _bury_behind(
+def _collect_superseded(
     version: Version, is_alive: bool, bounds: dict[bytes, bytes], explicit: set[bytes]
 ) -> None:
     """Add to `bounds` and `explicit` the writes that this version shows to be superseded.
@@ -218,9 +218,9 @@ def _bury_behind(
     `bounds` holds, for each client, the write id below which its puts without a context are
     superseded. `explicit` collects the ids of superseded puts that had an explicit context.
     """
-    memory = read_memory(version.extension) if version.extension else _NOTHING
-    ends: Sequence[bytes] = [last + _AND_ITSELF for last in memory.plain]
-    explicit.update(memory.explicit)
+    listed = decode_replaced(version.extension) if version.extension else _NOTHING
+    ends: Sequence[bytes] = [last + _AND_ITSELF for last in listed.plain]
+    explicit.update(listed.explicit)
     if not version.is_explicit:
         ends = [*ends, version.write_id if is_alive else version.write_id + _AND_ITSELF]
     elif not is_alive:

@@ -12,17 +12,13 @@ same entries, so repair terminates. The node clock (kvnode.core.replica.node_clo
 pruned writes, but a read can see one again from a node that was down during all the later
 incarnations.
 
-A counter version (kvnode.core.versions.counter_state) is superseded only when another version's
-state includes it. A version created by a touch (kvnode.core.versions.touch_note) is superseded
-together with the version that it renewed.
+This module knows only causality. kvnode.core.versions.merge adds the store's other reasons to
+supersede a version: timestamps, touches and value types.
 
 Invariants:
-- `sync` is commutative, associative and idempotent.
+- `survivors` and `join` are commutative, associative and idempotent.
 - The set of covered dots never shrinks, apart from pruning.
 - A dot that both sides cover and one side no longer holds does not come back.
-- A put keeps the versions that it has not seen, except that a plain put also supersedes older
-  timestamps.
-- `sync` merges votes, but never creates one.
 
 See Preguiça et al., "Dotted Version Vectors" (arXiv:1011.5808), section 5, and Gonçalves et al.,
 "DottedDB" (SRDS 2017). kvnode.core.versions.record has the encoding, and
@@ -31,15 +27,12 @@ kvnode.core.versions.resolve chooses among siblings.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Collection, Mapping
 from itertools import chain
 from typing import NamedTuple
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
-from kvnode.core.versions.counter_state import TYPE as COUNTER
-from kvnode.core.versions.counter_state import outdone
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.touch_note import is_touched, leave_latest, note_of
 
 
 class Dot(NamedTuple):
@@ -78,7 +71,7 @@ class Version(NamedTuple):
     the versions that its context covers, and none by timestamp.
     """
     type_tag: int
-    """0 for an ordinary value, and 1 for a counter state."""
+    """The value's type, as a key of kvnode.core.versions.types.table.TYPES."""
     compression: int
     """Always 0, which means no compression."""
     extension: bytes
@@ -87,7 +80,7 @@ class Version(NamedTuple):
     """
     checksum: int
     """A checksum over the key and all other fields of the version. See
-    kvnode.core.versions.record.seal.
+    kvnode.core.versions.record.make_version.
     """
     value: bytes
 
@@ -151,7 +144,7 @@ def join(left: Context, right: Context) -> Context:
     return Context(vector, dots)
 
 
-def youngest(context: Context, live: Collection[Dot]) -> Context:
+def trim_context(context: Context, live: Collection[Dot]) -> Context:
     """Drop the oldest actors from a causal context until it is within `CONTEXT_ENTRIES_MAX`.
 
     The result still covers the dots in `live`. Actor ids increase with time
@@ -167,7 +160,7 @@ def youngest(context: Context, live: Collection[Dot]) -> Context:
     return Context(vector, context.dots - gone)
 
 
-def leave_out(context: Context, hidden: Collection[Dot], *, shown: Collection[Dot]) -> Context:
+def without_hidden(context: Context, hidden: Collection[Dot], *, shown: Collection[Dot]) -> Context:
     """Return the context for a client that was shown only some of a record's siblings.
 
     The result covers the shown siblings and none of the hidden ones. Counters are shared by a whole
@@ -195,23 +188,40 @@ def is_same_state(left: Record, right: Record) -> bool:
     return left.context == right.context and _dots(left) == _dots(right)
 
 
-def sync(left: Record, right: Record) -> Record:
-    """Return the join of two states: the versions that neither has superseded, under the joined
-    context.
+def survivors(left: Record, right: Record) -> dict[Dot, Version]:
+    """Return the versions that neither record has superseded. This is the paper's `sync`.
 
     If one dot has two different payloads, which only corruption or a faulty peer can cause (see
     `clashes`), the greater payload is kept so that the order of merges does not matter.
     """
-    kept = {version.dot: version for version in left.versions if _lives(version, right)}
-    for version in right.versions:
-        if _lives(version, left):
-            duplicate = kept.get(version.dot)
-            kept[version.dot] = version if duplicate is None else max(version, duplicate)
-    held, votes = (*left.versions, *right.versions), (*left.votes, *right.votes)
-    _keep_undominated_counters(kept, held)
-    if heirs := leave_latest(kept, held):
-        votes = tuple(Vote(owner, heirs.get(dot, dot)) for owner, dot in votes)
-    return _assemble(join(left.context, right.context), kept, votes)
+    theirs = {version.dot: version for version in right.versions}
+    kept = {}
+    for version in left.versions:
+        if (duplicate := theirs.pop(version.dot, None)) is not None:
+            kept[version.dot] = max(version, duplicate)
+        elif not covers(right.context, version.dot):
+            kept[version.dot] = version
+    return kept | {dot: one for dot, one in theirs.items() if not covers(left.context, dot)}
+
+
+def with_event(context: Context, dot: Dot, *, holds_all: bool) -> Context:
+    """Return the context after a new write. This is the paper's `event`.
+
+    A vector entry implies all of the actor's earlier writes, so it is used only if the coordinator
+    has seen them all (`holds_all`). Otherwise just the write's dot is listed.
+    """
+    own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
+    return join(context, own)
+
+
+def assemble(context: Context, kept: dict[Dot, Version], votes: tuple[Vote, ...]) -> Record:
+    """Return a record of the versions in `kept` and their votes, with the context trimmed."""
+    versions = tuple(kept[dot] for dot in sorted(kept))
+    context = trim_context(context, kept)
+    if not votes:
+        return Record(context, versions, ())
+    live = {vote for vote in votes if vote.dot in kept}
+    return Record(context, versions, tuple(sorted(live)))
 
 
 def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
@@ -227,91 +237,7 @@ def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
     )
 
 
-def put(record: Record, version: Version, *, seen: Context, holds_all: bool = True) -> Record:
-    """Return the coordinator's state after a client's write.
-
-    Args:
-        record: The coordinator's current state.
-        version: The write, with a new dot from the coordinator.
-        seen: The writer's session context or explicit context.
-        holds_all: Whether every earlier write of this key by this actor is stored here or
-            superseded. That is true on a replica, but a fallback node may have handed some off.
-    """
-    # A version vector entry implies all of this actor's earlier writes, so use one only if the
-    # coordinator has seen them all. Otherwise list just this write's dot.
-    dot = version.dot
-    own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
-    context = join(join(record.context, seen), own)
-    superseded = {
-        old.write_id for old in record.versions if has_seen(seen, old) or _postdates(version, old)
-    }
-    kept = {old.dot: old for old in record.versions if old.write_id not in superseded}
-    kept[version.dot] = version
-    _keep_undominated_counters(kept, record.versions)
-    return _assemble(context, kept, record.votes)
-
-
-def replaced_at_put(
-    record: Record, timestamp: Timestamp, *, seen: Context, is_explicit: bool
-) -> list[Version]:
-    """Return the versions that a client's write supersedes at its coordinator, newest first."""
-    replaced = [
-        old
-        for old in record.versions
-        if has_seen(seen, old) or (not is_explicit and old.timestamp < timestamp)
-    ]
-    return sorted(replaced, key=lambda old: old.timestamp, reverse=True)
-
-
-def accept(mine: Record, theirs: Record, written: Dot) -> Record:
-    """Return a replica's state after it receives a write directly from the coordinator.
-
-    The two states are merged. A put without an explicit context also supersedes all versions with
-    older timestamps on this replica. The merged context still covers them, so the state that is
-    returned with the acknowledgement removes them on the coordinator too.
-    """
-    merged = sync(mine, theirs)
-    version = standing(merged, find(theirs, written))
-    if version is None or len(merged.versions) == 1:
-        return merged
-    kept = {old.dot: old for old in merged.versions if not _postdates(version, old)}
-    _keep_undominated_counters(kept, merged.versions)
-    return _assemble(merged.context, kept, merged.votes)
-
-
-def take_over(mine: Record, theirs: Record) -> Record:
-    """Merge a hint from a fallback node into a replica's record, or into the result of a read.
-
-    A put without an explicit context in the hint supersedes versions with older timestamps, as it
-    would have if it had arrived directly. Otherwise a write that reached only fallback nodes would
-    lose to a value that was acknowledged long before it began.
-    """
-    merged = sync(mine, theirs)
-    if len(merged.versions) < 2:
-        return merged
-    dots = _dots(theirs)
-    hinted = [version for version in merged.versions if version.dot in dots]
-    kept = {
-        old.dot: old
-        for old in merged.versions
-        if not any(_postdates(version, old) for version in hinted)
-    }
-    _keep_undominated_counters(kept, merged.versions)
-    return _assemble(merged.context, kept, merged.votes)
-
-
-def prune(record: Record, losers: Container[Dot]) -> Record:
-    """Remove the losing siblings of a conflict from a record.
-
-    The record's context still covers them, so no hint, repair or delayed message can restore them.
-    """
-    kept = {version.dot: version for version in record.versions if version.dot not in losers}
-    _keep_undominated_counters(kept, record.versions)
-    assert kept, "settling keeps the winner"
-    return _assemble(record.context, kept, record.votes)
-
-
-def with_forgotten(merged: Record, theirs: Record) -> Record:
+def cover_superseded(merged: Record, theirs: Record) -> Record:
     """Return the merged record to send back to the node that sent `theirs`.
 
     Its context is extended to cover the versions in `theirs` that are superseded, so that the
@@ -323,7 +249,7 @@ def with_forgotten(merged: Record, theirs: Record) -> Record:
     if all(covers(merged.context, dot) for dot in known):
         return merged
     context = join(merged.context, Context({}, frozenset(known)))
-    return merged._replace(context=youngest(context, (*known, *alive)))
+    return merged._replace(context=trim_context(context, (*known, *alive)))
 
 
 def with_vote(record: Record, vote: Vote) -> Record:
@@ -349,34 +275,6 @@ def find_write(record: Record, write_id: bytes) -> Version | None:
     return None
 
 
-def standing(record: Record, version: Version | None) -> Version | None:
-    """Return the version if the record still holds it, or its copy with a new expiry if a touch (a
-    TTL update) has replaced it. Otherwise return None.
-    """
-    if version is None:
-        return None
-    same = (one for one in record.versions if one.write_id == version.write_id)
-    return next((one for one in same if one.dot == version.dot or is_touched(one.extension)), None)
-
-
-def newest_rival(record: Record, written: Version) -> Timestamp:
-    """Return the highest timestamp among the record's other writes that are at least as new as
-    `written`, or 0 if there are none.
-
-    A nonzero result means that a write which was acknowledged earlier may win over this one. A
-    counter version that the put had not seen counts as such a write, whatever its timestamp.
-    """
-    return max(
-        (
-            max(other.timestamp, written.timestamp)
-            for other in record.versions
-            if other.write_id != written.write_id
-            and (other.timestamp >= written.timestamp or other.type_tag == COUNTER)
-        ),
-        default=Timestamp(0),
-    )
-
-
 def check(record: Record) -> None:
     """Assert every invariant of a record."""
     dots = _dots(record)
@@ -391,54 +289,5 @@ def check(record: Record) -> None:
     assert all(vote.dot in dots for vote in record.votes), "every vote must refer to a version"
 
 
-def _postdates(version: Version, old: Version) -> bool:
-    """Return whether `version` supersedes `old` by having a newer timestamp.
-
-    Only a write without an explicit context does so.
-    """
-    return not version.is_explicit and old.timestamp < version.timestamp
-
-
-def has_seen(context: Context, version: Version) -> bool:
-    """Return whether `context` covers a version.
-
-    A version that a touch (a TTL update) created also counts as covered if its original is.
-    """
-    return covers(context, version.dot) or (
-        is_touched(version.extension) and covers(context, Dot(*note_of(version.extension)[:2]))
-    )
-
-
-def _lives(version: Version, other: Record) -> bool:
-    # If the other record has seen this version but no longer holds it, it was superseded there.
-    if covers(other.context, version.dot):
-        return find(other, version.dot) is not None
-    # A version that a touch (a TTL update) created is superseded too if the other record has seen
-    # its original and no longer holds any version of that write.
-    return not has_seen(other.context, version) or find_write(other, version.write_id) is not None
-
-
-def _keep_undominated_counters(kept: dict[Dot, Version], held: tuple[Version, ...]) -> None:
-    """Keep each counter version unless another version's state includes it. Contexts and timestamps
-    never supersede one.
-    """
-    counted = {one.dot: kept.get(one.dot, one) for one in held if one.type_tag == COUNTER}
-    if not counted:
-        return  # The common case: the key is not a counter.
-    counted |= {one.dot: one for one in kept.values() if one.type_tag == COUNTER}
-    kept.update(counted)
-    for dot in outdone({dot: one.value for dot, one in counted.items()}):
-        del kept[dot]
-
-
 def _dots(record: Record) -> tuple[Dot, ...]:
     return tuple(version.dot for version in record.versions)
-
-
-def _assemble(context: Context, kept: dict[Dot, Version], votes: tuple[Vote, ...]) -> Record:
-    versions = tuple(kept[dot] for dot in sorted(kept))
-    context = youngest(context, kept)
-    if not votes:
-        return Record(context, versions, ())
-    live = {vote for vote in votes if vote.dot in kept}
-    return Record(context, versions, tuple(sorted(live)))

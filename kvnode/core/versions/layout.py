@@ -13,7 +13,7 @@ TOMBSTONE, EXPLICIT, COMPRESSION_SHIFT = 1, 2, 4
 
 HEAD = struct.Struct("<BBHH")
 META = struct.Struct("<QQQ16sQIBBHQ")
-SEALED = struct.Struct("<QQQ16sQIBBH")
+CHECKSUMMED = struct.Struct("<QQQ16sQIBBH")
 """The layout of a version's metadata (META) without its last field, the checksum. These are the
 fields that the checksum covers.
 """
@@ -31,8 +31,8 @@ def pairs_of(entries: int) -> struct.Struct:
     return _PAIRS[entries] if entries < len(_PAIRS) else struct.Struct(f"<{2 * entries}Q")
 
 
-def core_end(data: bytes) -> int:
-    """Return the offset at which a record's metadata (its core) ends."""
+def metadata_end(data: bytes) -> int:
+    """Return the offset at which a record's metadata ends."""
     # Indexing bytes is twice as fast as a struct, and this runs several times per write.
     pairs = data[2] + data[4] + (data[3] + data[5] << 8)
     return 6 + 16 * pairs + 64 * data[1]

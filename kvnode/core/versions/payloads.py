@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from kvnode.core.versions.dvvset import Dot, Record, Version
 
 
-def prevailing(records: Sequence[Record]) -> dict[Dot, Version]:
+def majority_payloads(records: Sequence[Record]) -> dict[Dot, Version]:
     """Find the version ids (dots) for which these records hold different payloads, and map each to
     the payload that most of the records hold.
     """

@@ -1,6 +1,6 @@
 """The encoding of a record, which is the same on disk and between nodes.
 
-    core     u8 format | u8 versions | u16 context entries | u16 single dots
+    metadata u8 format | u8 versions | u16 context entries | u16 single dots
              context: (u64 actor, u64 counter), by actor; then single dots likewise
              versions, by dot: u64 actor | u64 counter | u64 timestamp | 16 write id |
              u64 expires ms | u32 value bytes | u8 flags | u8 type | u16 extension bytes |
@@ -9,12 +9,12 @@
     payload  for each version: extension, value
 
 Integers are little-endian. There are two kinds of MurmurHash3 checksum, and both include the key.
-Each version has one over its immutable fields, computed once by `seal`. The head checksum covers
-the core and the votes. They detect flipped bits and records stored under the wrong key, but not
-deliberate forgery by someone who can write to the data directory.
+Each version has one over its immutable fields, computed once by `make_version`. The head checksum
+covers the metadata and the votes. They detect flipped bits and records stored under the wrong key,
+but not deliberate forgery by someone who can write to the data directory.
 
-The core is the record's metadata. Equal cores mean equal states, so a read can compare replicas
-without looking at votes or values.
+Equal metadata means equal states, so a read can compare replicas without looking at votes or
+values.
 
 Invariants:
 - `decode` inverts `encode`, and each record has exactly one encoding.
@@ -33,18 +33,18 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.layout import (
+    CHECKSUMMED,
     COMPRESSION_SHIFT,
     EXPLICIT,
     HEAD,
     LAST,
     MASK,
     META,
-    SEALED,
     SEED,
     TOMBSTONE,
     VOTE,
     VOTE_HEAD,
-    core_end,
+    metadata_end,
     pairs_of,
 )
 from kvnode.core.versions.layout import FORMAT as FORMAT
@@ -54,12 +54,12 @@ Encoded = NewType("Encoded", bytes)
 """An encoded record."""
 
 DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
-"""Special results of `lasts_until`: for a tombstone, for siblings or a counter, and for a value
-without a TTL.
+"""Special results of `expiry_of`: for a tombstone, for siblings or a typed value, and for a
+value without a TTL.
 """
 _digest = mmh3.mmh3_x64_128_uintdigest  # the fastest of mmh3's calls that give the same bits
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
-_LONE = bytes((FORMAT, 1))
+_SINGLE_VERSION = bytes((FORMAT, 1))
 _NO_DOTS = b"\x00\x00"
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
 _LENGTHS = struct.Struct("<IxxHQ")
@@ -87,14 +87,16 @@ def compiled(name: str) -> Any:
     return getattr(_fast_record, name, lambda *_: None)
 
 
-_is_sound, _told, _sound_digest = compiled("is_sound"), compiled("told"), compiled("digest")
+_is_valid = compiled("is_sound")
+_visible_value = compiled("told")
+_verified_digest = compiled("digest")
 
 
 class DamagedRecord(Exception):
     """The stored bytes are corrupt. This must never be treated as a missing key."""
 
 
-def seal(
+def make_version(
     key: StorageKey,
     *,
     dot: Dot,
@@ -110,7 +112,7 @@ def seal(
 ) -> Version:
     """Return a version with its checksum."""
     flags = is_tombstone * TOMBSTONE | is_explicit * EXPLICIT | compression << COMPRESSION_SHIFT
-    meta = SEALED.pack(
+    meta = CHECKSUMMED.pack(
         *dot, timestamp, write_id, expires_ms, len(value), flags, type_tag, len(extension)
     )
     checksum = _hash(key, meta, extension, value)
@@ -125,11 +127,11 @@ def encode(key: StorageKey, record: Record) -> Encoded:
     assert fits(record)
     versions, context = record.versions, record.context
     head = HEAD.pack(FORMAT, len(versions), len(context.vector), len(context.dots))
-    core = b"".join([head, encode_pairs(context), *map(_encode_meta, versions)])
+    metadata = b"".join([head, encode_pairs(context), *map(_encode_meta, versions)])
     votes = _encode_votes(record)
-    tail = VOTE_HEAD.pack(_hash(key, core, votes), len(record.votes))
+    tail = VOTE_HEAD.pack(_hash(key, metadata, votes), len(record.votes))
     payload = [version.extension + version.value for version in versions]
-    return Encoded(b"".join((core, tail, votes, *payload)))
+    return Encoded(b"".join((metadata, tail, votes, *payload)))
 
 
 def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record:
@@ -139,7 +141,7 @@ def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record
         DamagedRecord: A checksum, a length or the format is wrong.
     """
     try:
-        is_verified = is_verified or _is_sound(key, data, CONTEXT_ENTRIES_MAX)
+        is_verified = is_verified or _is_valid(key, data, CONTEXT_ENTRIES_MAX)
         return _decode(key, data, is_verified=is_verified)
     except (struct.error, IndexError) as exc:
         raise DamagedRecord(f"record of {len(data)} bytes is cut short") from exc
@@ -151,7 +153,7 @@ def verify(key: StorageKey, data: bytes) -> None:
     Raises:
         DamagedRecord: A checksum, a length or the format is wrong.
     """
-    if _is_sound(key, data, CONTEXT_ENTRIES_MAX):
+    if _is_valid(key, data, CONTEXT_ENTRIES_MAX):
         return  # The common case: the C extension has verified the record.
     try:
         _, start, count, _, votes_end = _check_head(key, data)
@@ -160,9 +162,9 @@ def verify(key: StorageKey, data: bytes) -> None:
         raise DamagedRecord(f"record of {len(data)} bytes is cut short") from exc
 
 
-def core_of(data: bytes) -> bytes:
+def metadata_of(data: bytes) -> bytes:
     """Return the metadata of a verified record. Equal metadata means equal states."""
-    return data[: core_end(data)]
+    return data[: metadata_end(data)]
 
 
 class VisibleValue(NamedTuple):
@@ -181,16 +183,16 @@ class VisibleValue(NamedTuple):
 def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
 
-    Returns None if the record is corrupt, is a counter, has siblings, or has a context that is not
+    Returns None if the record is corrupt, is not a blob, has siblings, or has a context that is not
     a pure version vector.
     """
-    found = _told(key, data, CONTEXT_ENTRIES_MAX)
+    found = _visible_value(key, data, CONTEXT_ENTRIES_MAX)
     return visible_value_py(key, data) if found is None else _new(VisibleValue, found)
 
 
 def visible_value_py(key: StorageKey, data: bytes) -> VisibleValue | None:
     """The Python implementation of `visible_value`."""
-    if data[:2] != _LONE or data[4:6] != _NO_DOTS:
+    if data[:2] != _SINGLE_VERSION or data[4:6] != _NO_DOTS:
         return None
     try:
         verify(key, data)
@@ -208,16 +210,16 @@ def visible_value_py(key: StorageKey, data: bytes) -> VisibleValue | None:
 
 def digest_of(data: bytes) -> int:
     """Return a hash of a verified record's state, excluding its votes."""
-    digest: int = _digest(core_of(data), _DIGEST_SEED) & MASK
+    digest: int = _digest(metadata_of(data), _DIGEST_SEED) & MASK
     return digest
 
 
-def sound_digest(key: StorageKey, data: bytes) -> int | None:
+def verified_digest(key: StorageKey, data: bytes) -> int | None:
     """Verify a record with the C extension and return its digest.
 
     None means that the record was not verified, and the caller must use `verify`.
     """
-    found: int | None = _sound_digest(key, data, CONTEXT_ENTRIES_MAX)
+    found: int | None = _verified_digest(key, data, CONTEXT_ENTRIES_MAX)
     return found
 
 
@@ -234,9 +236,9 @@ def vector_of(data: bytes) -> bytes:
     return data[HEAD.size : HEAD.size + 16 * (data[2] | data[3] << 8)]
 
 
-def is_core(data: bytes) -> bool:
+def is_metadata_only(data: bytes) -> bool:
     """Return whether `data` holds only a record's metadata."""
-    return len(data) > HEAD.size and len(data) == core_end(data)
+    return len(data) > HEAD.size and len(data) == metadata_end(data)
 
 
 def absent_from(data: bytes) -> int | None:
@@ -245,7 +247,7 @@ def absent_from(data: bytes) -> int | None:
     The result is the latest timestamp or expiry among its versions, in ms since 1970, or None if a
     value never expires.
     """
-    end = core_end(data)
+    end = metadata_end(data)
     due = 0
     for at in range(end, end - data[1] * META.size, -META.size):
         if not data[at - _FLAGS_BACK] & TOMBSTONE:
@@ -258,13 +260,13 @@ def absent_from(data: bytes) -> int | None:
     return due
 
 
-def lasts_until(data: bytes) -> int:
+def expiry_of(data: bytes) -> int:
     """Return the expiry of a verified record's value, in ms since 1970.
 
-    The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a counter or a
-    record with siblings.
+    The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a typed value
+    or a record with siblings.
     """
-    end = core_end(data)
+    end = metadata_end(data)
     if data[1] != 1 or data[end - _TYPE_BACK]:
         return UNDECIDED
     if data[end - _FLAGS_BACK] & TOMBSTONE:
@@ -337,7 +339,7 @@ def _check_payload(key: StorageKey, data: bytes, start: int, count: int, payload
     for at in range(start, start + count * META.size, META.size):
         length, extra, checksum = _LENGTHS.unpack_from(data, at + _LENGTHS_AT)
         end = payload + extra + length
-        if _hash(key, data[at : at + SEALED.size], memoryview(data)[payload:end]) != checksum:
+        if _hash(key, data[at : at + CHECKSUMMED.size], memoryview(data)[payload:end]) != checksum:
             raise DamagedRecord("a version's checksum differs")
         payload = end
     if payload != len(data):

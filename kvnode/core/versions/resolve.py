@@ -1,8 +1,8 @@
 """Chooses the sibling that a read returns: by default, the value that most replicas voted for.
 
-Only concurrent versions reach this module, because causal order has already been applied. Counter
-versions do not compete, but are merged (kvnode.core.versions.counter_read). For other versions,
-these rules apply in order (see docs/internals/read-path.md):
+Only concurrent versions reach this module, because causal order has already been applied. Versions
+of a convergent type do not compete, but are merged (kvnode.core.versions.types). For other
+versions, these rules apply in order (see docs/internals/read-path.md):
 
 - Versions with equal bytes count as one value, and so do all tombstones and expired versions. If
   only one value remains, there is no conflict.
@@ -28,11 +28,11 @@ from enum import IntEnum
 from typing import NamedTuple, assert_never
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counter_read import is_counter, shown
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import timestamp, wall_ms
+from kvnode.core.versions.types.table import type_of
 
-AT_A_TIME_MS = 10_000
+CONCURRENCY_WINDOW_MS = 10_000
 """The longest time in ms that a write is assumed to take. If two timestamps differ by more, the
 older write finished before the newer one began, and its votes are ignored.
 """
@@ -74,7 +74,7 @@ class SettlementDecision(NamedTuple):
 
 def is_conflict(record: Record, now_ms: int) -> bool:
     """Return whether the record has more than one distinct value at time `now_ms`."""
-    if len(record.versions) < 2 or is_counter(record):
+    if len(record.versions) < 2 or type_of(record).is_convergent:
         return False
     return len({_value(version, now_ms) for version in record.versions}) > 1
 
@@ -84,32 +84,29 @@ def is_open(record: Record) -> bool:
 
     It does if it has more than one distinct value now, or will have once some versions expire.
     """
-    if len(record.versions) < 2 or is_counter(record):
+    if len(record.versions) < 2 or type_of(record).is_convergent:
         return False
     return len({None if v.is_tombstone else (v.value, v.expires_ms) for v in record.versions}) > 1
 
 
 def decide(
-    record: Record, *, owners: Sequence[int], unheard: int, now_ms: int, resolve: Resolve
+    record: Record, *, owners: Sequence[int], unanswered: int, now_ms: int, resolve: Resolve
 ) -> Decision:
     """Choose the version that a read returns.
 
     Args:
         record: The join of the replicas' responses.
         owners: The member numbers of the key's n replicas.
-        unheard: How many replicas have not responded or do not count towards the quorum.
+        unanswered: How many replicas have not responded or do not count towards the quorum.
         now_ms: The cluster time at which expiry is evaluated.
         resolve: The keyspace's conflict resolution rule.
     """
     if not record.versions:
         return Decision(None, Confidence.AGREED, "no version is held")
-    if is_counter(record):
-        return Decision(
-            shown(record, now_ms), Confidence.AGREED, "a counter: all versions are merged"
-        )
-    newest = max(record.versions, key=_age)
+    value_type = type_of(record)
+    newest = max(value_type.visible(record.versions, now_ms), key=_age)
     if not is_conflict(record, now_ms):
-        return Decision(newest, Confidence.AGREED, "one value")
+        return Decision(newest, Confidence.AGREED, value_type.rule)
     match resolve:
         case Resolve.NEWEST:
             return Decision(newest, Confidence.NEWEST, "concurrent versions: the newest by HLC")
@@ -117,7 +114,7 @@ def decide(
             winner = _leader(record, now_ms)
             return Decision(winner, Confidence.SIBLINGS, "concurrent versions: left to the client")
         case Resolve.MAJORITY:
-            return _majority(record, owners, unheard, now_ms)
+            return _majority(record, owners, unanswered, now_ms)
     assert_never(resolve)
 
 
@@ -149,28 +146,28 @@ def settle(
     """
     if resolve is Resolve.SIBLINGS:
         return None
-    decision, losers = _judge(record, owners, now_ms, resolve)
+    decision, losers = _decide_losers(record, owners, now_ms, resolve)
     if not losers or decision.winner is None:
         return None
     cut = frozenset(losers)
     for later_ms in sorted({one.expires_ms for one in record.versions if one.expires_ms > now_ms}):
-        still = frozenset(_judge(record, owners, later_ms, resolve)[1])
+        still = frozenset(_decide_losers(record, owners, later_ms, resolve)[1])
         if not still <= cut:
             return None
         cut = still
     return SettlementDecision(decision.winner, losers, decision.rule)
 
 
-def _judge(
+def _decide_losers(
     record: Record, owners: Sequence[int], now_ms: int, resolve: Resolve
 ) -> tuple[Decision, tuple[Dot, ...]]:
-    decision = decide(record, owners=owners, unheard=0, now_ms=now_ms, resolve=resolve)
+    decision = decide(record, owners=owners, unanswered=0, now_ms=now_ms, resolve=resolve)
     return decision, losers_to(decision.winner, record, now_ms)
 
 
 def losers_to(winner: Version | None, record: Record, now_ms: int) -> tuple[Dot, ...]:
     """Return the dots of the versions whose value differs from the winner's."""
-    if winner is None or is_counter(record):
+    if winner is None or type_of(record).is_convergent:
         return ()
     value = _value(winner, now_ms)
     return tuple(one.dot for one in record.versions if _value(one, now_ms) != value)
@@ -189,8 +186,10 @@ def counted_votes(record: Record) -> dict[int, Dot]:
     return counted
 
 
-def _majority(record: Record, owners: Sequence[int], unheard: int, now_ms: int) -> Decision:
-    since = timestamp(max(wall_ms(one.timestamp) for one in record.versions) - AT_A_TIME_MS)
+def _majority(record: Record, owners: Sequence[int], unanswered: int, now_ms: int) -> Decision:
+    since = timestamp(
+        max(wall_ms(one.timestamp) for one in record.versions) - CONCURRENCY_WINDOW_MS
+    )
     versions = {one.dot: one for one in record.versions if one.timestamp >= since}
     tally: dict[Value, list[Version]] = {}
     for dot in filter(versions.__contains__, counted_votes(record).values()):
@@ -203,8 +202,8 @@ def _majority(record: Record, owners: Sequence[int], unheard: int, now_ms: int) 
         lead = len(ranking[-1]) - rival
         winner = _newest_of_value(record, ranking[-1][0], now_ms)
         rule = _describe(len(ranking[-1]), rival)
-    if unheard and lead <= unheard:
-        rule += f"; provisional: {unheard} of {len(owners)} replicas did not respond"
+    if unanswered and lead <= unanswered:
+        rule += f"; provisional: {unanswered} of {len(owners)} replicas did not respond"
         return Decision(winner, Confidence.PROVISIONAL, rule)
     return Decision(winner, Confidence.VOTED, rule)
 

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.versions.counter_read import count_of, is_counter, shown
-from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import decode
+from kvnode.core.versions.types.table import visible
 
 _DELETED = 1
 _VERSION = struct.Struct("<BQ16sQI")
@@ -46,21 +46,16 @@ def saved(key: StorageKey, record: bytes) -> bytes:
     """Return the backup encoding of a verified record. A single version takes about a
     microsecond.
     """
-    end = core_end(record)
+    end = metadata_end(record)
     meta = end - META.size
     if record[1] == 1 and not record[meta + _TYPE]:
         votes, extra = end + VOTE_HEAD.size, record[meta + _EXTRA] | record[meta + _EXTRA + 1] << 8
         value = votes + VOTE.size * (record[votes - 2] | record[votes - 1] << 8) + extra
         flags = bytes((record[meta + _FLAGS] & TOMBSTONE,))
         return _ONE + flags + record[meta + _STAMP : meta + _FLAGS] + record[value:]
-    held = decode(key, record, is_verified=True)
-    versions = held.versions
-    if is_counter(held):
-        base = count_of(held).base
-        versions = (shown(held, 0)._replace(expires_ms=base.expires_ms if base else 0),)
     return packed(
         SavedVersion(one.timestamp, one.write_id, one.expires_ms, one.is_tombstone, one.value)
-        for one in versions
+        for one in visible(decode(key, record, is_verified=True), now_ms=0)
     )
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join, sync
+from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import seal
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.record import make_version
 from kvnode.core.versions.touch_note import TouchNote, is_touched, note_of, touched_at, with_note
 
 
@@ -62,7 +63,7 @@ def renew(record: Record, touch: Touch, first: Dot, now_ms: int) -> tuple[Record
 
 def _touched(touch: Touch, old: Version, dot: Dot) -> Version:
     first = note_of(old.extension)[:2] if is_touched(old.extension) else old.dot
-    return seal(
+    return make_version(
         touch.key,
         dot=dot,
         timestamp=Timestamp(old.timestamp),

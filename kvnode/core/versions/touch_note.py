@@ -2,7 +2,7 @@
 
 A touch is not a new write. It creates another version of the stored write, with the same write id,
 timestamp and value, but a new dot and expiry. The note identifies the original version and the time
-of the touch. Anything that supersedes the original write therefore supersedes the touched version
+of the touch. Dotthing that supersedes the original write therefore supersedes the touched version
 too, so a delayed touch cannot resurrect a value. The note is stored in `Version.extension`, before
 the list of replaced writes (kvnode.core.versions.duplicates):
 
@@ -20,7 +20,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple
+
+from kvnode.core.versions.dvvset import Dot, Version
 
 _TAG = 3
 _NOTE = struct.Struct("<BQQQ")
@@ -34,31 +36,6 @@ class TouchNote(NamedTuple):
     counter: int
     stamp: int
     """The timestamp of the latest touch (TTL update)."""
-
-
-class Version(Protocol):
-    """The fields of kvnode.core.versions.dvvset.Version that this module needs."""
-
-    @property
-    def dot(self) -> Any:
-        """The version's unique id, an (actor, counter) pair."""
-
-    @property
-    def timestamp(self) -> int:
-        """The timestamp of the version's write."""
-
-    @property
-    def write_id(self) -> bytes:
-        """The id of the version's write."""
-
-    @property
-    def extension(self) -> bytes:
-        """The version's optional metadata. It starts with a TouchNote if a TTL update created the
-        version.
-        """
-
-
-VersionT = TypeVar("VersionT", bound=Version)
 
 
 def is_touched(extension: bytes) -> bool:
@@ -99,7 +76,7 @@ def touched_after(versions: Iterable[Version], like: Version, stamp: int) -> int
     return max((at for at in since if at > stamp), default=0)
 
 
-def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[Any, Any]:
+def keep_latest_touch(kept: dict[Dot, Version], held: Iterable[Version]) -> dict[Dot, Dot]:
     """Remove from `kept` the versions that a later touch (TTL update) of the same write replaces.
 
     Args:
@@ -109,7 +86,7 @@ def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[An
     Returns:
         A mapping from the dot of each replaced version to the dot of its replacement.
     """
-    latest: dict[bytes, VersionT] = {}
+    latest: dict[bytes, Version] = {}
     for version in kept.values():
         if is_touched(version.extension):
             latest[version.write_id] = version
@@ -128,5 +105,5 @@ def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[An
     return heirs
 
 
-def _order(version: Version) -> tuple[int, Any]:
+def _order(version: Version) -> tuple[int, Dot]:
     return touched_at(version), version.dot

@@ -53,7 +53,7 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version, find
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import DamagedRecord, decode, seal
+from kvnode.core.versions.record import DamagedRecord, decode, make_version
 from kvnode.core.versions.resolve import decide, is_conflict
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
@@ -254,7 +254,7 @@ class Conflicts:
         decision = decide(
             record,
             owners=topology.owner_numbers[partition][: keyspace.n],
-            unheard=0,
+            unanswered=0,
             now_ms=now_ms,
             resolve=keyspace.resolve,
         )
@@ -335,7 +335,7 @@ class Conflicts:
                 raise InvalidOperation(
                     f"a write id must have {WRITE_ID_BYTES} bytes, got {len(lost.write_id)}"
                 )
-            version = seal(
+            version = make_version(
                 get.key,
                 dot=Dot(lost.actor, lost.counter),
                 timestamp=Timestamp(lost.timestamp),

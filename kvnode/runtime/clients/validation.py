@@ -34,7 +34,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
-from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, seal_context
+from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
@@ -224,7 +224,7 @@ class Validator:
             collections.append(collection)
             columns.key.append(key)
             columns.flags.append(flags)
-            sealed = b"" if put.seen == NOTHING_SEEN else seal_context(self._key, put.key, put.seen)
+            sealed = b"" if put.seen == NOTHING_SEEN else sign_context(self._key, put.key, put.seen)
             columns.context.append(sealed)
             columns.timeout_ms.append(max(1, (put.deadline_us - now) // 1_000))
         message.keyspaces.extend(table)

@@ -23,7 +23,7 @@ from kvnode.core.handoff.hints import hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, ClientPut, Event, PeerRequests, ReplicaWrite
 from kvnode.core.turns.prefetch import PrefetchKeys
-from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
 from kvnode.storage.port import Engine
 
 STAGED_FROM = 128 << 10
@@ -96,7 +96,7 @@ def _payload(record: bytes) -> bytes:
 
     The tail starts after the list of replica votes, which changes when the record is stored here.
     """
-    votes = core_end(record) + VOTE_HEAD.size
+    votes = metadata_end(record) + VOTE_HEAD.size
     return record[votes + VOTE.size * int.from_bytes(record[votes - 2 : votes], "little") :]
 
 

@@ -88,7 +88,7 @@ def _damage_is_absence() -> Sequence[Place]:
 
 _IN_TEXT = [
     (module, name, lambda *_: None)
-    for module, name in ((encoded, "_taken"), (encoded, "_renewed"), (records, "_is_sound"))
+    for module, name in ((encoded, "_taken"), (encoded, "_renewed"), (records, "_is_valid"))
 ]
 """Patches that disable the C fast paths, which a mutant cannot modify."""
 

@@ -23,7 +23,7 @@ from kvnode.core.quorum import explain
 from kvnode.core.quorum.read import Effects, ReadOp
 from kvnode.core.replica import sibling_limit
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions import dvvset
+from kvnode.core.versions import merge
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
 from kvnode.core.versions.record import DamagedRecord, decode, encode
 from kvnode.core.versions.resolve import Decision, SettlementDecision
@@ -63,14 +63,14 @@ def _foreseen_taken() -> Sequence[Place]:
 @mutant("a sibling dropped", breaks="1-nothing-vanishes", seed=1)
 def _sibling_dropped() -> Sequence[Place]:
     """Of concurrent versions a merge keeps the newest alone."""
-    sync = dvvset.sync
+    sync = merge.sync
 
     def broken(left: Record, right: Record) -> Record:
         merged = sync(left, right)
         if len(merged.versions) < 2:
             return merged
         newest = max(merged.versions, key=_age)
-        return dvvset.prune(merged, [v.dot for v in merged.versions if v is not newest])
+        return merge.prune(merged, [v.dot for v in merged.versions if v is not newest])
 
     return everywhere(sync, broken)
 
@@ -78,7 +78,7 @@ def _sibling_dropped() -> Sequence[Place]:
 @mutant("an explicit put buries what it has not seen", breaks="1-nothing-vanishes", seed=1)
 def _explicit_buries() -> Sequence[Place]:
     """A put with a context supersedes whatever is older, as a plain one does."""
-    return [(dvvset, "_postdates", lambda version, old: old.timestamp < version.timestamp)]
+    return [(merge, "_postdates", lambda version, old: old.timestamp < version.timestamp)]
 
 
 @mutant("repair votes", breaks="5-votes-are-facts", seed=1)

@@ -16,7 +16,7 @@ from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
-from kvnode.core.versions.record import encode, seal
+from kvnode.core.versions.record import encode, make_version
 
 NOW = Instant(1_000_000_000)
 WALL_MS = 1_700_000_000_000
@@ -60,7 +60,7 @@ def version(
 ) -> Version:
     """Return a checksummed version. Its value and write id default to its name."""
     fields: dict[str, Any] = {"write_id": write_id(name)} | more
-    return seal(
+    return make_version(
         key,
         dot=dot(name),
         timestamp=stamp(ms),

@@ -17,7 +17,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import DamagedRecord, encode, seal, verify
+from kvnode.core.versions.record import DamagedRecord, encode, make_version, verify
 from kvnode.storage import chunks
 from kvnode.storage.compaction_policy import free_bytes
 from kvnode.storage.engine import RocksEngine, open_engine, open_read_only
@@ -209,7 +209,7 @@ def _stall(*_: object) -> None:
 
 def test_missing_chunk_fails_the_record_checksum(path: Path) -> None:
     key = encode_key("default", b"key")
-    version = seal(
+    version = make_version(
         key, dot=Dot(1, 1), timestamp=Timestamp(1), write_id=bytes(16), value=os.urandom(99)
     )
     record = encode(key, Record(Context({1: 1}, frozenset()), (version,), ()))

@@ -15,7 +15,7 @@ from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.keyspace_cleanup import CLEANED
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import encode, seal
+from kvnode.core.versions.record import encode, make_version
 from kvnode.storage import rebuild as rebuilding
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.durable import sync_folder
@@ -44,7 +44,7 @@ def record(
     """Return the storage key and encoded record for a number. `times` scales the value's size."""
     key = encode_key("default", b"key%06d" % number)
     versions = tuple(
-        seal(
+        make_version(
             key,
             dot=Dot(actor, number + 1),
             timestamp=Timestamp(number + 1),
@@ -293,7 +293,9 @@ def test_rebuild_without_enough_space_leaves_the_old_store_unchanged(tmp_path: P
         engine = open_engine(store, min_free_bytes=0)
         key, _ = record(1)
         value = os.urandom(6 << 20)
-        one = seal(key, dot=Dot(1, 1), timestamp=Timestamp(1), write_id=bytes(16), value=value)
+        one = make_version(
+            key, dot=Dot(1, 1), timestamp=Timestamp(1), write_id=bytes(16), value=value
+        )
         batch = WriteBatch()
         batch.put(Family.RECORDS, key, encode(key, Record(Context({1: 1}), (one,), ())))
         engine.write(batch)

@@ -35,7 +35,7 @@ from kvnode.core.quorum.put_batch.batch import PutBatch
 from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.timer_wheel import earliest
-from kvnode.core.versions.context import seal_vector
+from kvnode.core.versions.context import sign_vector
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.record import Encoded, decode, vector_of
 
@@ -200,7 +200,7 @@ class BatchingCoordinator(Coordinator):
         for member, put, record in zip(bundle.ids, bundle.puts, bundle.records, strict=True):
             if member not in bundle.released:
                 del self._members[member]
-                context = seal_vector(key, put.key, vector_of(record))
+                context = sign_vector(key, put.key, vector_of(record))
                 results.append(PutResult(put.id, context, acked, 0))
         del self._open[bundle.first]
         self._ops.out.clients.setdefault(SessionId(bundle.origin), []).extend(results)

@@ -27,17 +27,22 @@ from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.leaves import SEED as TREE_SEED
-from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, is_behind, remember_one
+from kvnode.core.versions.duplicates import (
+    CLIENT_BYTES,
+    WriteIdentity,
+    encode_replaced_one,
+    is_replaced_by,
+)
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.layout import (
+    CHECKSUMMED,
     EXPLICIT,
     FORMAT,
     HEAD,
     LAST,
     MASK,
     META,
-    SEALED,
     SEED,
     TOMBSTONE,
     VOTE,
@@ -171,7 +176,7 @@ def apply_at_coordinator_py(
 def _core(put: ClientPut, vector: Mapping[int, int], memory: bytes, dot: Dot) -> bytes:
     flags = put.is_delete * TOMBSTONE | put.is_explicit * EXPLICIT
     value, count = put.value, len(vector)
-    meta = SEALED.pack(
+    meta = CHECKSUMMED.pack(
         *dot, put.timestamp, put.write_id, put.expires_ms, len(value), flags, 0, len(memory)
     )
     sealed = _checksum(put.key + meta + memory + value, SEED) & MASK
@@ -199,7 +204,7 @@ def read(key: StorageKey, data: bytes) -> SingleVersion | None:
     if (
         tag
         or _checksum(key + data[:end] + data[end + VOTE_HEAD.size : payload], SEED) & MASK != head
-        or _checksum(key + data[at : at + SEALED.size] + data[payload:], SEED) & MASK != sealed
+        or _checksum(key + data[at : at + CHECKSUMMED.size] + data[payload:], SEED) & MASK != sealed
         or len(data) != payload + extra + length
         or entries > CONTEXT_ENTRIES_MAX
         or votes > VOTES_MAX
@@ -240,7 +245,11 @@ def _remembered(put: ClientPut, old: SingleVersion, held: bytes) -> bytes | None
     if old.extra or is_explicit or was_explicit or new_id[:CLIENT_BYTES] != old_id[:CLIENT_BYTES]:
         memory = held[old.payload : old.payload + old.extra]
         new, before = WriteIdentity(new_id, is_explicit), WriteIdentity(old_id, was_explicit)
-        return None if is_behind(new, before, memory) else remember_one(new, before, memory)
+        return (
+            None
+            if is_replaced_by(new, before, memory)
+            else encode_replaced_one(new, before, memory)
+        )
     return b"" if old_id < new_id else None  # of one client: the later one stands for both
 
 

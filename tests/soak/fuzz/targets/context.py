@@ -18,7 +18,7 @@ from tests.unit.core.builders import CLUSTER_KEY, KEY, context
 def seeds():
     valid = context(), context("a1", "b7"), context("a1", single=("a3", "c2"))
     return [
-        joined(CLUSTER_KEY, KEY, contexts.seal_context(CLUSTER_KEY, KEY, each)) for each in valid
+        joined(CLUSTER_KEY, KEY, contexts.sign_context(CLUSTER_KEY, KEY, each)) for each in valid
     ]
 
 
@@ -42,7 +42,7 @@ def check(data):
             assert seen_in(sealed) == (found.vector, found.dots), "the client reads it differently"
             assert _opened(contexts.open_context, secret, key + b"x", sealed) is None
         assert not lacking(sealed, sealed)
-    assert contexts.seal_vector(secret, key, given) == contexts.seal_vector_py(secret, key, given)
+    assert contexts.sign_vector(secret, key, given) == contexts.sign_vector_py(secret, key, given)
     with suppress(ForgedContext):
         watermark = contexts.open_watermark(given)
         assert contexts.open_watermark(contexts.widen_watermark(given, context())) == watermark

@@ -18,9 +18,9 @@ from kvnode.core.replica.fast_path import encoded as lone
 from kvnode.core.scan.slices import sliced_py
 from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records
-from kvnode.core.versions.duplicates import WriteIdentity, remember
+from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced
 from kvnode.core.versions.dvvset import Context, Dot
-from kvnode.core.versions.layout import META, SEALED, VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
 from tests.soak.fuzz.inputs import fields, joined
 from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
@@ -31,7 +31,7 @@ _PAIR = struct.Struct("<QQ")
 
 
 def seeds():
-    memory = remember(
+    memory = encode_replaced(
         WriteIdentity(write_id("a1"), False), [WriteIdentity(write_id("other"), False)], []
     )
     many_votes = tuple((owner, "a2") for owner in range(10, 10 + VOTES_MAX))
@@ -52,14 +52,14 @@ def resealed(key, data):
     """Return a record with correct checksums, as far as its lengths allow."""
     fixed = bytearray(data)
     with suppress(IndexError, struct.error):
-        end = core_end(data)
+        end = metadata_end(data)
         _, count = VOTE_HEAD.unpack_from(data, end)
         payload = votes_end = end + VOTE_HEAD.size + VOTE.size * count
         for at in range(end - META.size * data[1], end, META.size):
-            *_, length, _, _, extra = SEALED.unpack_from(data, at)
+            *_, length, _, _, extra = CHECKSUMMED.unpack_from(data, at)
             start, payload = payload, payload + extra + length
-            checksum = records._hash(key, data[at : at + SEALED.size], data[start:payload])
-            struct.pack_into("<Q", fixed, at + SEALED.size, checksum)
+            checksum = records._hash(key, data[at : at + CHECKSUMMED.size], data[start:payload])
+            struct.pack_into("<Q", fixed, at + CHECKSUMMED.size, checksum)
         checksum = records._hash(key, fixed[:end], data[end + VOTE_HEAD.size : votes_end])
         VOTE_HEAD.pack_into(fixed, end, checksum, count)
     return bytes(fixed)
@@ -82,7 +82,7 @@ def _decode_in_python(key, data):
 def _check_reading(key, data):
     assert _decoded(records.decode, key, data) == _decoded(_decode_in_python, key, data)
     assert records.visible_value(key, data) == records.visible_value_py(key, data)
-    if (digest := records.sound_digest(key, data)) is not None:
+    if (digest := records.verified_digest(key, data)) is not None:
         assert digest == records.digest_of(data)
     for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
         found = records.compiled("sliced")([(key, data)], head, is_plain)

@@ -12,10 +12,10 @@ from kvclient._base.key_names import Entry
 from kvclient._sessions.session import Session, pack_pairs
 from kvclient._sessions.tokens import SeenVersions, TokenContents, encoded
 from kvclient.errors import InvalidRequest
-from kvnode.core.versions.context import seal_context
+from kvnode.core.versions.context import sign_context
 from tests.unit.core.builders import CLUSTER_KEY, KEY, context
 
-_CONTEXT = seal_context(CLUSTER_KEY, KEY, context("a1", single=("b3",)))
+_CONTEXT = sign_context(CLUSTER_KEY, KEY, context("a1", single=("b3",)))
 
 
 def seeds():

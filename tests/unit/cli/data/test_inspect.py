@@ -11,7 +11,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import encode, seal
+from kvnode.core.versions.record import encode, make_version
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
@@ -27,7 +27,7 @@ DOT = Dot(0xA, 3)
 
 
 def record() -> bytes:
-    version = seal(KEY, dot=DOT, timestamp=STAMP, write_id=bytes(16), value=b"ada\x1b")
+    version = make_version(KEY, dot=DOT, timestamp=STAMP, write_id=bytes(16), value=b"ada\x1b")
     return encode(KEY, Record(Context({0xA: 3}), (version,), (Vote(2, DOT),)))
 
 

@@ -20,7 +20,8 @@ from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import Outbox, ReplicaWrite
 from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import Record, sync
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.merge import sync
 from tests.support.settlers import A_WALK_US, Frame, Settlers
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, version
 

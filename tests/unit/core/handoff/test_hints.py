@@ -29,7 +29,8 @@ from kvnode.core.handoff.hints import (
 )
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import NodeNumber
-from kvnode.core.versions.dvvset import EMPTY, Dot, Record, sync
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, version
 

@@ -22,7 +22,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.payloads import prevailing, with_payloads
+from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.unit.core.builders import KEY, NOW, context, dot, record, version
 
@@ -77,16 +77,16 @@ def _sent(out: Outbox) -> list[tuple[NodeNumber, PeerMessage]]:
 @pytest.mark.parametrize("order", [(RIGHT, RIGHT, WRONG), (WRONG, RIGHT, RIGHT)])
 def test_majority_payload_wins_in_any_order(order: tuple[object, ...]) -> None:
     states = [record(each) for each in order]  # type: ignore[arg-type]
-    assert prevailing(states) == {dot("a1"): RIGHT}
+    assert majority_payloads(states) == {dot("a1"): RIGHT}
 
 
 def test_greater_payload_wins_a_tie() -> None:
     for states in ([RIGHT, WRONG], [WRONG, RIGHT]):
-        assert prevailing([record(each) for each in states]) == {dot("a1"): GREATER}
+        assert majority_payloads([record(each) for each in states]) == {dot("a1"): GREATER}
 
 
 def test_undisputed_versions_are_unchanged() -> None:
-    assert prevailing([record(RIGHT), record(RIGHT), EMPTY, record(version("b1"))]) == {}
+    assert majority_payloads([record(RIGHT), record(RIGHT), EMPTY, record(version("b1"))]) == {}
     state = record(WRONG, version("b1"), votes=((3, "a1"),))
     assert with_payloads(state, {dot("a1"): RIGHT, dot("c9"): THIRD}) == record(
         RIGHT, version("b1"), votes=((3, "a1"),)

@@ -11,7 +11,8 @@ from kvnode.core.integrity.recovery import RECOVERY_ID, RecordRecovery, Recovery
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
 from kvnode.core.request_ids import RequestIdAllocator
-from kvnode.core.versions.dvvset import EMPTY, Record, sync
+from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import KEY, NOW, at, names, record, tombstone, version
 

@@ -6,8 +6,8 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.quorum import counters
-from kvnode.core.versions.counter_read import count_of
 from kvnode.core.versions.record import decode
+from kvnode.core.versions.types.counter import COUNTER
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.keys import storage_key
@@ -53,6 +53,6 @@ def test_old_counter_writers_are_folded_without_changing_the_value(
         assert host.life is not None
         (data,) = host.engine.multi_get(Family.RECORDS, [key])
         assert isinstance(data, bytes)
-        held = count_of(decode(key, data))
+        held = COUNTER.state_of(decode(key, data).versions)
         assert (held.totals.folded, len(held.totals.of)) == (1_111, 1)
-        assert held.shown(world.wall_ms) == b"11111"
+        assert held.value(world.wall_ms) == b"11111"

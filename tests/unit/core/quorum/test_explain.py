@@ -11,11 +11,11 @@ from kvnode.core.quorum.read import ReadOp
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_context
-from kvnode.core.versions.counter_state import TYPE, CounterBase, CounterState, WriterTotal
-from kvnode.core.versions.counter_state import encode as encode_count
 from kvnode.core.versions.dvvset import Context, Dot, Record, covers
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import Confidence, Decision, decide
+from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
+from kvnode.core.versions.types.counter import encode as encode_count
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     DEFAULT,
@@ -109,8 +109,10 @@ def test_counter_is_reported_as_its_merged_value_with_its_expiry() -> None:
         CounterState(CounterBase(1, bytes(16), None, ends)),
     ]
     mine, other = (encode_count(count) for count in counts)
-    both = record(version("a1", mine, type_tag=TYPE), version("b1", other, type_tag=TYPE))
-    winner = decide(both, owners=(1, 2, 3), unheard=0, now_ms=WALL_MS, resolve=Resolve.MAJORITY)
+    both = record(
+        version("a1", mine, type_tag=COUNTER.tag), version("b1", other, type_tag=COUNTER.tag)
+    )
+    winner = decide(both, owners=(1, 2, 3), unanswered=0, now_ms=WALL_MS, resolve=Resolve.MAJORITY)
     (told,) = describe(read(), winner, both).siblings
     assert (told.value, told.expires_ms, told.won) == (b"5", ends, True)
 

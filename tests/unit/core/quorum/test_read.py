@@ -28,8 +28,9 @@ from kvnode.core.quorum.read_effects import ReadEffects
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_watermark
-from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers, sync
-from kvnode.core.versions.record import Encoded, core_of, decode, encode
+from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from kvnode.core.versions.resolve import Confidence, Decision
 from tests.unit.core.builders import (
     KEY,
@@ -218,7 +219,7 @@ def test_matching_replies_complete_the_read_immediately() -> None:
 
 
 def core(state: Record) -> bytes:
-    return core_of(encode(KEY, state))
+    return metadata_of(encode(KEY, state))
 
 
 def test_metadata_reply_suffices_if_it_matches_a_full_reply() -> None:

@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, Status
 from kvnode.core.quorum.replies import KEEPS_NOTHING, ReadReplies
 from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.record import Encoded, core_of, encode
+from kvnode.core.versions.record import Encoded, encode, metadata_of
 from tests.unit.core.builders import KEY, context, names, record, version
 
 OWNERS = (1, 2, 3)
@@ -61,10 +61,10 @@ def test_fallback_without_a_hint_does_not_count() -> None:
 def test_metadata_reply_resolves_to_the_matching_full_record() -> None:
     found = heard({1: OLD})
     for node, state in ((2, OLD), (3, NEW)):
-        core = Encoded(core_of(encode(KEY, state)))
+        core = Encoded(metadata_of(encode(KEY, state)))
         found.add(node, ReplicaReadReply(7, Status.DONE, core, False), 10 * node)
     assert found.record_of(2) == found.record_of(1) == encode(KEY, OLD)
-    assert found.record_of(3) == core_of(encode(KEY, NEW)), "nobody has sent all of it"
+    assert found.record_of(3) == metadata_of(encode(KEY, NEW)), "nobody has sent all of it"
 
 
 def test_reply_of_an_unproven_replica_is_recorded_but_does_not_count() -> None:

@@ -8,12 +8,12 @@ from kvnode.core.replica.local_write import touch
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import memory_of, reaped_of
-from kvnode.core.versions.counter_read import shown
-from kvnode.core.versions.counter_state import born_at
 from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
+from kvnode.core.versions.types.counter import first_writer_id
+from kvnode.core.versions.types.table import visible
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -69,12 +69,12 @@ def test_unreadable_record_cannot_be_touched() -> None:
 
 def test_a_counter_can_be_touched() -> None:
     replica = owner()
-    name = (born_at(WALL_MS // 60_000) + 1).to_bytes(8) + (1).to_bytes(8)
+    name = (first_writer_id(WALL_MS // 60_000) + 1).to_bytes(8) + (1).to_bytes(8)
     replica.coordinate(put(value=b"7", write_id=name, is_increment=True), NOW)
     local = replica.coordinate(TOUCH._replace(found=replica.peek(KEY)), NOW)
-    told = shown(local.record, WALL_MS)
+    told = visible(local.record, WALL_MS)[0]
     assert (told.value, told.expires_ms) == (b"7", LATER_MS)
-    assert shown(local.record, LATER_MS).is_tombstone
+    assert visible(local.record, LATER_MS)[0].is_tombstone
 
 
 def test_missed_touch_is_accepted_after_the_expired_value_was_reaped() -> None:

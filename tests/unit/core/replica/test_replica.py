@@ -17,19 +17,11 @@ from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import (
-    EMPTY,
-    Record,
-    Version,
-    Vote,
-    accept,
-    is_same_state,
-    sync,
-    with_vote,
-)
-from kvnode.core.versions.dvvset import put as put_
+from kvnode.core.versions.dvvset import EMPTY, Record, Version, Vote, is_same_state, with_vote
 from kvnode.core.versions.hlc import HybridClock
-from kvnode.core.versions.record import Encoded, core_of, decode, encode
+from kvnode.core.versions.merge import accept, sync
+from kvnode.core.versions.merge import put as put_
+from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -538,7 +530,7 @@ def test_read_returns_only_metadata_if_the_request_allows_it() -> None:
     owner = Owner().holding(state)
     owner.begin()
     ask = ReplicaRead(5, KEY, at(1), b"", core_will_do=True)
-    assert owner.replica.on_read(ask, NOW).record == core_of(encode(KEY, state))
+    assert owner.replica.on_read(ask, NOW).record == metadata_of(encode(KEY, state))
 
 
 @pytest.mark.parametrize("damage", ["unreadable", "flipped", "cut"])

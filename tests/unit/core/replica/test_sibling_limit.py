@@ -11,8 +11,9 @@ from kvnode.core.constants import SIBLINGS_KEPT
 from kvnode.core.replica import sibling_limit
 from kvnode.core.replica.conflict_log import ConflictLog, decode_entry
 from kvnode.core.replica.sibling_limit import crowded_out
-from kvnode.core.versions.duplicates import WriteIdentity, named, remember
-from kvnode.core.versions.dvvset import Context, Record, covers, sync
+from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, identity_of
+from kvnode.core.versions.dvvset import Context, Record, covers
+from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import decode
 from tests.unit.core.builders import (
     KEY,
@@ -105,7 +106,9 @@ def test_already_superseded_write_evicts_no_siblings() -> None:
 
 def test_sibling_evicted_by_another_replica_is_logged_but_an_overwritten_one_is_not() -> None:
     replaced = version("a1", ms=5, is_explicit=True)
-    memory = remember(WriteIdentity(write_id("b9"), is_explicit=True), [named(replaced)], ())
+    memory = encode_replaced(
+        WriteIdentity(write_id("b9"), is_explicit=True), [identity_of(replaced)], ()
+    )
     heir = version("b9", ms=9, is_explicit=True, extension=memory)
     theirs = record(*crowd().versions[1:], heir, seen=context("a1", "b9"))
     owner = roomy(record(*crowd(2).versions, replaced))

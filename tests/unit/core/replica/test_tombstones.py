@@ -19,7 +19,7 @@ from kvnode.core.replica.tombstones import (
     queued,
     reaped_of,
 )
-from kvnode.core.versions.duplicates import WriteIdentity, remember
+from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, WALL_MS, record, stamp, tombstone, version, write_id
 
@@ -44,7 +44,7 @@ def test_reaped_explicit_delete_outranks_only_duplicates_of_the_writes_it_covers
         WriteIdentity(write_id("a1"), is_explicit=True),
         WriteIdentity(write_id("b5"), is_explicit=False),
     )
-    delete = tombstone("a1", is_explicit=True, extension=remember(new, [old], []))
+    delete = tombstone("a1", is_explicit=True, extension=encode_replaced(new, [old], []))
     reaped = reaped_of(memory_of(record(delete), ASKED))
     assert reaped is not None
     assert reaped.outranks(version("c9", ms=9, write_id=write_id("b5")))

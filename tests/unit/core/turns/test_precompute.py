@@ -72,7 +72,7 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         "apply_at_coordinator": (apply,),
         "apply_at_replica": (apply,),
         "visible_value": (fetched, precomputing),
-        "sound_digest": (fetched, precomputing),
+        "verified_digest": (fetched, precomputing),
         "verify": (fetched, precomputing),
     }.items():
         noted = noting(getattr(modules[0], name))

@@ -13,19 +13,19 @@ from kvnode.core.versions.context import (
     ForgedContext,
     open_context,
     open_watermark,
-    seal_context,
+    sign_context,
     widen_watermark,
 )
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
 from tests.unit.core.builders import CLUSTER_KEY, KEY, context
 
 SEEN = context("a3", "b1", single=("c5", "c9"))
-SEALED = seal_context(CLUSTER_KEY, KEY, SEEN)
+SEALED = sign_context(CLUSTER_KEY, KEY, SEEN)
 
 
 @pytest.mark.parametrize("seen", [NOTHING_SEEN, context("a1"), context(single=("a1",)), SEEN])
 def test_signed_context_round_trips(seen: Context) -> None:
-    assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, seen)) == seen
+    assert open_context(CLUSTER_KEY, KEY, sign_context(CLUSTER_KEY, KEY, seen)) == seen
 
 
 def test_empty_bytes_open_as_an_empty_context() -> None:
@@ -58,7 +58,7 @@ def test_truncated_context_is_refused() -> None:
 
 
 def test_counters_never_issued_cannot_be_claimed_without_the_cluster_key() -> None:
-    forged = seal_context(b"a guess", KEY, Context({1: (1 << 64) - 1}))
+    forged = sign_context(b"a guess", KEY, Context({1: (1 << 64) - 1}))
     with pytest.raises(ForgedContext):
         open_context(CLUSTER_KEY, KEY, forged)
 
@@ -71,7 +71,7 @@ def test_a_context_of_ten_thousand_dots_is_refused_before_it_is_hashed() -> None
 
 def test_the_largest_context_opens() -> None:
     largest = Context(dict.fromkeys(range(1, CONTEXT_ENTRIES_MAX + 1), 1))
-    assert open_context(CLUSTER_KEY, KEY, seal_context(CLUSTER_KEY, KEY, largest)) == largest
+    assert open_context(CLUSTER_KEY, KEY, sign_context(CLUSTER_KEY, KEY, largest)) == largest
 
 
 # ---- watermarks ---------------------------------------------------------------------------------

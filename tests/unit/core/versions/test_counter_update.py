@@ -8,21 +8,21 @@ from kvnode.core.constants import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.counter_read import count_of
-from kvnode.core.versions.counter_state import (
+from kvnode.core.versions.counter_update import NeedsRemoteState, after, increment_result
+from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.versions.types.counter import (
+    COUNTER,
     CounterBase,
     CounterState,
     NotCountable,
     RemoteCounterState,
     WriterTotal,
-    born_at,
+    first_writer_id,
 )
-from kvnode.core.versions.counter_update import NeedsRemoteState, after, increment_result
-from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, topology
 
-WRITER = born_at(WALL_MS // 60_000) + 5
+WRITER = first_writer_id(WALL_MS // 60_000) + 5
 
 
 class Owner:
@@ -42,7 +42,7 @@ class Owner:
 
     def shows(self, now_ms: int = WALL_MS) -> bytes | None:
         self.replica.begin({KEY: self.held}, frozenset(), WALL_MS)
-        return count_of(self.replica.peek(KEY)).shown(now_ms)
+        return COUNTER.state_of(self.replica.peek(KEY).versions).value(now_ms)
 
 
 def increment(number: int, total: int, writer: int = WRITER, **changes: object) -> ClientPut:
@@ -146,7 +146,7 @@ def test_expired_counter_restarts_at_zero() -> None:
 
 
 def test_writer_id_older_than_a_day_is_refused() -> None:
-    old = born_at((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
+    old = first_writer_id((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
     with pytest.raises(NotCountable, match="more than a day old"):
         after(EMPTY, increment(1, 5, writer=old), WALL_MS)
 
@@ -184,7 +184,7 @@ def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) 
 
 def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
     owner = Owner()
-    held = count_of(owner.take(increment(1, 5)))
+    held = COUNTER.state_of(owner.take(increment(1, 5)).versions)
     request = increment(2, 6, expires_ms=WALL_MS + 900, ms=5)
     with pytest.raises(NeedsRemoteState):
         owner.take(request)

@@ -9,16 +9,17 @@ from kvnode.core.versions.duplicates import (
     EXPLICIT_MAX,
     ReplacedWrites,
     WriteIdentity,
+    decode_replaced,
     drop_duplicates,
+    encode_replaced,
+    encode_replaced_one,
     has_replaced,
-    is_behind,
+    identity_of,
+    is_replaced_by,
     latest_of,
-    named,
-    read_memory,
-    remember,
-    remember_one,
 )
-from kvnode.core.versions.dvvset import EMPTY, Version, check, covers, sync
+from kvnode.core.versions.dvvset import EMPTY, Version, check, covers
+from kvnode.core.versions.merge import sync
 from tests.unit.core.builders import context, dot, record, version, write_id
 
 LATE = record(version("c1", write_id=write_id("b1"), ms=1))
@@ -40,33 +41,33 @@ def explicit(client: str, number: int) -> WriteIdentity:
 
 def heir(*replaced: WriteIdentity) -> bytes:
     """Return the replaced-writes extension of another client's write that replaces these."""
-    return remember(plain("heir", 1), replaced, ())
+    return encode_replaced(plain("heir", 1), replaced, ())
 
 
 OLD = WriteIdentity(write_id("b1"), is_explicit=False)
 
 
 def test_version_remembers_replaced_writes_transitively() -> None:
-    older = remember(plain("b", 1), [plain("a", 1)], ())
-    memory = remember(plain("c", 1), [plain("b", 1)], [older])
-    assert read_memory(memory) == ReplacedWrites((put_of("b", 1), put_of("a", 1)))
+    older = encode_replaced(plain("b", 1), [plain("a", 1)], ())
+    memory = encode_replaced(plain("c", 1), [plain("b", 1)], [older])
+    assert decode_replaced(memory) == ReplacedWrites((put_of("b", 1), put_of("a", 1)))
 
 
 def test_clients_last_plain_put_represents_all_its_earlier_ones() -> None:
     memory = heir(plain("a", 3), plain("a", 9), plain("a", 5))
-    assert read_memory(memory) == ReplacedWrites((put_of("a", 9),))
-    assert remember(plain("b", 1), [plain("a", 2)], [memory]) == memory
+    assert decode_replaced(memory) == ReplacedWrites((put_of("a", 9),))
+    assert encode_replaced(plain("b", 1), [plain("a", 2)], [memory]) == memory
 
 
 def test_plain_put_implies_its_clients_earlier_puts_but_an_explicit_put_lists_them() -> None:
-    assert remember(plain("a", 2), [plain("a", 1)], ()) == b""
-    memory = remember(explicit("a", 2), [plain("a", 1)], ())
-    assert read_memory(memory) == ReplacedWrites((put_of("a", 1),))
+    assert encode_replaced(plain("a", 2), [plain("a", 1)], ()) == b""
+    memory = encode_replaced(explicit("a", 2), [plain("a", 1)], ())
+    assert decode_replaced(memory) == ReplacedWrites((put_of("a", 1),))
 
 
 def test_explicit_puts_are_remembered_one_by_one() -> None:
     memory = heir(explicit("a", 3), plain("a", 2), explicit("a", 1))
-    assert read_memory(memory) == ReplacedWrites(
+    assert decode_replaced(memory) == ReplacedWrites(
         (put_of("a", 2),), (put_of("a", 3), put_of("a", 1))
     )
 
@@ -75,16 +76,16 @@ def test_only_the_newest_replaced_writes_are_remembered() -> None:
     memory = b""
     for number in range(1, 10):
         replaced = [plain(f"p{number}", 1), explicit(f"e{number}", 1)]
-        memory = remember(plain("heir", number), replaced, [memory])
-    kept = read_memory(memory)
+        memory = encode_replaced(plain("heir", number), replaced, [memory])
+    kept = decode_replaced(memory)
     assert kept.plain == tuple(put_of(f"p{number}", 1) for number in (9, 8, 7, 6))
     assert kept.explicit == tuple(put_of(f"e{number}", 1) for number in (9, 8, 7, 6))
     assert (len(kept.plain), len(kept.explicit)) == (CLIENTS_MAX, EXPLICIT_MAX)
 
 
 def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
-    assert remember(plain("a", 1), [], ()) == b""
-    assert remember_one(plain("a", 1), WriteIdentity(b"", is_explicit=False), b"") == b""
+    assert encode_replaced(plain("a", 1), [], ()) == b""
+    assert encode_replaced_one(plain("a", 1), WriteIdentity(b"", is_explicit=False), b"") == b""
 
 
 @pytest.mark.parametrize("new", [plain("a", 2), explicit("a", 2), plain("b", 1)])
@@ -103,12 +104,12 @@ def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
 def test_remember_one_matches_remember(
     new: WriteIdentity, old: WriteIdentity, memory: bytes
 ) -> None:
-    assert remember_one(new, old, memory) == remember(new, [old], [memory])
+    assert encode_replaced_one(new, old, memory) == encode_replaced(new, [old], [memory])
 
 
 @pytest.mark.parametrize("strange", [b"\x01" + bytes(8), b"\x02\x01short", b"\x03"])
 def test_extension_of_an_unknown_format_lists_no_replaced_writes(strange: bytes) -> None:
-    assert read_memory(strange) == ReplacedWrites()
+    assert decode_replaced(strange) == ReplacedWrites()
 
 
 def test_late_duplicate_of_a_replaced_write_is_dropped() -> None:
@@ -199,7 +200,7 @@ def test_retry_of_a_replaced_write_is_recognised() -> None:
     assert has_replaced(new, explicit("e", 5))
     assert not has_replaced(new, plain("e", 5))
     assert not has_replaced(new, explicit("e", 4))
-    assert not has_replaced(new, named(new.versions[0]))
+    assert not has_replaced(new, identity_of(new.versions[0]))
 
 
 def test_latest_plain_put_of_a_client_is_found_among_replaced_writes() -> None:
@@ -213,12 +214,12 @@ def test_latest_plain_put_of_a_client_is_found_among_replaced_writes() -> None:
 
 def test_is_behind_orders_only_the_plain_puts_of_one_client() -> None:
     held = plain("a", 5)
-    assert is_behind(plain("a", 4), held, b"")
-    assert not is_behind(held, held, b"")
-    assert not is_behind(plain("a", 6), held, b"")
-    assert not is_behind(explicit("a", 4), held, b"")
-    assert not is_behind(plain("a", 4), explicit("a", 5), b"")
+    assert is_replaced_by(plain("a", 4), held, b"")
+    assert not is_replaced_by(held, held, b"")
+    assert not is_replaced_by(plain("a", 6), held, b"")
+    assert not is_replaced_by(explicit("a", 4), held, b"")
+    assert not is_replaced_by(plain("a", 4), explicit("a", 5), b"")
     memory = heir(plain("a", 5))
-    assert is_behind(plain("a", 4), plain("b", 1), memory)
-    assert is_behind(plain("a", 5), plain("b", 1), memory)
-    assert not is_behind(plain("a", 6), plain("b", 1), memory)
+    assert is_replaced_by(plain("a", 4), plain("b", 1), memory)
+    assert is_replaced_by(plain("a", 5), plain("b", 1), memory)
+    assert not is_replaced_by(plain("a", 6), plain("b", 1), memory)

@@ -15,7 +15,6 @@ from kvnode.core.versions.dvvset import (
     Dot,
     Record,
     Vote,
-    accept,
     check,
     clashes,
     covers,
@@ -24,15 +23,11 @@ from kvnode.core.versions.dvvset import (
     find_write,
     is_same_state,
     join,
-    leave_out,
-    newest_rival,
-    prune,
-    put,
-    sync,
-    take_over,
+    trim_context,
     with_vote,
-    youngest,
+    without_hidden,
 )
+from kvnode.core.versions.merge import accept, merge_hint, newest_rival, prune, put, sync
 from tests.unit.core.builders import (
     context,
     dot,
@@ -55,9 +50,9 @@ def lives(first: int, count: int) -> Context:
 
 def test_full_context_drops_the_oldest_actors_but_keeps_live_dots() -> None:
     seen = lives(1, CONTEXT_ENTRIES_MAX)
-    assert youngest(seen, ()) is seen
+    assert trim_context(seen, ()) is seen
     more = join(seen, Context({1_000: 5}, frozenset((Dot(3, 7),))))
-    kept = youngest(more, (Dot(1, 1),))
+    kept = trim_context(more, (Dot(1, 1),))
     assert len(kept.vector) + len(kept.dots) == CONTEXT_ENTRIES_MAX
     assert not covers(kept, Dot(2, 1))
     assert all(covers(kept, each) for each in (Dot(1, 1), Dot(4, 1), Dot(1_000, 5)))
@@ -119,22 +114,22 @@ def test_join_with_a_covered_context_returns_the_same_object() -> None:
 
 
 def test_context_without_a_hidden_sibling_still_covers_its_actors_earlier_dots() -> None:
-    seen = leave_out(context("a7", "b4"), dots("b4"), shown=dots("a7"))
+    seen = without_hidden(context("a7", "b4"), dots("b4"), shown=dots("a7"))
     assert seen == context("a7", "b3")
 
 
 def test_hiding_an_actors_first_dot_removes_its_entry() -> None:
-    assert leave_out(context("a7", "b1"), dots("b1"), shown=dots("a7")) == context("a7")
+    assert without_hidden(context("a7", "b1"), dots("b1"), shown=dots("a7")) == context("a7")
 
 
 def test_shown_versions_after_a_hidden_sibling_become_single_dots() -> None:
-    seen = leave_out(context("a9", "c2"), dots("a4", "a6"), shown=dots("a5", "a9", "c2"))
+    seen = without_hidden(context("a9", "c2"), dots("a4", "a6"), shown=dots("a5", "a9", "c2"))
     assert seen == context("a3", "c2", single=("a5", "a9"))
 
 
 def test_hiding_a_single_dot_keeps_the_other_single_dots() -> None:
     state = context("a3", single=("a5", "a8", "b2"))
-    assert leave_out(state, dots("a5"), shown=dots("a8")) == context("a3", single=("a8", "b2"))
+    assert without_hidden(state, dots("a5"), shown=dots("a8")) == context("a3", single=("a8", "b2"))
 
 
 # ---- sync ---------------------------------------------------------------------------------------
@@ -323,34 +318,34 @@ def test_deleted_or_expired_version_reads_as_absent(
 
 def test_hinted_plain_put_supersedes_older_versions_and_keeps_them_covered() -> None:
     mine = record(version("a1", ms=1), version("b1", ms=3))
-    taken = take_over(mine, record(version("c1", ms=2)))
+    taken = merge_hint(mine, record(version("c1", ms=2)))
     assert names(taken) == ["b1", "c1"]
     assert taken.context == context("a1", "b1", "c1")
 
 
 def test_hinted_explicit_put_supersedes_only_what_its_context_covers() -> None:
     hint = record(version("c1", ms=9, is_explicit=True), seen=context("b1", "c1"))
-    taken = take_over(record(version("a1"), version("b1")), hint)
+    taken = merge_hint(record(version("a1"), version("b1")), hint)
     assert names(taken) == ["a1", "c1"]
 
 
 def test_newer_local_version_does_not_supersede_a_hinted_one() -> None:
     newer = record(version("a1", ms=9))
-    assert names(take_over(newer, record(version("b1", ms=1)))) == ["a1", "b1"]
+    assert names(merge_hint(newer, record(version("b1", ms=1)))) == ["a1", "b1"]
 
 
 def test_hinted_version_with_an_equal_timestamp_becomes_a_sibling() -> None:
-    assert names(take_over(record(version("a1")), record(version("b1")))) == ["a1", "b1"]
+    assert names(merge_hint(record(version("a1")), record(version("b1")))) == ["a1", "b1"]
 
 
 def test_locally_superseded_hint_changes_nothing() -> None:
     mine = record(version("b1", ms=1), seen=context("a1", "b1"))
-    assert take_over(mine, record(version("a1", ms=9))) == mine
+    assert merge_hint(mine, record(version("a1", ms=9))) == mine
 
 
 def test_merging_a_hint_keeps_only_the_votes_of_surviving_versions() -> None:
     mine = record(version("a1", ms=1), version("b1", ms=9), votes=((1, "a1"), (1, "b1")))
-    taken = take_over(mine, record(version("c1", ms=5), votes=((3, "c1"),)))
+    taken = merge_hint(mine, record(version("c1", ms=5), votes=((3, "c1"),)))
     assert taken.votes == (Vote(1, dot("b1")), Vote(3, dot("c1")))
 
 
@@ -422,7 +417,7 @@ def test_pruned_version_does_not_return_by_merge_write_or_hint() -> None:
     left = prune(state, (dot("a1"),))
     assert sync(left, state) == sync(state, left) == left
     assert accept(left, record(A1), dot("a1")) == left
-    assert take_over(left, record(A1)) == left
+    assert merge_hint(left, record(A1)) == left
 
 
 def test_pruning_all_versions_fails_an_assertion() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end, pairs_of
+from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end, pairs_of
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, context, record, version
 
@@ -13,4 +13,4 @@ def test_a_context_of_any_length_can_be_read() -> None:
 
 def test_metadata_ends_before_the_votes() -> None:
     data = encode(KEY, record(version("a1", b"x"), seen=context("a1", "b2"), votes=((1, "a1"),)))
-    assert core_end(data) == len(data) - VOTE_HEAD.size - VOTE.size - 1
+    assert metadata_end(data) == len(data) - VOTE_HEAD.size - VOTE.size - 1

@@ -13,15 +13,15 @@ from kvnode.core.versions.record import (
     FORMAT,
     DamagedRecord,
     context_in,
-    core_of,
     decode,
     decode_pairs,
     digest_of,
     encode,
     encode_pairs,
-    seal,
-    sound_digest,
+    make_version,
+    metadata_of,
     vector_of,
+    verified_digest,
     verify,
     visible_value,
     visible_value_py,
@@ -129,7 +129,7 @@ def test_records_that_differ_only_in_votes_have_equal_metadata() -> None:
     one = encode(KEY, record(version("a1"), votes=((1, "a1"),)))
     other = encode(KEY, record(version("a1"), votes=((2, "a1"), (3, "a1"))))
     assert one != other
-    assert core_of(one) == core_of(other)
+    assert metadata_of(one) == metadata_of(other)
 
 
 @pytest.mark.parametrize(
@@ -143,12 +143,12 @@ def test_records_that_differ_only_in_votes_have_equal_metadata() -> None:
     ],
 )
 def test_different_records_have_different_metadata(other: Record) -> None:
-    assert core_of(encode(KEY, other)) != core_of(encode(KEY, record(version("a1"))))
+    assert metadata_of(encode(KEY, other)) != metadata_of(encode(KEY, record(version("a1"))))
 
 
 def test_no_records_metadata_is_a_prefix_of_anothers() -> None:
     states = [EMPTY, record(version("a1")), FULL, record(seen=context("a1"))]
-    cores = [core_of(encode(KEY, state)) for state in states]
+    cores = [metadata_of(encode(KEY, state)) for state in states]
     assert not any(a.startswith(b) for a in cores for b in cores if a is not b)
 
 
@@ -171,7 +171,7 @@ def test_single_version_is_read_the_same_as_by_decode(state: Record) -> None:
         == visible_value_py(KEY, data)
         == (*shown, vector_of(data), digest_of(data))
     )
-    assert sound_digest(KEY, data) in (None, digest_of(data))
+    assert verified_digest(KEY, data) in (None, digest_of(data))
     assert context_in(data) == state.context
     assert vector_of(data) == encode_pairs(state.context)
 
@@ -197,7 +197,7 @@ def sealed(**changes: object) -> Version:
     fields: dict[str, object] = {
         "dot": dot("a1"), "timestamp": stamp(), "write_id": b"w" * 16, "value": b"v"
     }  # fmt: skip
-    return seal(KEY, **(fields | changes))  # type: ignore[arg-type]
+    return make_version(KEY, **(fields | changes))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

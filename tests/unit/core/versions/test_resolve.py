@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import EMPTY, Record, Vote
 from kvnode.core.versions.resolve import (
-    AT_A_TIME_MS,
+    CONCURRENCY_WINDOW_MS,
     Confidence,
     Decision,
     SettlementDecision,
@@ -28,8 +28,8 @@ OWNERS = (1, 2, 3)
 Votes = tuple[tuple[int, str], ...]
 
 
-def judge(state: Record, *, unheard: int = 0, resolve: Resolve = Resolve.MAJORITY) -> Decision:
-    return decide(state, owners=OWNERS, unheard=unheard, now_ms=WALL_MS, resolve=resolve)
+def judge(state: Record, *, unanswered: int = 0, resolve: Resolve = Resolve.MAJORITY) -> Decision:
+    return decide(state, owners=OWNERS, unanswered=unanswered, now_ms=WALL_MS, resolve=resolve)
 
 
 def winner(state: Record, **how: object) -> str:
@@ -47,11 +47,11 @@ def rivals(*votes: tuple[int, str]) -> Record:
 
 
 def test_empty_record_is_agreed_to_be_absent() -> None:
-    assert judge(EMPTY, unheard=2) == Decision(None, Confidence.AGREED, "no version is held")
+    assert judge(EMPTY, unanswered=2) == Decision(None, Confidence.AGREED, "no version is held")
 
 
 def test_one_version_is_agreed_on_without_votes() -> None:
-    assert judge(record(version("a1")), unheard=1).confidence is Confidence.AGREED
+    assert judge(record(version("a1")), unanswered=1).confidence is Confidence.AGREED
 
 
 def test_equal_values_are_not_a_conflict_and_the_newest_version_wins() -> None:
@@ -114,7 +114,7 @@ def test_at_equal_times_the_greater_dot_is_the_newer() -> None:
 
 
 def test_votes_decide_only_between_writes_that_are_close_in_time() -> None:
-    for apart_ms, expected in ((AT_A_TIME_MS, "a1"), (AT_A_TIME_MS + 1, "b1")):
+    for apart_ms, expected in ((CONCURRENCY_WINDOW_MS, "a1"), (CONCURRENCY_WINDOW_MS + 1, "b1")):
         votes = ((1, "a1"), (2, "a1"), (3, "b1"))
         assert winner(record(version("a1"), version("b1", ms=apart_ms), votes=votes)) == expected
         votes = ((1, "a1"), (2, "a1"))
@@ -189,7 +189,7 @@ def test_the_order_in_which_votes_were_learnt_changes_nothing(votes: Votes) -> N
 
 
 @pytest.mark.parametrize(
-    ("votes", "unheard", "is_provisional"),
+    ("votes", "unanswered", "is_provisional"),
     [
         ((), 0, False),
         ((), 1, True),
@@ -203,13 +203,13 @@ def test_the_order_in_which_votes_were_learnt_changes_nothing(votes: Votes) -> N
     ],
 )
 def test_result_is_provisional_if_the_missing_replicas_could_overturn_it(
-    votes: Votes, unheard: int, is_provisional: bool
+    votes: Votes, unanswered: int, is_provisional: bool
 ) -> None:
-    decision = judge(rivals(*votes), unheard=unheard)
+    decision = judge(rivals(*votes), unanswered=unanswered)
     expected = Confidence.PROVISIONAL if is_provisional else Confidence.VOTED
     assert decision.confidence is expected
     assert (
-        decision.rule.endswith(f"provisional: {unheard} of 3 replicas did not respond")
+        decision.rule.endswith(f"provisional: {unanswered} of 3 replicas did not respond")
         is is_provisional
     )
 
@@ -219,7 +219,7 @@ def test_result_is_provisional_if_the_missing_replicas_could_overturn_it(
 
 def test_resolve_newest_ignores_votes() -> None:
     state = rivals((1, "a1"), (2, "a1"), (3, "a1"))
-    decision = judge(state, resolve=Resolve.NEWEST, unheard=1)
+    decision = judge(state, resolve=Resolve.NEWEST, unanswered=1)
     assert decision.confidence is Confidence.NEWEST
     assert decision.winner == version("b1", ms=2)
 

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from kvnode.core.versions.duplicates import WriteIdentity, drop_duplicates, read_memory, remember
-from kvnode.core.versions.dvvset import Record, Version, put, sync
+from kvnode.core.versions.duplicates import (
+    WriteIdentity,
+    decode_replaced,
+    drop_duplicates,
+    encode_replaced,
+)
+from kvnode.core.versions.dvvset import Record, Version
+from kvnode.core.versions.merge import put, sync
 from kvnode.core.versions.touch_note import (
     TouchNote,
     is_touched,
@@ -33,13 +39,13 @@ def after(*versions: Version) -> Record:
 
 
 def test_touch_note_is_added_to_an_extension_without_changing_the_rest() -> None:
-    memory = remember(
+    memory = encode_replaced(
         WriteIdentity(write_id("b1"), is_explicit=False), [WriteIdentity(write_id("a1"), False)], ()
     )
     twice = with_note(with_note(memory, TouchNote(1, 2, 3)), TouchNote(1, 2, 9))
     assert note_of(twice) == TouchNote(1, 2, 9)
     assert without_note(twice) == without_note(memory) == memory
-    assert read_memory(twice) == read_memory(memory)
+    assert decode_replaced(twice) == decode_replaced(memory)
     assert is_touched(twice)
     assert not is_touched(memory)
 

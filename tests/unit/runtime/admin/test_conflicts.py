@@ -13,7 +13,8 @@ from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Event
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
-from kvnode.core.versions.dvvset import Record, prune
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.merge import prune
 from kvnode.core.versions.record import encode
 from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.pump import Pump

@@ -12,7 +12,7 @@ from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_O
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyReport
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.context import seal_context
+from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvnode.runtime.clients.validation import (
     InvalidOperation,
@@ -67,7 +67,7 @@ def test_put_is_decoded_with_all_its_fields() -> None:
     seen = context("a3")
     columns = puts(
         keyspace=[1],
-        context=[seal_context(CLUSTER_KEY, encode_key("mortal", b"k"), seen)],
+        context=[sign_context(CLUSTER_KEY, encode_key("mortal", b"k"), seen)],
         w=[3],
         expires_ms=[9],
         flags=[kv_pb2.PUT_EXPLICIT],
@@ -193,13 +193,13 @@ def test_a_name_that_no_keyspace_can_have_is_refused_without_repeating_it() -> N
 
 def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
     made, dropped, again = lives_of_carts()
-    sealed = seal_context(CLUSTER_KEY, cart(made), context("a3"))
+    sealed = sign_context(CLUSTER_KEY, cart(made), context("a3"))
     for known, seen in ((made, context("a3")), (again, Context({}))):
         (get,), _ = validator(known).decode_gets(gets(keyspace=[0], context=[sealed]), ["carts"])
         (put,), _ = validator(known).decode_puts(puts(keyspace=[0], context=[sealed]), ["carts"])
         assert (get.seen, put.seen) == (seen, seen)
-    other = seal_context(CLUSTER_KEY, cart(made, b"other"), context("a3"))
-    for forged in (other, seal_context(b"x" * 32, cart(made), context("a3"))):
+    other = sign_context(CLUSTER_KEY, cart(made, b"other"), context("a3"))
+    for forged in (other, sign_context(b"x" * 32, cart(made), context("a3"))):
         _, (failure,) = validator(again).decode_gets(gets(context=[forged]), ["carts"])
         assert failure.message == "context was not given out by this cluster for this key"
     _, (failure,) = validator(dropped).decode_gets(gets(context=[sealed]), ["carts"])
@@ -207,8 +207,8 @@ def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
 
 
 def test_a_context_of_another_key_or_cluster_is_refused() -> None:
-    foreign = seal_context(b"x" * 32, KEY, context("a3"))
-    other = seal_context(CLUSTER_KEY, encode_key("default", b"other"), context("a3"))
+    foreign = sign_context(b"x" * 32, KEY, context("a3"))
+    other = sign_context(CLUSTER_KEY, encode_key("default", b"other"), context("a3"))
     for sealed in (foreign, other):
         _, (failure,) = validator().decode_gets(gets(context=[sealed]), [])
         assert failure.message == "context was not given out by this cluster for this key"
@@ -267,7 +267,7 @@ def test_unary_put_expires_after_its_ttl_or_never_if_the_ttl_overflows() -> None
 
 
 def test_unary_delete_with_a_context_is_explicit() -> None:
-    sealed = seal_context(CLUSTER_KEY, KEY, context("a1"))
+    sealed = sign_context(CLUSTER_KEY, KEY, context("a1"))
     request = kv_pb2.DeleteRequest(key=b"k", context=sealed)
     found = validator().put(1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=0)
     assert (found.is_delete, found.is_explicit, found.seen) == (True, True, context("a1"))

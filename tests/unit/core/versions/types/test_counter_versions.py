@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counter_read import count_of, is_counter, shown
-from kvnode.core.versions.counter_state import TYPE, CounterState, WriterTotal, encode
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import Context, Version, accept, prune, put, sync, take_over
+from kvnode.core.versions.dvvset import Context, Version
+from kvnode.core.versions.merge import accept, merge_hint, prune, put, sync
 from kvnode.core.versions.resolve import decide, is_conflict, is_open, settle
+from kvnode.core.versions.types.counter import COUNTER, CounterState, WriterTotal, encode
+from kvnode.core.versions.types.table import type_of, visible
 from tests.unit.core.builders import WALL_MS, dot, names, record, tombstone, version
 
 
@@ -16,12 +17,14 @@ def counted(name: str, ms: int = 0, **of: int) -> Version:
     count = CounterState()
     for writer, total in of.items():
         count = count.add(ord(writer), WriterTotal(total, total))
-    return version(name, encode(count), ms, type_tag=TYPE, is_explicit=True)
+    return version(name, encode(count), ms, type_tag=COUNTER.tag, is_explicit=True)
 
 
 def test_concurrent_counter_versions_are_summed_and_are_not_a_conflict() -> None:
     both = record(counted("a1", a=5), counted("b1", b=2))
-    decision = decide(both, owners=(1, 2, 3), unheard=2, now_ms=WALL_MS, resolve=Resolve.MAJORITY)
+    decision = decide(
+        both, owners=(1, 2, 3), unanswered=2, now_ms=WALL_MS, resolve=Resolve.MAJORITY
+    )
     assert decision.winner is not None
     assert decision.winner.value == b"7"
     assert not is_conflict(both, WALL_MS)
@@ -42,7 +45,7 @@ def test_counter_version_included_in_another_is_dropped_regardless_of_context() 
 def test_timestamps_pruning_and_write_ids_never_remove_an_increment() -> None:
     old, put_later = record(counted("a1", a=5)), record(version("b1", ms=9))
     assert names(accept(old, put_later, dot("b1"))) == ["a1", "b1"]
-    assert names(take_over(old, put_later)) == ["a1", "b1"]
+    assert names(merge_hint(old, put_later)) == ["a1", "b1"]
     both = record(counted("a1", a=5), counted("b1", b=2))
     assert names(prune(both, [dot("a1")])) == ["a1", "b1"]
     assert names(drop_duplicates(both, both, record(version("c1", write_id=b"a1")))) == ["a1", "b1"]
@@ -51,17 +54,17 @@ def test_timestamps_pruning_and_write_ids_never_remove_an_increment() -> None:
 
 def test_put_concurrent_with_a_counter_is_added_to_it() -> None:
     beside = record(counted("a1", a=5), version("b1", b"100", ms=9))
-    assert is_counter(beside)
-    assert shown(beside, WALL_MS).value == b"105"
+    assert type_of(beside) is COUNTER
+    assert visible(beside, WALL_MS)[0].value == b"105"
 
 
 def test_ordinary_key_read_as_a_counter_shows_its_value() -> None:
-    assert count_of(record(version("a1", b"7"))).shown(WALL_MS) == b"7"
-    assert count_of(record(tombstone("a1"))).shown(WALL_MS) is None
+    assert COUNTER.state_of(record(version("a1", b"7")).versions).value(WALL_MS) == b"7"
+    assert COUNTER.state_of(record(tombstone("a1")).versions).value(WALL_MS) is None
 
 
 def test_read_returns_the_counters_expiry() -> None:
     lasting = record(version("a1", b"7", expires_ms=WALL_MS + 5), counted("b1", b=2))
-    now, later = shown(lasting, WALL_MS), shown(lasting, WALL_MS + 5)
+    now, later = visible(lasting, WALL_MS)[0], visible(lasting, WALL_MS + 5)[0]
     assert (now.value, now.expires_ms) == (b"9", WALL_MS + 5)
     assert later.is_absence(WALL_MS + 5)

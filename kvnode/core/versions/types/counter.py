@@ -7,6 +7,11 @@ seen.
 
     number = base + all totals - all totals of the cut
 
+Each increment adds a version under a dot of its coordinator, with that dot as its write id. The
+version's value is the coordinator's whole state, including the new total. A put whose coordinator
+did not know of the counter remains as an ordinary sibling, and acts as a base. A state is encoded
+as follows:
+
     u8 format | u8 has (1 a base, 2 a value, 4 a cut, 8 that is sure) | u64 horizon, 16 folded
     base: u64 stamp | 16 write id | u64 expires ms | u64 touched | u32 bytes | value
     cut:  u64 horizon, 16 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
@@ -28,12 +33,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
+from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.types.base import Crdt
 
-TYPE = 1
-"""The type tag of a version whose value is a counter state."""
 FORMAT = 1
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8
 _HEAD = struct.Struct("<BB")
@@ -42,8 +47,6 @@ _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
 _DIGITS_MAX = 40
 _BIRTH_SHIFT = 37
-
-Name = TypeVar("Name")
 
 
 class NotCountable(Exception):
@@ -125,7 +128,7 @@ class CounterState(NamedTuple):
     base: CounterBase | None = None
     totals: WriterTotals = NO_TOTALS
 
-    def shown(self, now_ms: int) -> bytes | None:
+    def value(self, now_ms: int) -> bytes | None:
         """Return the value that a read of the counter sees.
 
         That is the number in decimal digits, the base value if that is not a number, or None if the
@@ -148,7 +151,7 @@ class CounterState(NamedTuple):
         start = _number(base.value) if base.value else 0
         return (start or 0) + self.totals.sum() - (base.cut or NO_TOTALS).sum()
 
-    def is_over(self, now_ms: int) -> bool:
+    def is_expired(self, now_ms: int) -> bool:
         """Return whether the counter has expired at cluster time `now_ms`."""
         return self.base is not None and 0 < self.base.expires_ms <= now_ms
 
@@ -211,36 +214,14 @@ def merge(left: CounterState, right: CounterState) -> CounterState:
     return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
 
 
-def outdone(states: Mapping[Name, bytes]) -> list[Name]:
-    """Return the names of the encoded counter states that are redundant, because another state
-    includes all their information.
-
-    If several states are equal, all but the one with the greatest name are redundant.
-    """
-    if len(states) < 2:
-        return []
-    counts = {name: decode(data) for name, data in states.items()}
-    return [
-        name
-        for name, count in counts.items()
-        if any(_is_within(name, count, other, counts[other]) for other in counts)
-    ]
-
-
-def _is_within(name: Any, count: CounterState, other: Any, beside: CounterState) -> bool:
-    if name == other or merge(count, beside) != beside:
-        return False
-    return count != beside or bool(name < other)
-
-
-def born_at(minute: int) -> int:
+def first_writer_id(minute: int) -> int:
     """Return the lowest counter writer id that can be created in the given minute since 1970."""
     return minute << _BIRTH_SHIFT
 
 
-def encode(count: CounterState) -> bytes:
+def encode(state: CounterState) -> bytes:
     """Return the canonical encoding of a state."""
-    base, parts = count.base, [b""]
+    base, parts = state.base, [b""]
     has = 0
     if base is not None:
         value = base.value or b""
@@ -250,7 +231,7 @@ def encode(count: CounterState) -> bytes:
         parts += (put, value)
         parts += () if base.cut is None else (_pack(base.cut),)
     parts[0] = _HEAD.pack(FORMAT, has)
-    return b"".join((*parts, _pack(count.totals)))
+    return b"".join((*parts, _pack(state.totals)))
 
 
 def decode(data: bytes) -> CounterState:
@@ -329,3 +310,27 @@ def _number(value: bytes) -> int | None:
     """Parse a decimal integer, or return None if the value is not one."""
     digits = value[1:] if value[:1] in (b"-", b"+") else value
     return int(value) if digits.isdigit() and len(digits) <= _DIGITS_MAX else None
+
+
+class Counter(Crdt[CounterState]):
+    """The counter's row in the table of value types."""
+
+    tag = 1
+    rule = "a counter: all versions are merged"
+    empty = CounterState()
+    merge = staticmethod(merge)
+    encode = staticmethod(encode)
+    decode = staticmethod(decode)
+
+    def value(self, state: CounterState, now_ms: int) -> tuple[bytes | None, int]:
+        """Return the counter's value and the expiry of its base."""
+        return state.value(now_ms), state.base.expires_ms if state.base else 0
+
+    def from_put(self, version: Version) -> CounterState:
+        """Return a state whose base is this put or delete, and which resets no totals."""
+        value = None if version.is_tombstone else version.value
+        base = CounterBase(version.timestamp, version.write_id, value, version.expires_ms)
+        return CounterState(base)
+
+
+COUNTER = Counter()

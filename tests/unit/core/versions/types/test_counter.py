@@ -1,11 +1,12 @@
-"""Tests for kvnode.core.versions.counter_state: a counter's state and its encoding."""
+"""Tests for kvnode.core.versions.types.counter: a counter's state and its encoding."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
-from kvnode.core.versions.counter_state import (
+from kvnode.core.versions.types.counter import (
+    COUNTER,
     CounterBase,
     CounterState,
     NotCountable,
@@ -14,8 +15,8 @@ from kvnode.core.versions.counter_state import (
     decode,
     encode,
     merge,
-    outdone,
 )
+from tests.unit.core.builders import dot, version
 
 NOW_MS = 1_000
 
@@ -31,31 +32,31 @@ def base(
 
 
 def test_a_counter_shows_the_sum_of_its_writers() -> None:
-    assert CounterState(None, totals(a=(1, 5), b=(7, -2))).shown(NOW_MS) == b"3"
+    assert CounterState(None, totals(a=(1, 5), b=(7, -2))).value(NOW_MS) == b"3"
 
 
 def test_counter_adds_to_a_put_only_the_increments_that_the_put_had_not_seen() -> None:
     count = CounterState(base(1, b"100", cut=totals(a=(1, 5))), totals(a=(2, 7), b=(1, 1)))
-    assert count.shown(NOW_MS) == b"103"
+    assert count.value(NOW_MS) == b"103"
 
 
 def test_deleted_counter_is_absent_until_the_next_increment() -> None:
     deleted = CounterState(None, totals(a=(1, 5))).put(base(1, None))
-    assert deleted.shown(NOW_MS) is None
+    assert deleted.value(NOW_MS) is None
     again = deleted.add(ord("a"), WriterTotal(2, 6)).add(ord("b"), WriterTotal(1, -1))
-    assert again.shown(NOW_MS) == b"0"
+    assert again.value(NOW_MS) == b"0"
 
 
 def test_counter_expires_with_its_base() -> None:
     count = CounterState(base(1, b"7", expires_ms=NOW_MS), totals(a=(1, 5)))
-    assert count.shown(NOW_MS - 1) == b"12"
-    assert count.shown(NOW_MS) is None
+    assert count.value(NOW_MS - 1) == b"12"
+    assert count.value(NOW_MS) is None
 
 
 @pytest.mark.parametrize("value", [b"x", b"", b"1.5", b"1 ", b"-", b"1_0", "\u0663".encode()])
 def test_non_integer_value_can_be_read_but_not_incremented(value: bytes) -> None:
     count = CounterState(base(1, value))
-    assert count.shown(NOW_MS) == value
+    assert count.value(NOW_MS) == value
     with pytest.raises(NotCountable, match="not an integer"):
         count.add(1, WriterTotal(1, 1))
 
@@ -72,14 +73,14 @@ def test_new_writer_beyond_the_limit_is_refused_but_known_writers_continue() -> 
     )
     with pytest.raises(NotCountable, match="4,096 recent writers"):
         full.add(COUNTER_WRITERS_MAX, WriterTotal(1, 1))
-    assert full.add(0, WriterTotal(2, 2)).shown(NOW_MS) == b"4097"
+    assert full.add(0, WriterTotal(2, 2)).value(NOW_MS) == b"4097"
 
 
 def test_old_writers_are_folded_into_one_sum_and_cannot_increment_again() -> None:
     whole = CounterState(base(1, b"0", cut=totals(a=(1, 5))), totals(a=(2, 7), c=(1, 1)))
     folded = whole.fold(ord("b"))
     assert [*folded.totals.of] == [ord("c")]
-    assert folded.shown(NOW_MS) == whole.shown(NOW_MS) == b"3"
+    assert folded.value(NOW_MS) == whole.value(NOW_MS) == b"3"
     assert merge(folded, whole) == merge(whole, folded) == folded
     with pytest.raises(NotCountable, match="writer id has expired"):
         folded.add(ord("a"), WriterTotal(3, 9))
@@ -90,18 +91,21 @@ def test_merge_prefers_the_earliest_quorum_informed_attempt_of_a_put() -> None:
     alone = CounterState(base(1, b"0", cut=totals()))
     sure = CounterState(base(1, b"0", cut=totals(a=(1, 5)), is_sure=True), totals(a=(1, 5)))
     late = CounterState(base(1, b"0", cut=totals(a=(2, 6)), is_sure=True), totals(a=(2, 6)))
-    assert merge(alone, sure).shown(NOW_MS) == b"0"
-    assert merge(late, sure).shown(NOW_MS) == b"1"
+    assert merge(alone, sure).value(NOW_MS) == b"0"
+    assert merge(late, sure).value(NOW_MS) == b"1"
 
 
-def test_outdone_returns_the_states_that_another_state_includes() -> None:
+def test_dominated_states_and_all_but_one_of_equal_states_are_superseded() -> None:
     less, more = (
         CounterState(None, totals(a=(1, 5))),
         CounterState(None, totals(a=(2, 7), b=(1, 1))),
     )
     other = CounterState(None, totals(c=(1, 1)))
-    states = {1: encode(less), 2: encode(more), 3: encode(other), 4: encode(other)}
-    assert outdone(states) == [1, 3]
+    states = {"a1": less, "a2": more, "a3": other, "a4": other}
+    versions = [version(name, encode(one), type_tag=COUNTER.tag) for name, one in states.items()]
+    kept = {one.dot: one for one in versions}
+    COUNTER.supersede(kept, versions)
+    assert list(kept) == [dot("a2"), dot("a4")]
 
 
 def test_decoding_inverts_encoding() -> None:

@@ -1,0 +1,110 @@
+"""The interface between the store and a value type.
+
+A type answers two questions about the versions of a key: which of them survive a merge, and what a
+reader sees of them. A convergent type (`Crdt`) derives both answers from operations on its state.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import reduce
+from typing import Generic, TypeVar
+
+from kvnode.core.versions.dvvset import Dot, Version
+
+State = TypeVar("State")
+
+
+class ValueType(ABC):
+    """The rules for the versions that carry one type tag."""
+
+    tag: int
+    """The `type_tag` of this type's versions. It is stored, so it must never change."""
+    is_convergent: bool
+    """Whether concurrent versions merge into one value. If so, they are never a conflict, and
+    contexts, timestamps, votes and write ids do not supersede them.
+    """
+    rule: str
+    """The explanation that a read gives when the versions are not in conflict."""
+
+    @abstractmethod
+    def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
+        """Decide which versions of this type survive a merge or a write.
+
+        Args:
+            kept: The versions that causality and timestamps would keep. It is changed in place.
+            merged: The stored versions that went into the merge or the write.
+        """
+
+    @abstractmethod
+    def visible(self, versions: tuple[Version, ...], now_ms: int) -> tuple[Version, ...]:
+        """Return the siblings that a reader sees of a key's versions at cluster time `now_ms`."""
+
+
+class Crdt(ValueType, Generic[State]):
+    """A state-based convergent type. The value of each version is a whole encoded state.
+
+    A version is superseded only by a version whose state dominates its own, so no update can be
+    lost. A reader sees one value, that of the merged states.
+    """
+
+    is_convergent = True
+    empty: State
+    """The state of a key that was never written."""
+
+    @abstractmethod
+    def merge(self, left: State, right: State) -> State:
+        """Return the join of two states. It must be commutative, associative and idempotent."""
+
+    @abstractmethod
+    def value(self, state: State, now_ms: int) -> tuple[bytes | None, int]:
+        """Return the value that a read sees (None if absent), and its expiry in ms (0 for none)."""
+
+    @abstractmethod
+    def encode(self, state: State) -> bytes:
+        """Return the canonical encoding of a state."""
+
+    @abstractmethod
+    def decode(self, data: bytes) -> State:
+        """Decode a state. The caller has verified the record's checksums."""
+
+    @abstractmethod
+    def from_put(self, version: Version) -> State:
+        """Return the state that represents an ordinary put or delete of the same key."""
+
+    def dominates(self, state: State, other: State) -> bool:
+        """Return whether `state` includes all the information in `other`."""
+        return self.merge(other, state) == state
+
+    def state_of(self, versions: Sequence[Version]) -> State:
+        """Merge a key's versions, including ordinary puts and deletes, into one state."""
+        states = [
+            self.decode(version.value) if version.type_tag == self.tag else self.from_put(version)
+            for version in versions
+        ]
+        return reduce(self.merge, states, self.empty)
+
+    def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
+        """Keep each version of this type unless another one dominates it.
+
+        Of versions with equal states, the one with the greatest dot is kept.
+        """
+        own = {one.dot: one for one in (*merged, *kept.values()) if one.type_tag == self.tag}
+        kept.update(own)
+        if len(own) < 2:
+            return
+        states = [(dot, self.decode(version.value)) for dot, version in own.items()]
+        for dot, state in states:
+            for rival, other in states:
+                if (dot < rival or state != other) and self.dominates(other, state):
+                    del kept[dot]
+                    break
+
+    def visible(self, versions: tuple[Version, ...], now_ms: int) -> tuple[Version, ...]:
+        """Return one synthetic version: the newest one, with the merged value and expiry."""
+        value, expires_ms = self.value(self.state_of(versions), now_ms)
+        newest = max(versions, key=lambda version: (version.timestamp, version.dot))
+        return (
+            newest._replace(value=value or b"", is_tombstone=value is None, expires_ms=expires_ms),
+        )
