@@ -26,11 +26,13 @@ from bench import (
     report,
     ring,
     scale,
+    single,
     starting,
 )
 from bench.arguments import parser
 from bench.driver import Result, Settings, Side
 from bench.target import BenchError, Target, Wanted, starter
+from kvclient import KVError
 from kvclient.testing.files import KitError
 from kvnode.bench import machine, summary, workers
 from kvnode.bench.workers import Generator, WorkerDied
@@ -46,7 +48,7 @@ def main(words: Sequence[str] | None = None) -> int:
     before = signal.signal(signal.SIGTERM, _terminated)
     try:
         status: int = arguments.do(arguments)
-    except (BenchError, ClusterError, KitError, WorkerDied) as error:
+    except (BenchError, ClusterError, KitError, KVError, WorkerDied) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
@@ -189,6 +191,16 @@ def start(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def single_operations(arguments: argparse.Namespace) -> int:
+    """Print the latency and the Python calls of each kind of unpipelined operation."""
+    where = _machine(arguments.dir)
+    rows = single.measure(keys=arguments.keys, rounds=arguments.rounds, parent=arguments.dir)
+    made = single.document(machine=where, settings=_kept(arguments), rows=rows)
+    print(report.aligned(single.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -212,6 +224,7 @@ _DOES = {
     "scale": compare_sizes,
     "growth": grow,
     "start": start,
+    "single": single_operations,
     "page": draw,
     "top": top,
 }

@@ -80,6 +80,14 @@ def _add_start(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_single(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--keys", type=_positive, default=100, metavar="N", help="operations of each kind per round"
+    )
+    parser.add_argument("--rounds", type=_positive, default=9, metavar="N")
+    _add_folder(parser)
+
+
 def _add_workload(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("workload")
     one_of = ",".join(WORKLOADS)
@@ -273,6 +281,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "scale": ("measure reads with more keys, and after a restart", _add_scale),
     "growth": ("measure clusters of several sizes", _add_growth),
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
+    "single": ("measure each kind of operation with one request in flight", _add_single),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),
 }

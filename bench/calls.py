@@ -8,43 +8,35 @@ saves calls by batching in a few, so each function's count is the lower quartile
 from __future__ import annotations
 
 import argparse
-import asyncio
 import dataclasses
 import os
 import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import uvloop
-
 import kvclient
-from bench import counted
+from bench import counted, operations
 from bench.cluster import configured, serving
+from bench.operations import CLIENTS, OPERATIONS, Run
 from bench.target import BenchError, Target
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.topology import Durability
 
-OPERATIONS = ("put", "get", "incr", "touch", "range")
 ROUNDS = 12
 
 Calls: TypeAlias = Counter[tuple[str, str]]
 """The number of calls by process and "module:function"."""
 PerOperation: TypeAlias = dict[tuple[str, str], float]
-Run: TypeAlias = Callable[[str], None]
-"""Runs the named operation once on each key."""
 
 _KEYS = tuple(f"key{number}" for number in range(4))
-_VALUE = b"v" * 100
-_ENTRIES = 10
 _PARTITIONS = 16
 """Few partitions keep the background jobs' passes short. A request's cost does not change."""
-_TTL_S = 3600
 _WARM_ROUNDS = 2
 _DRAIN_S = 0.002
 """The pause after a round, in which the third replica finishes the last write."""
@@ -89,54 +81,6 @@ def _counted_cluster() -> Iterator[Target]:
             cluster.stop(timeout_s=0)
 
 
-def _operations(db: Any, collect: Callable[[Any], Any]) -> dict[str, Callable[[str], Any]]:
-    """Return each operation as a function of a key, for either kind of client."""
-    collections = {key: db.collection(key) for key in _KEYS}
-    entries = [(f"entry{number}", _VALUE) for number in range(_ENTRIES)]
-    return {
-        "fill": lambda key: collections[key].put_many(entries),
-        "put": lambda key: db.put(key, _VALUE),
-        "get": db.get,
-        "incr": lambda key: db.incr(f"counter-{key}"),
-        "touch": lambda key: db.touch(key, ttl=_TTL_S),
-        "range": lambda key: collect(collections[key].range(limit=_ENTRIES)),
-    }
-
-
-@contextmanager
-def _sync_client(where: str) -> Iterator[Run]:
-    with kvclient.Client(where, **_CLIENT) as db:
-        operations = _operations(db, list)
-
-        def run(name: str) -> None:
-            for key in _KEYS:
-                operations[name](key)
-
-        yield run
-
-
-@contextmanager
-def _async_client(where: str) -> Iterator[Run]:
-    async def collect(listing: Any) -> list[Any]:
-        return [entry async for entry in listing]
-
-    async def connect() -> kvclient.AsyncClient:
-        return await kvclient.AsyncClient(where, **_CLIENT).__aenter__()
-
-    async def run(operation: Callable[[str], Awaitable[object]]) -> None:
-        for key in _KEYS:
-            await operation(key)
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        complete = runner.get_loop().run_until_complete
-        db = complete(connect())
-        try:
-            operations = _operations(db, collect)
-            yield lambda name: complete(run(operations[name]))
-        finally:
-            complete(db.close())
-
-
 def _start_counting(pids: Mapping[str, int]) -> None:
     """Start counting in the nodes, and wait for the end of the work that follows their startup."""
     for pid in pids.values():
@@ -159,26 +103,26 @@ def _round(run: Run, name: str, pids: Mapping[str, int]) -> Calls:
             (process, function): count
             for process, functions in taken.items()
             for function, count in functions.items()
-            if function.partition(":")[0] not in {__name__, counted.__name__}
+            if function.partition(":")[0] not in {__name__, counted.__name__, operations.__name__}
         }
     )
 
 
-def typical(rounds: Sequence[Calls], operations: int) -> PerOperation:
+def typical(rounds: Sequence[Calls], per_round: int) -> PerOperation:
     """Return the calls per operation, taking each function from its lower-quartile round."""
     by_function: dict[str, list[Calls]] = defaultdict(lambda: [Counter() for _ in rounds])
     for number, calls in enumerate(rounds):
         for (process, function), count in calls.items():
             by_function[function][number][process, function] = count
     return {
-        place: count / operations
+        place: count / per_round
         for each in by_function.values()
         for place, count in sorted(each, key=Counter.total)[len(rounds) // 4].items()
     }
 
 
-def measure(names: Sequence[str], *, rounds: int, is_sync: bool) -> dict[str, PerOperation]:
-    """Start a cluster and count the calls of each named operation.
+def measure(names: Sequence[str], *, rounds: int, client: str) -> dict[str, PerOperation]:
+    """Start a cluster and count the calls of each named operation, with one of CLIENTS.
 
     Raises:
         BenchError: A node did not start.
@@ -188,9 +132,7 @@ def measure(names: Sequence[str], *, rounds: int, is_sync: bool) -> dict[str, Pe
     with _counted_cluster() as target:
         counted.start()
         try:
-            with (_sync_client if is_sync else _async_client)(target.where) as run:
-                run("fill")
-                run("put")
+            with CLIENTS[client](target.where, _KEYS, _CLIENT) as run:
                 _start_counting(target.pids)
                 # The operations take turns, so that a background job spoils few rounds of each.
                 for _ in range(_WARM_ROUNDS + rounds):
@@ -258,8 +200,9 @@ def main(words: Sequence[str] | None = None) -> int:
         if not (given.checkout / "kvnode").is_dir():
             parser.error(f"{given.checkout} is not a checkout of kvnode")
         _run_in(given.checkout, checkout.parse_known_args(words)[1])
+    client = "Client" if given.sync else "AsyncClient"
     try:
-        results = measure(given.only or OPERATIONS, rounds=given.rounds, is_sync=given.sync)
+        results = measure(given.only or OPERATIONS, rounds=given.rounds, client=client)
     except (BenchError, kvclient.KVError) as error:
         print(f"bench.calls: {error}", file=sys.stderr)
         return 1

@@ -17,9 +17,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import growth, scale, starting
+from bench import growth, scale, single, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
+from kvnode.bench.workload import WORKLOADS
 from kvproto.formatting import listed
 
 Document: TypeAlias = Mapping[str, Any]
@@ -32,8 +33,8 @@ _HEAD = """# Benchmark results
 [benchmark guide](../README.md) explains the workloads, the columns and each store's guarantees.
 
 All nodes and the load generator shared one machine. Each figure is the median over several rounds.
-Each section names the commit that it measured, which may be older than the current release. Compare
-figures only within a section, and treat them as noisy where "other CPU" is above 0.1.
+Each section names the commit that it measured. Compare figures only within a section, and treat
+them as noisy where "other CPU" is above 0.1.
 """
 
 
@@ -112,7 +113,7 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     if settings.get("durability") == "defaults":
         title += ", with default durability"
     lines = [*_origin(name, document, title), *_notes(document["notes"])]
-    lines += [*_table(rows), *_failures(rows)]
+    lines += [*_table(rows), *_per_key(rows), *_failures(rows)]
     plots = []
     for size in dict.fromkeys(row["value_bytes"] for row in rows):
         of_size = [row for row in rows if row["value_bytes"] == size]
@@ -176,6 +177,15 @@ def _started(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([starting.table(document)])], []
 
 
+def _single(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "Values have 100 bytes, and a range returns ten entries. The Python calls are those of\n"
+        "the client and all three nodes together.\n"
+    )
+    lines = [*_origin(name, document, "Operations with one request in flight"), about]
+    return [*lines, *_markdown_tables([single.table(document)])], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -190,6 +200,7 @@ _SECTIONS = {
     "growth": _grown,
     "scale": _scaled,
     "start": _started,
+    "single": _single,
 }
 
 
@@ -247,6 +258,18 @@ def _table(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         cells += [f"{sum(row['cpu_us_per_op'].values()):,.0f}", f"{row['others_cpus']:.2f}"]
         yield "| " + " | ".join(cells) + " |"
     yield ""
+
+
+def _per_key(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the throughput and CPU time per key of the workloads that handle keys in batches."""
+    for row in rows:
+        if keys := WORKLOADS[row["workload"]].batch:
+            cpu_us = sum(row["cpu_us_per_op"].values()) / keys
+            yield (
+                f"- {row['workload']} on {row['system']}, {row['in_flight']:,} in flight, with "
+                f"{keys} keys per operation: {row['ops_per_s'] * keys:,.0f} keys/s, and "
+                f"{cpu_us:,.1f} us of CPU per key."
+            )
 
 
 def _ms(value: float | None) -> str:

@@ -1,9 +1,10 @@
-"""A baseline for single-request latency: two gRPC hops with no store behind them.
+"""The lower limit for one request's latency in Python: kvnode's hops and syncs, and nothing else.
 
-The client sends bytes on a bidirectional stream to one process, which forwards them to a second
-process, which echoes them (see bench/peers/hop.py). Nothing is parsed or stored. A Python store
-that must consult a second node cannot be much faster. Only one request is in flight at a time, so
-the baseline says nothing about concurrent load.
+A client sends bytes over TCP to a coordinator, which has two replicas (see bench/peers/hop.py). For
+a put, all three processes write and sync the value, and the coordinator responds after its own sync
+and the first acknowledgement. For a get, the coordinator consults one replica. There are no keys,
+versions, timeouts or threads. Only one request is in flight at a time, so the chain says nothing
+about concurrent load.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-
-import grpc
 
 from bench.peers import hop
 from bench.peers.adapter import Peer
@@ -28,42 +27,50 @@ _HOP = (sys.executable, "-P", str(Path(hop.__file__).resolve()))
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Run two processes, the first of which forwards to the second, or raise BenchError."""
-    first, second = free_ports(2)
+    """Run a coordinator and two replicas, or raise BenchError."""
+    coordinator, *replicas = free_ports(3)
     with processes("chain", wanted.parent) as running:
-        running.start_each("chain", [[*_HOP, str(first), str(second)], [*_HOP, str(second)]])
-        running.wait(
-            "both processes to listen",
-            lambda: all(is_listening(hop.HOST, p) for p in (first, second)),
-        )
+        running.start_each("replica", [[*_HOP, str(port)] for port in replicas])
+        running.wait("the replicas", lambda: all(is_listening(hop.HOST, p) for p in replicas))
+        running.start("coordinator", [*_HOP, *map(str, (coordinator, *replicas))])
+        running.wait("the coordinator", lambda: is_listening(hop.HOST, coordinator))
         yield Target(
             name="chain",
-            where=f"{hop.HOST}:{first}",
+            where=f"{hop.HOST}:{coordinator}",
             pids=running.pids,
             adapter="bench.peers.chain:connect",
-            notes=("a baseline without a store: two chained gRPC streams, one request at a time",),
+            notes=(
+                "not a store, but the lower limit for Python",
+                "three uvloop processes make the same hops and syncs as kvnode, and nothing else",
+            ),
         )
 
 
-class Chain(Peer):
-    """An adapter that sends each value through the chain."""
+class Chain(Peer, hop.Connection):
+    """An adapter that sends each request through the chain."""
 
-    failures: tuple[type[Exception], ...] = (grpc.RpcError,)
+    failures: tuple[type[Exception], ...] = (ConnectionError,)
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
-        """Open a stream on the channel."""
-        self._channel = channel
-        self._stream = hop.stream_on(channel)
+    def __init__(self) -> None:
+        """Create the adapter as the protocol of a new connection."""
+        super().__init__(lambda _, body: self._response.set_result(body))
+        self._loop = asyncio.get_running_loop()
+        self._response: asyncio.Future[bytes] = self._loop.create_future()
+        self._response.cancel()
         self._free = asyncio.Lock()
-        self._latest = b""
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        """Fail the outstanding request."""
+        if not self._response.done():
+            self._response.set_exception(ConnectionError())
 
     async def put(self, _key: bytes, value: bytes, /) -> None:
-        """Send a value to the second process and back."""
-        self._latest = await self._pass(value)
+        """Write a value, synced by two of the three processes."""
+        await self._request(value)
 
     async def get(self, _key: bytes, /) -> bytes | None:
-        """Send the most recently written value to the second process and back."""
-        return await self._pass(self._latest)
+        """Read the most recently written value from a replica."""
+        return await self._request(b"")
 
     async def modify(self, key: bytes, value: bytes) -> bool:
         """Do a get and then a put."""
@@ -73,16 +80,19 @@ class Chain(Peer):
 
     async def close(self) -> None:
         """Disconnect."""
-        self._stream.cancel()
-        await self._channel.close()
+        self.transport.close()
 
-    async def _pass(self, data: bytes) -> bytes:
+    async def _request(self, body: bytes) -> bytes:
         async with self._free:
-            await self._stream.write(data)
-            answer: bytes = await self._stream.read()
-            return answer
+            if self.transport.is_closing():
+                raise ConnectionError
+            self._response = self._loop.create_future()
+            self.send(body)
+            return await self._response
 
 
 async def connect(where: str, _options: Options) -> Chain:
-    """Return a client of the chain whose first process is at "host:port"."""
-    return Chain(grpc.aio.insecure_channel(where))
+    """Return a client of the chain whose coordinator is at "host:port"."""
+    host, _, port = where.rpartition(":")
+    _, chain = await asyncio.get_running_loop().create_connection(Chain, host, int(port))
+    return chain

@@ -1,28 +1,75 @@
 #!/usr/bin/env bash
-# Repeats every measurement and regenerates README.md in this directory. It takes about two hours.
-# It needs root to drop the page cache, the other stores' packages (see bench/README.md), and
-# `pip install -e '.[peers,page]'`. A run with failed operations exits with status 1, but its results
-# are kept and the script continues.
+# Repeats every measurement, and replaces the page, data and plots in this directory. It takes about
+# ten minutes, and needs an otherwise idle machine.
+#
+#     make.sh            measure the committed tree
+#     make.sh --smoke    try every step briefly, and write the page to a temporary directory
+#
+# It needs etcd, Redis and Go (see bench/README.md), and `pip install -e '.[peers,page]'`.
+# Failed operations are reported on the page. If a step produces no result, nothing is replaced, and
+# the next run on the same commit repeats only the missing steps.
+set -u
 cd "$(dirname "$0")/../.." || exit
+unset PYTHONDONTWRITEBYTECODE
+python=python
+[[ -x .venv/bin/python ]] && python=.venv/bin/python
 
-if [ -n "$(git status --porcelain --untracked-files=no)" ]; then
-    echo "commit your changes first: published results must come from a committed tree" >&2
+case "$*" in
+"")
+    if [[ -n $(git status --porcelain --untracked-files=no) ]]; then
+        echo "commit your changes first: published results must come from a committed tree" >&2
+        exit 1
+    fi
+    # Overwriting a tracked result file would mark all later steps as made with uncommitted changes.
+    new=$(git rev-parse --git-path "bench-results-$(git rev-parse HEAD)")
+    to=bench/results
+    short=() short_failover=() once=() few_keys=()
+    ;;
+--smoke)
+    to=$(mktemp -d) || exit
+    new=$to/new
+    once=(--rounds 1) few_keys=(--keys 20)
+    short=(--seconds 0.1 --warm 0.05 --keys 1000 "${once[@]}")
+    short_failover=(--seconds 2 --kill-after 1 "${once[@]}")
+    ;;
+*)
+    echo "usage: $0 [--smoke]" >&2
+    exit 2
+    ;;
+esac
+mkdir -p "$new" || exit
+
+# Check for missing tools, and build etcd's benchmark, before any time is spent on measuring.
+type -P etcd redis-server redis-cli redis-benchmark >/dev/null || {
+    echo "install etcd-server, redis-server and redis-tools first" >&2
+    exit 1
+}
+"$python" -c 'import aetcd, matplotlib, redis, bench.peers.own_etcd as tool; tool.built()' || exit
+
+files=() missing=()
+step() {
+    local name=$1.json.gz began=$SECONDS
+    shift
+    [[ -e $new/$name ]] || "$python" -m bench "$@" --json "$new/$name"
+    [[ -e $new/$name ]] || missing+=("$name")
+    files+=("$new/$name")
+    echo "== $name took $((SECONDS - began)) s" >&2
+}
+run=(run --value-bytes 100 --seconds 1 --warm 0.2)
+
+step synced "${run[@]}" --systems kvnode,etcd,redis --workload put,get --in-flight 1,16,128,1024 --rounds 3 "${short[@]}"
+step own "${run[@]}" --generator own --systems kvnode,etcd,redis --workload put,get --in-flight 16,1024 --seconds 1.5 --rounds 5 "${short[@]}"
+step own-single "${run[@]}" --generator own --systems kvnode,etcd --workload put,get --in-flight 1 --seconds 0.6 --rounds 5 "${short[@]}"
+step chain "${run[@]}" --systems kvnode,etcd,chain --workload put,get --in-flight 1 --seconds 0.6 --rounds 5 "${short[@]}"
+step single single "${few_keys[@]}" "${once[@]}"
+step many "${run[@]}" --workload put-many,get-many --in-flight 1 --rounds 5 "${short[@]}"
+step failover failover --systems kvnode,etcd,redis --rate 200 --seconds 14 --kill-after 2 --rounds 3 "${short_failover[@]}"
+step start start --rounds 3 "${once[@]}"
+
+if ((${#missing[@]})); then
+    echo "nothing was replaced, because these results are missing: ${missing[*]}" >&2
     exit 1
 fi
-# Overwriting a tracked result file would mark all later runs as made with uncommitted changes.
-new=$(mktemp -d) || exit
-
-python -m bench run --systems kvnode,etcd,redis,zookeeper,cassandra --workload put,get --in-flight 1,16,128,1024 --value-bytes 100 --seconds 0.7 --warm 0.2 --rounds 5 --json "$new"/synced.json.gz
-python -m bench run --systems kvnode,chain --workload put,get --in-flight 1 --value-bytes 100 --seconds 1 --warm 0.2 --rounds 7 --json "$new"/lone.json.gz
-python -m bench run --workload a --in-flight 16,128 --value-bytes 100 --seconds 1 --warm 0.3 --rounds 5 --json "$new"/mixed.json.gz
-python -m bench run --workload put-many,get-many --in-flight 16 --value-bytes 100 --seconds 2 --warm 0.3 --rounds 5 --json "$new"/many.json.gz
-python -m bench start --json "$new"/start.json.gz
-python -m bench failover --systems kvnode,etcd,redis,zookeeper,cassandra --rate 200 --seconds 20 --kill-after 5 --rounds 3 --json "$new"/failover.json.gz
-python -m bench run --generator own --systems kvnode,etcd,redis --workload put,get --in-flight 128,1024 --value-bytes 100 --seconds 1.5 --warm 0.3 --rounds 3 --json "$new"/own.json.gz
-python -m bench run --systems kvnode,kvnode-periodic,etcd,redis,cassandra --durability defaults --workload put,get --in-flight 128 --value-bytes 100 --seconds 1.5 --warm 0.3 --rounds 3 --json "$new"/defaults.json.gz
-python -m bench growth --seconds 1.5 --warm 0.3 --rounds 3 --idle 3 --json "$new"/growth.json.gz
-python -m bench scale --keys 100000,1000000 --rounds 5 --starts 1 --seconds 1.5 --json "$new"/scale.json.gz
-python -m bench scale --keys 100000,10000000 --rounds 3 --starts 1 --seconds 1.5 --json "$new"/scale-10m.json.gz
-
-mv "$new"/*.json.gz bench/results/ && rmdir "$new"
-python -m bench page bench/results/{synced,failover,lone,mixed,many,own,defaults,growth,scale,scale-10m,start}.json.gz --plots synced-100B,failover,growth --to bench/results
+"$python" -m bench page "${files[@]}" --plots synced-100B,failover --to "$new" >/dev/null || exit
+rm -f "$to"/*.json.gz "$to"/*.svg
+mv "$new"/* "$to" && rmdir "$new" && echo "wrote $to/README.md in $SECONDS s"

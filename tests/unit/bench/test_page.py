@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bench import __main__ as command
-from bench import failover, growth, page, report, ring, scale
+from bench import failover, growth, page, report, ring, scale, single
 from bench.__main__ import main
 from bench.growth import Idle
 from bench.target import BenchError
@@ -80,6 +80,26 @@ def test_page_says_if_the_measured_tree_had_uncommitted_changes() -> None:
     assert "uncommitted" not in page.render([("one.json", results())])[0]
     modified = {**results(), "machine": {**MACHINE, "commit": "c0ffee+"}}
     assert "`c0ffee` **with uncommitted changes**" in page.render([("one.json", modified)])[0]
+
+
+def test_page_gives_the_throughput_and_cpu_time_of_batches_per_key() -> None:
+    document = results("put-many", "put")
+    cpu_us = sum(document["medians"][0]["cpu_us_per_op"].values())
+    text, _ = page.render([("one.json", document)])
+    assert f"1,000,000 keys/s, and {cpu_us / 500:,.1f} us of CPU per key" in text
+    assert "- put on" not in text
+
+
+def test_single_operations_are_compared_with_the_put_of_the_same_client_and_round() -> None:
+    calls = {"client": 100.0, "n1": 1000.0}
+    rows = [
+        {"client": "AsyncClient", "operation": "put", "p50_ms": [9.0, 9.0, 9.0], "calls": calls},
+        {"client": "Client", "operation": "put", "p50_ms": [1.0, 2.0, 4.0], "calls": calls},
+        {"client": "Client", "operation": "incr", "p50_ms": [3.0, 6.0, 4.0], "calls": calls},
+    ]
+    document = single.document(machine=MACHINE, settings={}, rows=rows)
+    text, _ = page.render([("single.json", document)])
+    assert "| Client | incr | 4.00 | 3.00x | 1,100 | 100 |" in text
 
 
 def test_page_includes_only_the_selected_plots() -> None:

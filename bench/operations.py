@@ -1,0 +1,91 @@
+"""Runs unpipelined operations with either client, for bench/calls.py and bench/single.py."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias
+
+import uvloop
+
+import kvclient
+
+OPERATIONS = ("put", "get", "incr", "touch", "range")
+Run: TypeAlias = Callable[[str], list[float]]
+"""Runs the named operation once on each key, and returns the latencies in seconds."""
+
+_VALUE = b"v" * 100
+_ENTRIES = [(f"entry{number}", _VALUE) for number in range(10)]
+_TTL_S = 3600
+
+
+def _operations(
+    db: Any, keys: Sequence[str], collect: Callable[[Any], Any]
+) -> dict[str, Callable[[str], Any]]:
+    """Return each operation as a function of a key, for either kind of client."""
+    collections = {key: db.collection(key) for key in keys}
+    return {
+        "load values": lambda key: db.put_many([(key, _VALUE), (f"touched-{key}", _VALUE)]),
+        "load entries": lambda key: collections[key].put_many(_ENTRIES),
+        "put": lambda key: db.put(key, _VALUE),
+        "get": db.get,
+        "incr": lambda key: db.incr(f"counter-{key}"),
+        "touch": lambda key: db.touch(f"touched-{key}", ttl=_TTL_S),
+        "range": lambda key: collect(collections[key].range(limit=len(_ENTRIES))),
+    }
+
+
+def _loaded(run: Run) -> Run:
+    run("load values")
+    run("load entries")
+    return run
+
+
+@contextmanager
+def sync_client(where: str, keys: Sequence[str], options: Mapping[str, Any]) -> Iterator[Run]:
+    """Connect a `Client` with these options, and load the keys."""
+    with kvclient.Client(where, **options) as db:
+        operations = _operations(db, keys, list)
+
+        def run(name: str) -> list[float]:
+            latencies = []
+            for key in keys:
+                began = time.perf_counter()
+                operations[name](key)
+                latencies.append(time.perf_counter() - began)
+            return latencies
+
+        yield _loaded(run)
+
+
+@contextmanager
+def async_client(where: str, keys: Sequence[str], options: Mapping[str, Any]) -> Iterator[Run]:
+    """Connect an `AsyncClient` with these options on uvloop, and load the keys."""
+
+    async def collect(listing: Any) -> list[Any]:
+        return [entry async for entry in listing]
+
+    async def connect() -> kvclient.AsyncClient:
+        return await kvclient.AsyncClient(where, **options).__aenter__()
+
+    async def run(operation: Callable[[str], Any]) -> list[float]:
+        latencies = []
+        for key in keys:
+            began = time.perf_counter()
+            await operation(key)
+            latencies.append(time.perf_counter() - began)
+        return latencies
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        complete = runner.get_loop().run_until_complete
+        db = complete(connect())
+        try:
+            operations = _operations(db, keys, collect)
+            yield _loaded(lambda name: complete(run(operations[name])))
+        finally:
+            complete(db.close())
+
+
+CLIENTS = {"AsyncClient": async_client, "Client": sync_client}
