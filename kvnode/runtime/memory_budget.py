@@ -18,12 +18,8 @@ class MemoryBudget:
 
     def __init__(self, size: float) -> None:
         self._size = size
-        self._taken = 0
-
-    @property
-    def free(self) -> float:
+        self.free = size
         """The remaining bytes. Negative if more was taken than the budget allows."""
-        return self._size - self._taken
 
     def has_room(self, size: int, *, beside: int = 0) -> bool:
         """Return whether a holder that already has `beside` bytes may take `size` more."""
@@ -31,12 +27,12 @@ class MemoryBudget:
 
     def take(self, size: int) -> None:
         """Take bytes from the budget, even if that exceeds it."""
-        self._taken += size
+        self.free -= size
 
     def give_back(self, size: int) -> None:
         """Return bytes to the budget."""
-        self._taken -= size
-        assert self._taken >= 0, "more was given back than was taken"
+        self.free += size
+        assert self.free <= self._size, "more was given back than was taken"
 
 
 class Evictable(Protocol):

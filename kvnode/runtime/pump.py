@@ -176,14 +176,15 @@ class Pump:
     async def has_room(self) -> None:
         """Return once no more waits for a turn, or for the disk, than may: whoever brings what
         other nodes ask waits for it."""
-        while len(self._inbox) > INBOX_EVENTS_MAX or self._waiting > COLD_KEYS_MAX:
+        while self.is_crowded:
             self._room.clear()
             await self._room.wait()
 
     @property
-    def _waiting(self) -> int:
-        """How many operations wait for the disk, or for a turn that has room for them."""
-        return self.cold_reads.readers.waiting + len(self._backlog)
+    def is_crowded(self) -> bool:
+        """Whether too much is waiting for a turn or for the disk, so that `has_room` would wait."""
+        waiting = self.cold_reads.readers.waiting + len(self._backlog)
+        return len(self._inbox) > INBOX_EVENTS_MAX or waiting > COLD_KEYS_MAX
 
     def wake(self) -> None:
         """Have a turn run soon: an operator asked for what no event tells of."""

@@ -4,7 +4,8 @@ A process that was paused (by SIGSTOP, or on a starved or suspended machine) fin
 of old frames. Deadlines are sent as the time remaining, so those frames would look fresh.
 
 Invariants:
-- A pause longer than `away_s` is reported before any input that arrived during it is read.
+- A pause longer than `away_s` is reported before any request that arrived during it is read,
+  provided that code which reads requests outside a task calls `check` first.
 - A loop that was only busy is not reported as paused.
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 
 PERIOD_S = 0.2
 _LIVE_S = 5.0
@@ -20,10 +22,7 @@ _LIVE_S = 5.0
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """CLOCK_BOOTTIME where available, because Linux's monotonic clock stops during a suspend."""
-
-
-def _now_s() -> float:
-    return time.clock_gettime(_CLOCK)
+_now_s = partial(time.clock_gettime, _CLOCK)
 
 
 class Watchdog:
@@ -67,6 +66,11 @@ class Watchdog:
         """Stop ticking."""
         if self._timer is not None:
             self._timer.cancel()
+
+    def check(self) -> None:
+        """Report a pause that the timer has not noticed yet. Cheap enough to call per frame."""
+        if self._now() - self._last > self._away_s + PERIOD_S:
+            self.beat()
 
     def beat(self) -> None:
         """Check the time since the last tick, and report a pause."""

@@ -155,7 +155,7 @@ def test_columns_of_unequal_length_end_only_the_stream(
     link: Stream, topology: kv_pb2.Topology
 ) -> None:
     link.send(frame(topology, writes=peer_pb2.ReplicaWrites(id=[1, 2], key=[key_of(b"k")])))
-    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "a column has 1 entries", "2 operations")
+    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "has 1 entries for 2 operations")
 
 
 def test_an_unknown_kind_of_write_ends_the_stream_only(

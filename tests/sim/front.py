@@ -30,7 +30,7 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
-from kvnode.runtime.clients.codec import encode_results, serialized
+from kvnode.runtime.clients.codec import FORMAT, encode_results
 from kvnode.runtime.clients.lists import encode_page, list_of
 from kvnode.runtime.clients.validation import Validator
 from kvproto import kv_pb2
@@ -165,15 +165,15 @@ class Front:
         for result in results:
             self._world.tell("answer", self.node, session, result)
         wall_ms = self._world.wall_ms + self._host.ahead_ms
-        frame = encode_results(
-            self._validator,
-            results,
+        frame = kv_pb2.PipelineResponse(
+            format=FORMAT,
+            epoch=self._validator.topology.epoch,
             hlc=self._life.time_for_clients(wall_ms),
             wall_ms=wall_ms,
-            explain_bytes=self._world.limits.explain_bytes,
             node=self.node if self._world.tells_digests else 0,
         )
-        stream.send_back(session, serialized(frame, results))
+        explain_bytes = self._world.limits.explain_bytes
+        stream.send_back(session, encode_results(frame, results, self._validator, explain_bytes))
 
     def list_page(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
         """Request a scan page. `then` receives the encoded response, or None on failure."""

@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from operator import countOf
 
 from kvnode.core.messages import ClientOps, DigestResult, Instant, Result, SessionId
 from kvnode.core.quorum.admission import Admission, AdmissionDecision
@@ -86,11 +87,8 @@ class AdmissionGate:
         self._refuse = refuse
         self._now_us = now_us
         self._refused_unread = 0
-
-    @property
-    def waiting(self) -> int:
+        self.waiting = 0
         """The number of queued operations."""
-        return self._small.waiting + self._bulk.waiting
 
     @property
     def refused(self) -> int:
@@ -114,7 +112,7 @@ class AdmissionGate:
             ops = self._enter_bulk(share, ops, now)
         if ops.gets or ops.puts:
             self._small_at = now
-            self._carry_out(self._small.arrive(share, ops, now))
+            self._apply(self._small.arrive(share, ops, now))
 
     def poll(self) -> None:
         """Start bulk writes whose pause has ended. Call this periodically while any are queued."""
@@ -134,23 +132,25 @@ class AdmissionGate:
 
     def on_answered(self, session: SessionId, results: Sequence[Result]) -> None:
         """Release the slots of completed operations, and start queued operations in their place."""
-        now = self._now_us()
         # Digest reads bypass admission control, so they hold no slot.
-        count = sum([type(result) is not DigestResult for result in results])
+        count = len(results) - countOf(map(type, results), DigestResult)
         if self._running_bulk:
             bulk = sum(1 for result in results if self._ends_bulk((session, result.id)))
             count -= bulk
             if bulk:
-                self._on_bulk_answered(bulk, now)
+                self._on_bulk_answered(bulk, self._now_us())
         if count:
-            self._carry_out(self._small.done(count, now))
-            self.poll()
+            decision = self._small.done(count, self._now_us())
+            if self.waiting:
+                self._apply(decision)
+                self.poll()
 
     def leave(self, share: Hashable) -> None:
         """Drop the queued operations of a client that has disconnected."""
         now = self._now_us()
         self._small.forget(share, now)
         self._bulk.forget(share, now)
+        self.waiting = self._small.waiting + self._bulk.waiting
 
     # ---- internals -----------------------------------------------------------------------
 
@@ -161,13 +161,14 @@ class AdmissionGate:
             return ops
         small = [put for put in ops.puts if len(put.value) <= self._bulk_bytes]
         self._resize_bulk(now)
-        self._carry_out_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
+        self._apply_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)
 
-    def _carry_out(self, verdict: AdmissionDecision) -> None:
-        for ops in verdict.run:
+    def _apply(self, decision: AdmissionDecision) -> None:
+        self.waiting = self._small.waiting + self._bulk.waiting
+        for ops in decision.run:
             self._submit(ops)
-        for session, failure in verdict.refused:
+        for session, failure in decision.refused:
             self._refuse(session, [failure])
 
     def _resize_bulk(self, now: Instant) -> None:
@@ -178,22 +179,22 @@ class AdmissionGate:
             least = 1 if now >= self._bulk_paused_until else 0
             late = self._bulk.waited_us(now) / self._target_wait_us - 1
             room = max(least, min(most, int(late * most)))
-        self._carry_out_bulk(self._bulk.resize(room, now, is_held_back=room < most), now)
+        self._apply_bulk(self._bulk.resize(room, now, is_held_back=room < most), now)
 
     def _on_bulk_answered(self, count: int, now: Instant) -> None:
         self._bulk_paused_until = Instant(now + _PAUSES * (now - self._bulk_began))
         self._resize_bulk(now)
-        self._carry_out_bulk(self._bulk.done(count, now), now)
+        self._apply_bulk(self._bulk.done(count, now), now)
 
-    def _carry_out_bulk(self, verdict: AdmissionDecision, now: Instant) -> None:
+    def _apply_bulk(self, decision: AdmissionDecision, now: Instant) -> None:
         running = self._running_bulk
-        if verdict.run:
+        if decision.run:
             self._bulk_began = now
-        for ops in verdict.run:
+        for ops in decision.run:
             for put in ops.puts:
                 key = ops.session, put.id
                 running[key] = running.get(key, 0) + 1
-        self._carry_out(verdict)
+        self._apply(decision)
 
     def _ends_bulk(self, key: tuple[SessionId, int]) -> bool:
         count = self._running_bulk.get(key, 0)

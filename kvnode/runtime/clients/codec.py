@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 import grpc
 
@@ -47,18 +48,12 @@ STATUSES = {
 
 
 def encode_results(
-    validator: Validator,
+    frame: kv_pb2.PipelineResponse,
     results: Sequence[Result],
-    *,
-    hlc: int,
-    wall_ms: int,
+    validator: Validator,
     explain_bytes: int,
-    node: int = 0,
-) -> kv_pb2.PipelineResponse:
-    """Return a frame with the results. Pass it to `serialized`, which adds the large values."""
-    frame = kv_pb2.PipelineResponse(
-        format=FORMAT, epoch=validator.topology.epoch, hlc=hlc, wall_ms=wall_ms, node=node
-    )
+) -> bytes:
+    """Add results to a frame whose header is filled in, and serialize it."""
     gets: list[GetResult] = []
     puts: list[PutResult] = []
     digests: list[DigestResult] = []
@@ -71,32 +66,20 @@ def encode_results(
             digests.append(result)
         else:
             frame.failures.append(encode_failure(result, validator))
-    if gets:
-        _fill_gets(frame.gets, gets, validator, explain_bytes, has_values=not _is_large(results))
     if puts:
         fill_put_results(frame.puts, puts)
     if digests:
-        frame.digests.id.extend([result.id for result in digests])
-        frame.digests.digest.extend([result.digest for result in digests])
-    return frame
-
-
-def serialized(frame: kv_pb2.PipelineResponse, results: Sequence[Result]) -> bytes:
-    """Serialize a frame from `encode_results`, appending the large values that it left out."""
-    if not _is_large(results):
-        return frame.SerializeToString()
-    values = [result.value or b"" for result in results if isinstance(result, GetResult)]
-    return with_values(frame, "gets", "value", values)
-
-
-def _is_large(results: Sequence[Result]) -> bool:
-    """Return whether the values are large enough to be appended after serialization.
-
-    Checking the first result is enough, because large values get frames of their own.
-    """
-    if not results or type(results[0]) is not GetResult:
-        return False
-    return len(results[0].value or b"") >= LARGE_BYTES
+        ids, hashes = zip(*digests, strict=True)
+        columns = frame.digests
+        columns.id.extend(ids)
+        columns.digest.extend(hashes)
+    if gets:
+        values = _fill_gets(frame.gets, gets, validator, explain_bytes)
+        # Checking the first value is enough, because large values get frames of their own.
+        if len(values[0]) >= LARGE_BYTES:
+            return with_values(frame, "gets", "value", values)
+        frame.gets.value.extend(values)
+    return frame.SerializeToString()
 
 
 def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> None:
@@ -153,31 +136,27 @@ def encode_sibling(sibling: SiblingReport, *, with_value: bool = True) -> kv_pb2
 
 
 def _fill_gets(
-    columns: kv_pb2.GetResults,
-    gets: Sequence[GetResult],
-    validator: Validator,
-    explain_bytes: int,
-    *,
-    has_values: bool,
-) -> None:
+    columns: kv_pb2.GetResults, gets: Sequence[GetResult], validator: Validator, explain_bytes: int
+) -> Sequence[bytes]:
+    """Fill all columns except the values, and return those, because they may be large."""
     ids, values, contexts, timestamps, confidences, details, _, digests = zip(*gets, strict=True)
     columns.id.extend(ids)
     if None in values:
         columns.found.extend([int(value is not None) for value in values])
         values = tuple(value or b"" for value in values)
-    if has_values:
-        columns.value.extend(values)
     columns.context.extend(contexts)
     columns.timestamp.extend(timestamps)
     if any(confidences):
         columns.confidence.extend(confidences)
     if any(digests):
         columns.digest.extend(digests)
-    for op_id, confidence, detail in zip(ids, confidences, details, strict=True):
-        if detail is not None:
-            message = encode_detail(detail, confidence, validator, explain_bytes)
-            message.id = op_id
-            columns.details.append(message)
+    if any(details):
+        for op_id, confidence, detail in zip(ids, confidences, details, strict=True):
+            if detail is not None:
+                message = encode_detail(detail, confidence, validator, explain_bytes)
+                message.id = op_id
+                columns.details.append(message)
+    return values
 
 
 def _encode_explain(detail: Detail, validator: Validator) -> kv_pb2.Explain:
@@ -200,7 +179,8 @@ def _encode_explain(detail: Detail, validator: Validator) -> kv_pb2.Explain:
     )
 
 
-def pack_nodes(numbers: Sequence[int]) -> bytes:
+@lru_cache(maxsize=1_024)
+def pack_nodes(numbers: tuple[int, ...]) -> bytes:
     """Encode numeric node ids for the wire: two bytes each, little-endian."""
     return struct.pack(f"<{len(numbers)}H", *numbers)
 

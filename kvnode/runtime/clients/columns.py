@@ -1,11 +1,11 @@
-"""Converts a request frame, a batch of operations in columnar form, into one row per operation.
+"""Reads the columns of a frame, a batch of operations with one repeated field per attribute.
 
-kvnode.runtime.clients.validation checks the contents of the rows.
+kvnode.runtime.clients.validation and kvnode.runtime.peers.codec check the columns' contents.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from kvnode.core.codes import ErrorCode
@@ -34,38 +34,32 @@ PUTS: tuple[tuple[str, Any], ...] = (
 )  # fmt: skip
 
 
-def rows_of(
-    columns: Any, count: int, wanted: Sequence[tuple[str, Any]]
-) -> Iterator[tuple[Any, ...]]:
-    """Return one row per operation of a frame. An empty column stands for its default value.
+def columns_of(message: Any, wanted: Sequence[tuple[str, Any]]) -> list[list[Any]]:
+    """Return a message's column of ids, followed by the wanted columns.
+
+    Args:
+        message: A protobuf message with one repeated field per column.
+        wanted: The name of each column, and the value for which an empty column stands. If that is
+            None, the column is required.
 
     Raises:
-        InvalidOperation: A column has the wrong length.
+        InvalidOperation: There are too many operations, or a column has the wrong length.
     """
-    found = [columns.id]
+    ids = message.id
+    if (count := len(ids)) > FRAME_OPERATIONS_MAX:
+        limit = f"{FRAME_OPERATIONS_MAX:,}"
+        raise InvalidOperation(f"a frame must have at most {limit} operations, got {count:,}")
+    # Slicing a repeated field takes less than half as long as iterating over it.
+    found = [ids[:]]
     for name, default in wanted:
-        column = getattr(columns, name)
-        if len(column) == count:
-            found.append(column)
-        elif default is not None and not column:
+        column = getattr(message, name)
+        if (length := len(column)) == count:
+            found.append(column[:])
+        elif default is not None and not length:
             found.append([default] * count)
         else:
-            raise InvalidOperation(
-                f"column {name} has {len(column)} entries for {count} operations"
-            )
-    return zip(*found, strict=True)
-
-
-def count_of(ids: Sequence[int]) -> int:
-    """Return the number of operations in a frame.
-
-    Raises:
-        InvalidOperation: The frame has too many operations.
-    """
-    if len(ids) > FRAME_OPERATIONS_MAX:
-        limit = f"{FRAME_OPERATIONS_MAX:,}"
-        raise InvalidOperation(f"a frame must have at most {limit} operations, got {len(ids):,}")
-    return len(ids)
+            raise InvalidOperation(f"column {name} has {length} entries for {count} operations")
+    return found
 
 
 def named(keyspaces: Sequence[str], index: int) -> str:

@@ -80,10 +80,11 @@ class Latencies:
 class PendingOperations:
     """The arrival times of the unanswered operations on one client stream."""
 
-    __slots__ = ("_latencies", "_session", "_since", "_tracing")
+    __slots__ = ("_gets", "_latencies", "_puts", "_session", "_since", "_tracing")
 
     def __init__(self, latencies: Latencies, session: int = 0) -> None:
         self._latencies, self._tracing = latencies, latencies.tracing
+        self._gets, self._puts = latencies["get"], latencies["put"]
         self._session = session
         self._since: dict[int, tuple[Outcomes, int]] = {}
 
@@ -91,19 +92,22 @@ class PendingOperations:
         """Record the arrival of a frame's operations."""
         if frame.trace:
             self._tracing.on_client_frame(self._session, frame)
-        now, gets, puts = now_us(), frame.gets.id, frame.puts.id
-        if gets:
-            self._since.update(dict.fromkeys(gets, (self._latencies["get"], now)))
-        if puts:
-            self._since.update(dict.fromkeys(puts, (self._latencies["put"], now)))
-        if frame.puts.flags:  # without flags, the usual case, all are plain puts
-            self._classify_puts(puts, frame.puts.flags, now)
+        now = now_us()
+        if frame.HasField("gets"):
+            self._since.update(dict.fromkeys(frame.gets.id[:], (self._gets, now)))
+        if frame.HasField("puts"):
+            puts = frame.puts
+            self._since.update(dict.fromkeys(puts.id[:], (self._puts, now)))
+            if puts.flags:  # without flags, the usual case, all are plain puts
+                self._classify_puts(puts.id, puts.flags, now)
 
     def end(self, answers: Iterable[Result]) -> None:
         """Record the latencies of answered operations. Results with unknown ids are ignored."""
         if self._tracing.open:
             self._tracing.end(self._session, answers)
-        now, since = now_us(), self._since
+        if not (since := self._since):
+            return
+        now = now_us()
         frame, took_us, place = None, 0, 0
         for answer in answers:
             found = since.pop(answer.id, None)

@@ -1,25 +1,25 @@
-"""One client's pipeline at a node: what it is owed, and when it is told so.
+"""The node's state for one client stream: its outstanding operations and its queued responses.
 
-A client may have a second stream, its *bulk* stream, for large values: answers that are large leave
-there, whatever they were asked on, so that they never delay small ones.
+A client may open a second stream, its *bulk* stream, for large values. A large response is sent on
+that stream wherever its request arrived, so that it never delays small responses.
 
-Laws: what one client is owed is bounded by whoever takes its frames; a value that finds no room
-among the answers that wait to be read, here or at all clients, is refused in a few words; a client
-that reads nothing, and asks on, loses its stream; one that waits hears something in every second
-beat.
-Tests: tests/unit/runtime/clients/test_pipeline.py, tests/unit/runtime/clients/test_service.py.
+Invariants:
+- A read whose value does not fit in this stream's queue, or in the memory budget of all clients, is
+  answered with a short OVERLOADED failure.
+- A client that keeps sending requests without reading the responses loses its stream.
+- A client with outstanding operations receives a frame in at least every second heartbeat interval.
+
+kvnode.runtime.clients.service limits the operations and bytes that a client may have outstanding.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import (
-    ClientDigest,
-    ClientOps,
     Detail,
     DigestResult,
     ErrorCode,
@@ -35,25 +35,28 @@ from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import Outgoing, ResponseTime
 
 _FASTEST_MS = 1_000
-"""What was fastest is looked for in so long, and in so long before that something came. What waited
-together is read together, and much sooner; and while the clock of a machine that was paused from
-outside is taken for a delay, its client can do nothing."""
-_NO_ROOM = "too many responses are waiting to be read by clients"
+"""The length of the windows in which the shortest transit time of a client's frames is measured.
+
+The current window and the previous one count. They are long enough, because frames that were
+delayed together are read within a much shorter time. They should not be longer, because after the
+client's machine has been paused, all its requests look late until both windows have passed.
+"""
+_QUEUE_FULL = "too many responses are waiting to be read by clients"
 
 Encode = Callable[["ClientStream", Sequence[Result]], bytes]
 
 
 class ClientStream:
-    """One client's pipeline.
+    """One client's Pipeline stream.
 
     Args:
-        session: its number at this node.
-        encode: results to the bytes of one frame.
-        waiting: how many of its operations wait for their turn.
-        asked: what requests of all clients may take; those of this one that were let in count
-            there, too.
-        answers: the same of answers.
-        latencies: where it counts how long answers take.
+        session: The stream's id on this node.
+        encode: Serializes results as one frame.
+        limits: The limits on frames and on the queue of responses.
+        waiting: Returns how many of a session's operations are queued in admission control.
+        requests: The memory budget for the admitted requests of all clients.
+        responses: The memory budget for the unsent responses of all clients.
+        latencies: The histograms that record how long operations take.
     """
 
     def __init__(
@@ -63,188 +66,196 @@ class ClientStream:
         limits: Limits,
         *,
         waiting: Callable[[SessionId], int],
-        asked: MemoryBudget,
-        answers: MemoryBudget,
+        requests: MemoryBudget,
+        responses: MemoryBudget,
         latencies: Latencies,
     ) -> None:
         self.session = session
-        self.unanswered = PendingOperations(latencies, session)
-        self.owed = 0
-        self.owed_bytes = 0
-        """Of frames not answered yet; an operation's part in them is taken to be the average."""
-        self.owes_topology = False
+        self.pending = PendingOperations(latencies, session)
+        self.outstanding = 0
+        """The number of operations whose responses have not been written to a frame yet."""
+        self.outstanding_bytes = 0
+        """The size of their requests. Each response releases the average size of a request."""
+        self.held_bytes = 0
+        """The part of `outstanding_bytes` that was admitted and counts against the budget."""
+        self.needs_topology = False
+        """Whether the next frame must carry the topology, because the client's is older."""
         self.epoch = 0
-        """The latest of which the client knew before this node, which then asked others for it."""
+        """The newest epoch that this node has requested from its peers because of this client."""
         self.is_too_slow = False
-        self.hearing: asyncio.Task[None] | None = None
+        """Whether the stream was ended because the client did not read its responses."""
+        self.read_task: asyncio.Task[None] | None = None
+        self.pair = b""
+        """The id that links this stream with the client's other one, or empty if there is none."""
+        self.bulk: ClientStream | None = None
+        """The client's stream for large responses, if it has one."""
+        self.wants_bulk = False
+        """Whether the next frame must ask the client to open a bulk stream."""
         self._encode_frame = encode
         self._waiting = waiting
-        self._asked = asked
-        self.held_bytes = 0
-        """Of frames that were let in: what all clients share. Never more than `owed_bytes`."""
+        self._requests = requests
         self._frames = 0
+        self._frames_at_heartbeat = 0
         self._fastest_ms = self._fastest_before_ms = math.inf
         self._fastest_since_ms = -_FASTEST_MS - 1
-        self._frames_at_beat = 0
-        self.pair = b""
-        """Which pair of streams this is one of; empty: none."""
-        self.bulk: ClientStream | None = None
-        """Where large answers leave, if the client has such a stream."""
-        self.wants_bulk = False
-        """Whether it was missed."""
         self._bulk_bytes = limits.bulk_bytes
-        self._answers = ResponseTime()
+        self._response_time = ResponseTime()
         self.outgoing: Outgoing[Result] = Outgoing(
-            self._encode, payload, self._in_flight, lambda: self._answers.ms, limits, answers
+            self._encode,
+            lambda result: payload((result,)),
+            self._running,
+            lambda: self._response_time.ms,
+            limits,
+            responses,
         )
 
-    def owe(self, count: int, size: int = 0) -> None:
-        """Take note of operations that are to be answered here, and of the bytes of their frame."""
-        self.owed += count
-        self.owed_bytes += size
-        self._answers.begin(count)
+    def expect(self, count: int, size: int = 0) -> None:
+        """Record `count` operations that will be answered here, whose frame had `size` bytes."""
+        self.outstanding += count
+        self.outstanding_bytes += size
+        self._response_time.begin(count)
 
     def hold(self, size: int) -> None:
-        """A frame was let in. One that was refused is gone, while its refusals may wait."""
+        """Charge an admitted frame to the budget. A rejected frame holds no memory."""
         self.held_bytes += size
-        self._asked.take(size)
+        self._requests.take(size)
 
     def forget(self) -> None:
-        """Nobody is there to be answered any more."""
-        self.owed_bytes = 0
-        self._let_go()
-        self.unanswered.forget()
-
-    def take_digests(
-        self,
-        asks: Sequence[ClientDigest],
-        answers: Sequence[DigestResult],
-        *,
-        submit: Callable[[ClientOps], None],
-    ) -> None:
-        """Have digests told. They wait for no turn, as other nodes' questions wait for none."""
-        self.owe(len(asks) + len(answers))
-        if answers:
-            self.push([*answers])
-        if asks:
-            submit(ClientOps(self.session, (), (), asks))
+        """Release the stream's requests, because the client has disconnected."""
+        self._requests.give_back(self.held_bytes)
+        self.outstanding_bytes = self.held_bytes = 0
+        self.pending.forget()
 
     @property
-    def is_owing(self) -> bool:
-        """Whether the client waits: for an answer, or for all of one to come, here or on bulk."""
-        is_done = self.owed <= 0 and self.outgoing.is_idle
-        return not is_done or (self.bulk is not None and self.bulk.is_owing)
+    def is_busy(self) -> bool:
+        """Whether any response has not been completely sent, here or on the bulk stream."""
+        is_done = self.outstanding <= 0 and self.outgoing.is_idle
+        return not is_done or (self.bulk is not None and self.bulk.is_busy)
 
     def push(self, results: list[Result]) -> None:
-        """Answer operations; a client that reads nothing, and asks on, loses its stream."""
-        said = self._push_large(results) if any(map(self._is_large, results)) else results
-        if left := self.outgoing.offer(said):
+        """Queue responses, and end the stream if the client has stopped reading them."""
+        size = payload(results)
+        if size > self._bulk_bytes and any(map(self._is_large, results)):
+            left = self.outgoing.offer(self._push_large(results))
+        else:
+            left = self.outgoing.offer(results, size)
+        if left:
             self.outgoing.push([self.shortened(result) for result in left])
             if self.outgoing.is_overfull and not self.is_too_slow:
                 self.is_too_slow = True
                 self.end()
-        self.unanswered.end(results)  # now that they may have left
+        self.pending.end(results)  # last, so that the metrics do not delay the frame
 
     def shortened(self, result: Result) -> Result:
-        """Return what to say in the place of an answer that found no room here."""
-        # By then most of what is in the way now has been read.
-        return shortened(result, retry_ms=max(OVERLOADED_RETRY_MS, int(self._answers.ms)))
+        """Return the response to send instead of one that does not fit in this stream's queue."""
+        # After one response time, the client has read most of what fills the queue now.
+        return shortened(result, retry_ms=max(OVERLOADED_RETRY_MS, int(self._response_time.ms)))
 
     def delay_ms(self, sent_ms: int, now_ms: int) -> int:
-        """Return how much longer a frame was under way than the fastest lately.
+        """Return how much longer a frame was in transit than the fastest recent frame.
 
-        Both clocks are monotonic, each with an origin of its own. 0 if the sender told nothing.
+        Args:
+            sent_ms: The client's monotonic clock when it sent the frame. If this is 0, the client
+                reports no times, and the result is 0.
+            now_ms: This node's monotonic clock, which has a different origin.
         """
         if not sent_ms:
             return 0
-        apart_ms = now_ms - sent_ms
+        transit_ms = now_ms - sent_ms
         if now_ms - self._fastest_since_ms > _FASTEST_MS:
-            # A machine that was paused has its clock behind for good: that is no delay for long.
+            # Forget old minimums, because a pause sets the client's clock back permanently.
             self._fastest_before_ms, self._fastest_since_ms = self._fastest_ms, now_ms
-            self._fastest_ms = apart_ms
-        self._fastest_ms = min(self._fastest_ms, apart_ms)
-        return int(apart_ms - min(self._fastest_ms, self._fastest_before_ms))
+            self._fastest_ms = transit_ms
+        elif transit_ms < self._fastest_ms:
+            self._fastest_ms = transit_ms
+        return int(transit_ms - min(self._fastest_ms, self._fastest_before_ms))
 
-    def beat(self) -> bool:
-        """Say something if the client waits and nothing was said since the last beat.
+    def heartbeat(self) -> bool:
+        """Send an empty frame if the stream is busy and has sent none since the previous call.
 
-        Returns whether it waits.
+        Returns:
+            Whether the stream is busy.
         """
-        if not self.is_owing:
+        if not self.is_busy:
             return False
-        if self._frames == self._frames_at_beat:
+        if self._frames == self._frames_at_heartbeat:
             self.outgoing.force_frame()
-        self._frames_at_beat = self._frames
+        self._frames_at_heartbeat = self._frames
         return True
 
     def end(self) -> None:
-        """End the stream, whatever is under way on it."""
+        """End the stream, even if operations are outstanding."""
         self.outgoing.close()
-        if self.hearing is not None:
-            self.hearing.cancel()
+        if self.read_task is not None:
+            self.read_task.cancel()
 
     def _is_large(self, result: Result) -> bool:
         if type(result) is not GetResult:
             return False
         if result.detail is not None:
-            return payload(result) > self._bulk_bytes
+            return payload((result,)) > self._bulk_bytes
         value = result.value
         return value is not None and len(value) > self._bulk_bytes
 
     def _push_large(self, results: list[Result]) -> list[Result]:
-        """Have large answers leave on the bulk stream; return what is to be said here."""
+        """Queue the large responses on the bulk stream, and return those to send on this one."""
         bulk = self.bulk
         if bulk is None or bulk.outgoing.is_closed:
             self.wants_bulk = True
             return results
         large = [result for result in results if self._is_large(result)]
         left = bulk.outgoing.offer(large)
-        self._answered(len(large) - len(left))
-        bulk.owe(len(large) - len(left))
-        # Here a refusal does not wait behind all that there was no room beside.
-        refusals = [bulk.shortened(result) for result in left]
-        return refusals + [result for result in results if not self._is_large(result)]
+        self._complete(len(large) - len(left))
+        bulk.expect(len(large) - len(left))
+        # Send the rejections on this stream, where they do not wait behind the full bulk queue.
+        rejections = [bulk.shortened(result) for result in left]
+        return rejections + [result for result in results if not self._is_large(result)]
 
-    def _in_flight(self) -> int:
-        """What company an answer may expect soon: not that of operations that wait their turn."""
-        return max(min(self.owed, 1), self.owed - self._waiting(self.session))
+    def _running(self) -> int:
+        """Return how many responses can be expected soon, which excludes queued operations."""
+        if self.outstanding <= 1:
+            return self.outstanding
+        return max(1, self.outstanding - self._waiting(self.session))
 
-    def _answered(self, count: int) -> None:
-        self.owed_bytes -= self.owed_bytes * count // max(1, count, self.owed)
-        self._let_go()
-        self.owed -= count
-        self._answers.end(count)
-
-    def _let_go(self) -> None:
-        if (size := self.held_bytes - self.owed_bytes) > 0:
-            self.held_bytes -= size
-            self._asked.give_back(size)
+    def _complete(self, count: int) -> None:
+        """Record that `count` operations have been answered, and release their requests' memory."""
+        self.outstanding_bytes -= self.outstanding_bytes * count // max(1, count, self.outstanding)
+        if (released := self.held_bytes - self.outstanding_bytes) > 0:
+            self.held_bytes -= released
+            self._requests.give_back(released)
+        self.outstanding -= count
+        self._response_time.end(count)
 
     def _encode(self, results: Sequence[Result]) -> bytes:
         self._frames += 1
-        self._answered(len(results))
+        self._complete(len(results))
         return self._encode_frame(self, results)
 
 
 def shortened(result: Result, *, retry_ms: int = OVERLOADED_RETRY_MS) -> Result:
-    """Return what to say in the place of an answer that finds no room."""
+    """Return an OVERLOADED failure in place of a read's result, if the failure is smaller."""
     if not isinstance(result, GetResult):
         return result
-    refusal = Failure(result.id, ErrorCode.OVERLOADED, Outcome.NONE, _NO_ROOM, retry_ms, ())
-    return refusal if payload(refusal) < payload(result) else result
+    failure = Failure(result.id, ErrorCode.OVERLOADED, Outcome.NONE, _QUEUE_FULL, retry_ms, ())
+    return failure if payload((failure,)) < payload((result,)) else result
 
 
-def payload(result: Result) -> int:
-    """Return about how many bytes an answer takes."""
-    if isinstance(result, GetResult):
-        size = 64 + len(result.value or b"") + len(result.context)
-        return size if result.detail is None else size + _detail_bytes(result.detail)
-    if isinstance(result, DigestResult):
-        return 16
-    return 128 + len(result.message if isinstance(result, Failure) else result.context)
+def payload(results: Iterable[Result]) -> int:
+    """Return the approximate total size of responses in bytes."""
+    size = 0
+    for result in results:
+        if isinstance(result, GetResult):
+            size += 64 + len(result.value or b"") + len(result.context)
+            if result.detail is not None:
+                size += _detail_bytes(result.detail)
+        elif isinstance(result, DigestResult):
+            size += 16
+        else:
+            size += 128 + len(result.message if isinstance(result, Failure) else result.context)
+    return size
 
 
 def _detail_bytes(detail: Detail) -> int:
-    """Return about what a read's story takes. Not exact: values may be left out of it."""
+    """Return the approximate size of a read's siblings and explanation, if all values are sent."""
     siblings = sum(128 + len(sibling.value) for sibling in detail.siblings)
     return 256 + siblings + 256 * len(detail.replicas)

@@ -32,7 +32,7 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
-from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all, serialized
+from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStreams
@@ -77,15 +77,18 @@ class ClientService:
         *,
         why_isolated: Callable[[], str] = str,
         request_topology: Callable[[], None] = lambda: None,
+        check_pause: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the service.
 
         Clients are rejected while `why_isolated` returns a reason why this node is not part of a
         live cluster. `request_topology` asks the peers for their topology, and is called when a
-        client knows a newer one.
+        client knows a newer one. `check_pause` is called before each frame is read, and calls
+        `end_streams` if the process has been paused.
         """
         self._why_isolated = why_isolated
         self._request_topology = request_topology
+        self._check_pause = check_pause
         self.validator = validator
         self.limits = limits
         self.is_draining = False
@@ -100,7 +103,7 @@ class ClientService:
         """Memory held by unanswered requests."""
         self._answers = MemoryBudget(limits.clients_bytes)
         """Memory held by responses that clients have not read yet."""
-        self._beat: asyncio.TimerHandle | None = None
+        self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         local_client = LocalClient(self, validator, node.clock)
         self._parts = PartGuard(local_client, answer=self._push, fail=pump.fail)
@@ -146,7 +149,7 @@ class ClientService:
     def is_idle(self) -> bool:
         """Whether all responses have been sent and no operation is queued."""
         return not self.gate.waiting and not any(
-            session.is_owing
+            session.is_busy
             for session in self._sessions.values()
             if isinstance(session, ClientStream)
         )
@@ -164,23 +167,21 @@ class ClientService:
     def _encode(self, stream: ClientStream, results: Sequence[Result]) -> bytes:
         """Encode results as a response frame."""
         now_ms = wall_ms()
-        frame = encode_results(
-            self.validator,
-            results,
-            hlc=self._node.time_for_clients(now_ms),
-            wall_ms=now_ms,
-            explain_bytes=self.limits.explain_bytes,
-            node=self._node.number,
-        )
-        frame.draining = self.is_draining
-        frame.waiting = self.gate.waiting_of(stream.session)
-        if stream.owes_topology:
-            stream.owes_topology = False
+        frame = kv_pb2.PipelineResponse()
+        frame.format, frame.epoch = FORMAT, self.validator.topology.epoch
+        frame.hlc, frame.wall_ms = self._node.time_for_clients(now_ms), now_ms
+        frame.node = self._node.number
+        if self.is_draining:
+            frame.draining = True
+        if self.gate.waiting:
+            frame.waiting = self.gate.waiting_of(stream.session)
+        if stream.needs_topology:
+            stream.needs_topology = False
             frame.topology.CopyFrom(encode_topology(self.validator.topology))
         if stream.wants_bulk:
             stream.wants_bulk = False
             frame.wants_bulk = True
-        return serialized(frame, results)
+        return encode_results(frame, results, self.validator, self.limits.explain_bytes)
 
     def drain(self) -> None:
         """Reject new operations from now on, and notify every client."""
@@ -217,8 +218,8 @@ class ClientService:
             self._encode,
             self.limits,
             waiting=self.gate.waiting_of,
-            asked=self._requests,
-            answers=self._answers,
+            requests=self._requests,
+            responses=self._answers,
             latencies=self.latencies,
         )
         self._sessions[stream.session] = stream
@@ -248,58 +249,96 @@ class ClientService:
             raise refused
 
     async def _read_frames(self, stream: ClientStream, calls: Stream) -> None:
-        stream.hearing = asyncio.current_task()
-        while (data := await calls.read()) is not None:
-            request = parse(kv_pb2.PipelineRequest, data)
-            self._take_frame(stream, request, len(data))
+        stream.read_task = asyncio.current_task()
+        await calls.read_each(partial(self._take_frame, stream))
         # A client that has closed its side still receives its outstanding responses.
         await stream.outgoing.finish()
 
-    def _take_frame(self, stream: ClientStream, request: kv_pb2.PipelineRequest, size: int) -> None:
+    def _take_frame(self, stream: ClientStream, data: bytes) -> None:
         """Validate a frame, and submit its valid operations to the core.
 
         Raises:
             InvalidOperation: The frame itself is malformed.
             OtherCluster: The frame is meant for another cluster.
         """
+        self._check_pause()
+        if stream.outgoing.is_closed:
+            return
+        request, topology = parse(kv_pb2.PipelineRequest, data), self.validator.topology
         if request.format != FORMAT:
             raise InvalidOperation(
                 f"unsupported frame format {request.format}; this node supports format {FORMAT}"
             )
-        if request.cluster_id not in (b"", self.validator.topology.cluster_id):
-            raise OtherCluster(
-                f"this node belongs to another cluster ({self.validator.topology.name})"
-            )
+        if request.cluster_id not in (b"", topology.cluster_id):
+            raise OtherCluster(f"this node belongs to another cluster ({topology.name})")
         if request.pair:
             self._pairs.enter(stream, request.pair, is_bulk=request.bulk)
-        if request.epoch < self.validator.topology.epoch:
-            stream.owes_topology = True
-        has_questions = request.gets.id or request.puts.id or request.digests.id
-        if not has_questions and not request.bulk:
+        if request.epoch < topology.epoch:
+            stream.needs_topology = True
+        delay_ms = stream.delay_ms(request.sent_ms, now_us() // 1_000)
+        keyspaces, count = request.keyspaces[:], 0
+        if request.HasField("digests") and request.digests.id:
+            count += self._take_digests(stream, request, keyspaces, len(data))
+        if request.HasField("gets") or request.HasField("puts"):
+            count += self._take_operations(stream, request, keyspaces, len(data), delay_ms)
+        if not count and not request.bulk:
             # Send an empty response, so that the client still learns the topology and this node's
             # id.
             stream.outgoing.force_frame()
-        keyspaces = list(request.keyspaces)
-        if request.digests.id:
-            asked = self.validator.decode_digests(request.digests, keyspaces, epoch=request.epoch)
-            stream.take_digests(*asked, submit=self._pump.submit)
-        stream.unanswered.begin(request)
-        if self._is_refused_unread(stream, request):
-            return
-        gets, failures = self.validator.decode_gets(request.gets, keyspaces, epoch=request.epoch)
-        puts, more = self.validator.decode_puts(request.puts, keyspaces)
-        failures += more
+        if self._heartbeat_timer is None and stream.outstanding:
+            self._schedule_heartbeat()
+
+    def _take_digests(
+        self, stream: ClientStream, request: kv_pb2.PipelineRequest, keyspaces: list[str], size: int
+    ) -> int:
+        """Submit a frame's digest reads, and return their number.
+
+        They bypass admission control, as the reads of other nodes do.
+        """
+        reads, results = self.validator.decode_digests(
+            request.digests, keyspaces, epoch=request.epoch
+        )
+        # A frame's size counts only once, with its gets and puts if it has any.
+        has_more = request.HasField("gets") or request.HasField("puts")
+        stream.expect(len(reads) + len(results), 0 if has_more else size)
+        if results:
+            stream.push([*results])
+        if reads:
+            self._pump.submit(ClientOps(stream.session, (), (), reads))
+        return len(reads) + len(results)
+
+    def _take_operations(
+        self,
+        stream: ClientStream,
+        request: kv_pb2.PipelineRequest,
+        keyspaces: list[str],
+        size: int,
+        delay_ms: int,
+    ) -> int:
+        """Admit or reject a frame's gets and puts, and return their number."""
+        stream.pending.begin(request)
+        if self.gate.waiting and (count := self._refuse_unread(stream, request)):
+            return count
+        gets: list[ClientGet] = []
+        puts: list[ClientPut] = []
+        failures: list[Failure] = []
+        if request.HasField("gets"):
+            gets, failures = self.validator.decode_gets(
+                request.gets, keyspaces, epoch=request.epoch
+            )
+            self.busy_keys.note(gets)
+        if request.HasField("puts"):
+            puts, more = self.validator.decode_puts(request.puts, keyspaces)
+            failures += more
+            self.busy_keys.note(puts)
         if request.epoch > self.validator.topology.epoch:
             failures = self._mark_retryable(stream, request.epoch, failures)
-        if (delay_ms := stream.delay_ms(request.sent_ms, now_us() // 1_000)) > _DELAY_MS_LEAST:
-            gets, puts = (
-                _with_earlier_deadlines(gets, delay_ms),
-                _with_earlier_deadlines(puts, delay_ms),
-            )
-        stream.owe(len(gets) + len(puts) + len(failures), size=size)
+        if delay_ms > _DELAY_MS_LEAST:
+            gets = _with_earlier_deadlines(gets, delay_ms)
+            puts = _with_earlier_deadlines(puts, delay_ms)
+        count = len(gets) + len(puts) + len(failures)
+        stream.expect(count, size)
         self.operations += len(gets) + len(puts)
-        self.busy_keys.note(gets)
-        self.busy_keys.note(puts)
         refusal = self._refusal(stream, size)
         if refusal is not None:
             code, text = refusal
@@ -312,8 +351,7 @@ class ClientService:
             self._parts.admit(ops, partial(self.gate.enter, stream.session, size=size))
         if failures:
             stream.push(list(failures))
-        if stream.owed:
-            self._keep_beating()
+        return count
 
     def _mark_retryable(
         self, stream: ClientStream, epoch: int, failures: list[Failure]
@@ -334,21 +372,24 @@ class ClientService:
             for each in failures
         ]
 
-    def _is_refused_unread(self, stream: ClientStream, request: kv_pb2.PipelineRequest) -> bool:
-        """If the client's queue is full, reject a frame's operations undecoded and return True.
+    def _refuse_unread(self, stream: ClientStream, request: kv_pb2.PipelineRequest) -> int:
+        """Reject a frame's operations undecoded if the client's queue is full.
 
         This costs a twentieth of decoding the operations, which matters under overload.
+
+        Returns:
+            The number of rejected operations, which is 0 if the queue has capacity.
         """
         gets, puts = request.gets.id, request.puts.id
         count = len(gets) + len(puts)
         if self.is_draining or not 0 < count <= FRAME_OPERATIONS_MAX:
-            return False
+            return 0
         refusal = self.gate.refusal(stream.session, count)
         if refusal is None:
-            return False
-        stream.owe(count)
+            return 0
+        stream.expect(count)
         stream.push(refuse_all(gets, puts, ErrorCode.OVERLOADED, *refusal))
-        return True
+        return count
 
     def _on_stream_ended(self, stream: ClientStream) -> None:
         """Release the resources of a stream that has ended."""
@@ -358,28 +399,30 @@ class ClientService:
         self.gate.leave(stream.session)
         self._pairs.leave(stream)
 
-    def _on_beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Send a heartbeat to every client that is waiting for a response."""
-        self._beat = None
+        self._heartbeat_timer = None
         self.gate.poll()
-        owing = self.gate.waiting > 0
+        is_busy = self.gate.waiting > 0
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
-                owing |= session.beat()
-        if owing:
-            self._keep_beating()
+                is_busy |= session.heartbeat()
+        if is_busy:
+            self._schedule_heartbeat()
 
-    def _keep_beating(self) -> None:
-        if self._beat is None:
-            self._beat = self._loop.call_later(self.limits.client_beat_ms / 1_000, self._on_beat)
+    def _schedule_heartbeat(self) -> None:
+        if self._heartbeat_timer is None:
+            self._heartbeat_timer = self._loop.call_later(
+                self.limits.client_beat_ms / 1_000, self._send_heartbeats
+            )
 
     def _refusal(self, stream: ClientStream, size: int) -> tuple[ErrorCode, str] | None:
         if self.is_draining:
             return ErrorCode.UNAVAILABLE, _STOPPING
         limit = self.limits.operations_per_client
-        if stream.owed > limit:
+        if stream.outstanding > limit:
             return ErrorCode.OVERLOADED, f"this client has more than {limit:,} operations in flight"
-        if stream.owed_bytes > self.limits.client_bytes:
+        if stream.outstanding_bytes > self.limits.client_bytes:
             text = f"this client has more than {self.limits.client_bytes:,} bytes in flight"
             return ErrorCode.OVERLOADED, text
         if not self._requests.has_room(size, beside=stream.held_bytes):
@@ -415,7 +458,7 @@ class ClientService:
     def _enter_unary(self, share: object, size: int, ops: ClientOps) -> None:
         self.gate.enter(share, ops, size=size)
         if self.gate.waiting:
-            self._keep_beating()
+            self._schedule_heartbeat()
 
     def forget(self, session: SessionId) -> None:
         """Release the resources of a unary call that has ended."""
@@ -429,7 +472,7 @@ class ClientService:
 
         The result counts against the budget until the call ends.
         """
-        if not self._answers.has_room(size := payload(result)):
+        if not self._answers.has_room(size := payload((result,))):
             return shortened(result)
         self._answers.take(size)
         context.add_done_callback(lambda _: self._answers.give_back(size))

@@ -36,7 +36,7 @@ from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
-from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of
+from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, columns_of, named
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvproto import kv_pb2, peer_pb2
@@ -99,11 +99,12 @@ class Validator:
         Raises:
             Refused: the frame itself is wrong.
         """
-        if not (count := count_of(columns.id)) and not columns.key:
+        if not columns.id and not columns.key:
             return [], []  # a frame of puts
         gets, failures = [], []
         is_same = epoch == self.topology.epoch
-        rows, spaces = rows_of(columns, count, GETS), _Spaces(self._keyspace, keyspaces)
+        rows = zip(*columns_of(columns, GETS), strict=True)
+        spaces = _Spaces(self._keyspace, keyspaces)
         until_us, direct = self._deadlines(columns.timeout_ms), epoch if is_same else 0
         for op_id, key, space, context, watermark, r, timeout, flags, collection in rows:
             try:
@@ -124,7 +125,7 @@ class Validator:
         another topology. Raises: Refused, as `decode_gets`."""
         asks, answers = [], []
         is_same, spaces = epoch == self.topology.epoch, _Spaces(self._keyspace, keyspaces)
-        for op_id, key, space, collection in rows_of(columns, count_of(columns.id), DIGESTS):
+        for op_id, key, space, collection in zip(*columns_of(columns, DIGESTS), strict=True):
             try:
                 keyspace = spaces[space]
                 flags = _IN_COLLECTION if collection else 0
@@ -148,10 +149,11 @@ class Validator:
         Raises:
             Refused: the frame itself is wrong.
         """
-        if not (count := count_of(columns.id)) and not columns.key:
+        if not columns.id and not columns.key:
             return [], []  # a frame of gets
         puts, failures = [], []
-        rows, spaces = rows_of(columns, count, PUTS), _Spaces(self._keyspace, keyspaces)
+        rows = zip(*columns_of(columns, PUTS), strict=True)
+        spaces = _Spaces(self._keyspace, keyspaces)
         until_us = self._deadlines(columns.timeout_ms)
         for (
             op_id, key, space, value, context, wid, stamp, expires, w, timeout, flags, collection,

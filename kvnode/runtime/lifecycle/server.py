@@ -236,9 +236,16 @@ class Server:
             self._limits,
             why_isolated=lambda: self.identity.why_isolated,
             request_topology=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
+            check_pause=self._watchdog.check,
         )
         self._peers = PeerService(
-            self.identity, codec, pump, self._limits, overrides=self._overrides, tls=self._tls
+            self.identity,
+            codec,
+            pump,
+            self._limits,
+            overrides=self._overrides,
+            tls=self._tls,
+            check_pause=self._watchdog.check,
         )
         self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
         pump.on_wanted = self._warm_start.note

@@ -7,7 +7,9 @@ for the time that has passed. See docs/internals/storage-format.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -41,6 +43,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
+from kvnode.runtime.clients.columns import columns_of
 from kvnode.runtime.clients.validation import (
     InvalidOperation,
     Validator,
@@ -71,6 +74,20 @@ _MOMENT_MS_MAX = 253_402_300_799_999
 """The latest valid timestamp, in ms since 1970: the end of the year 9999."""
 _STATUSES = tuple(Status)
 _KINDS = tuple(WriteKind)
+_WRITES = (
+    ("key", None), ("record", None), ("timeout_ms", None), ("kind", 0), ("version", 0),
+    ("stand_in_for", 0),
+)  # fmt: skip
+"""The columns of a message after its ids, as `columns_of` expects them."""
+_WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0))
+_READS = (
+    ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("core_will_do", 0),
+)  # fmt: skip
+_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0))
+_RESULTS = (("context", None), ("acked", None), ("newer", 0), ("latest", 0), ("number", b""))
+_record_of = attrgetter("record")
+_make: Any = tuple.__new__
+"""Builds a named tuple from a row with all its fields, in a third of the constructor's time."""
 
 
 class BadFrame(Exception):
@@ -100,7 +117,7 @@ class PeerCodec:
         for kind, group in by_type.items():
             self._fill(frame, kind, group)
         if ReplicaWrite in by_type:
-            records = [write.record for write in by_type[ReplicaWrite]]
+            records = [*map(_record_of, by_type[ReplicaWrite])]
             if sum(map(len, records)) >= LARGE_BYTES:
                 return with_values(frame, "writes", "record", records)
             frame.writes.record.extend(records)
@@ -117,18 +134,21 @@ class PeerCodec:
         Raises:
             BadFrame: The columns are inconsistent, or there are too many operations.
         """
-        now = self._now_us()
-        forwards, failures = self._decode_forwards(frame)
-        return (
-            PeerRequests(
-                sender,
-                _decode_writes(frame.writes, now) if frame.HasField("writes") else (),
-                _decode_reads(frame.reads, now) if frame.HasField("reads") else (),
-                forwards,
-                epoch=frame.epoch,
-            ),
-            failures,
-        )
+        requests, now = PeerRequests(sender, epoch=frame.epoch), self._now_us()
+        failures: list[Failure] = []
+        try:
+            if frame.HasField("writes"):
+                requests.writes = _decode_writes(frame.writes, now)
+            if frame.HasField("reads"):
+                requests.reads = _decode_reads(frame.reads, now)
+            if frame.HasField("forwards"):
+                forwards = frame.forwards
+                requests.forwards, failures = self._validator.decode_puts(
+                    forwards.puts, forwards.keyspaces[:], is_forwarded=True
+                )
+        except InvalidOperation as exc:
+            raise BadFrame(f"requests: {exc}") from exc
+        return requests, failures
 
     def replies(self, sender: int, frame: peer_pb2.PeerFrame) -> PeerReplies:
         """Return the frame's replies.
@@ -136,16 +156,20 @@ class PeerCodec:
         Raises:
             BadFrame: The columns are inconsistent.
         """
-        forwards: list[PutResult | Failure] = []
-        if frame.HasField("forward_results"):
-            forwards += _decode_results(frame.forward_results)
-        forwards += [decode_failure(failure, self._validator) for failure in frame.forward_failures]
-        return PeerReplies(
-            sender,
-            _decode_write_replies(frame.write_replies) if frame.HasField("write_replies") else (),
-            _decode_read_replies(frame.read_replies) if frame.HasField("read_replies") else (),
-            forwards,
-        )
+        replies = PeerReplies(sender)
+        try:
+            if frame.HasField("write_replies"):
+                replies.writes = _decode_write_replies(frame.write_replies)
+            if frame.HasField("read_replies"):
+                replies.reads = _decode_read_replies(frame.read_replies)
+            if frame.HasField("forward_results"):
+                replies.forwards = _decode_results(frame.forward_results)
+        except InvalidOperation as exc:
+            raise BadFrame(f"replies: {exc}") from exc
+        if frame.forward_failures:
+            failures = [decode_failure(one, self._validator) for one in frame.forward_failures]
+            replies.forwards = [*replies.forwards, *failures]
+        return replies
 
     def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundRequests | None:
         """Return a frame's anti-entropy, scan and conflict resolution requests, or None if it has
@@ -219,19 +243,6 @@ class PeerCodec:
             assert kind is Failure, kind
             frame.forward_failures.extend(encode_failure(one, self._validator) for one in group)
 
-    def _decode_forwards(
-        self, frame: peer_pb2.PeerFrame
-    ) -> tuple[Sequence[ClientPut], list[Failure]]:
-        if not frame.HasField("forwards"):
-            return (), []
-        forwards = frame.forwards
-        try:
-            return self._validator.decode_puts(
-                forwards.puts, list(forwards.keyspaces), is_forwarded=True
-            )
-        except InvalidOperation as exc:
-            raise BadFrame(f"forwards: {exc}") from exc
-
 
 def new_frame(header: Header) -> peer_pb2.PeerFrame:
     """Return an empty frame with this header."""
@@ -273,153 +284,104 @@ def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
     return frame
 
 
+# An optional column is left empty if all its values are the default.
+
+
 def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Instant) -> None:
     """Fill all columns except the records, which the caller adds because they may be large."""
     columns.in_runs = True  # Release 0.2.0 reads this instead of the feature level.
     ids, keys, _, deadlines, kinds, versions, owners = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.key.extend(keys)
-    columns.timeout_ms.extend([max(0, (at - now) // 1_000) for at in deadlines])
-    _fill(columns.kind, kinds)
-    _fill(columns.version, versions)
-    _fill(columns.stand_in_for, owners)
+    columns.timeout_ms.extend([(at - now) // 1_000 if at > now else 0 for at in deadlines])
+    if any(kinds):
+        columns.kind.extend(kinds)
+    if any(versions):
+        columns.version.extend(versions)
+    if any(owners):
+        columns.stand_in_for.extend(owners)
 
 
 def _decode_writes(columns: peer_pb2.ReplicaWrites, now: Instant) -> list[ReplicaWrite]:
-    count = _count(columns.id)
-    return list(
-        map(
-            ReplicaWrite,
-            columns.id,
-            _keys(columns.key, count),
-            _full(columns.record, count),
-            [now + 1_000 * left for left in _full(columns.timeout_ms, count)],
-            [_one_of(_KINDS, kind) for kind in _column(columns.kind, count, 0)],
-            _column(columns.version, count, 0),
-            _column(columns.stand_in_for, count, 0),
-        )
+    ids, keys, records, timeouts, kinds, versions, owners = columns_of(columns, _WRITES)
+    if not all(map(is_storage_key, keys)):
+        raise BadFrame("invalid storage key")
+    deadlines = [now + 1_000 * left for left in timeouts]
+    rows = zip(
+        ids, keys, records, deadlines, _members(_KINDS, kinds), versions, owners, strict=True
     )
+    return [*map(_make, repeat(ReplicaWrite), rows)]
 
 
 def _encode_write_replies(columns: peer_pb2.ReplicaWriteReplies, group: list[Any]) -> None:
     ids, statuses, records, more = zip(*group, strict=True)
     columns.id.extend(ids)
-    _fill(columns.more, more)
-    _fill(columns.status, statuses)
-    _fill(columns.record, records)
+    if any(more):
+        columns.more.extend(more)
+    if any(statuses):
+        columns.status.extend(statuses)
+    if any(records):
+        columns.record.extend(records)
 
 
 def _decode_write_replies(columns: peer_pb2.ReplicaWriteReplies) -> list[ReplicaWriteReply]:
-    count = _count(columns.id)
-    return list(
-        map(
-            ReplicaWriteReply,
-            columns.id,
-            _statuses(columns.status, count),
-            _column(columns.record, count, b""),
-            [min(more, FRAME_OPERATIONS_MAX) for more in _column(columns.more, count, 0)],
-        )
-    )
+    ids, statuses, records, more = columns_of(columns, _WRITE_REPLIES)
+    bounded = map(min, more, repeat(FRAME_OPERATIONS_MAX))
+    rows = zip(ids, _members(_STATUSES, statuses), records, bounded, strict=True)
+    return [*map(_make, repeat(ReplicaWriteReply), rows)]
 
 
 def _encode_reads(columns: peer_pb2.ReplicaReads, group: list[Any], now: Instant) -> None:
-    ids, keys, deadlines, watermarks, are_stand_ins, cores = zip(*group, strict=True)
+    ids, keys, deadlines, watermarks, are_fallbacks, are_metadata_only = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.key.extend(keys)
-    columns.timeout_ms.extend([max(0, (at - now) // 1_000) for at in deadlines])
-    _fill(columns.watermark, watermarks)
-    _fill(columns.stand_in, [*map(int, are_stand_ins)])
-    _fill(columns.core_will_do, [*map(int, cores)])
+    columns.timeout_ms.extend([(at - now) // 1_000 if at > now else 0 for at in deadlines])
+    if any(watermarks):
+        columns.watermark.extend(watermarks)
+    if any(are_fallbacks):
+        columns.stand_in.extend(map(int, are_fallbacks))
+    if any(are_metadata_only):
+        columns.core_will_do.extend(map(int, are_metadata_only))
 
 
 def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaRead]:
-    count = _count(columns.id)
-    return list(
-        map(
-            ReplicaRead,
-            columns.id,
-            _keys(columns.key, count),
-            [now + 1_000 * left for left in _full(columns.timeout_ms, count)],
-            _watermarks(columns.watermark, count),
-            map(bool, _column(columns.stand_in, count, 0)),
-            map(bool, _column(columns.core_will_do, count, 0)),
-        )
-    )
+    ids, keys, timeouts, watermarks, are_fallbacks, are_metadata_only = columns_of(columns, _READS)
+    if not all(map(is_storage_key, keys)):
+        raise BadFrame("invalid storage key")
+    try:
+        for watermark in filter(None, watermarks):
+            open_watermark(watermark)
+    except ForgedContext as exc:
+        raise BadFrame(str(exc)) from exc
+    deadlines = [now + 1_000 * left for left in timeouts]
+    flags = map(bool, are_fallbacks), map(bool, are_metadata_only)
+    rows = zip(ids, keys, deadlines, watermarks, *flags, strict=True)
+    return [*map(_make, repeat(ReplicaRead), rows)]
 
 
 def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any]) -> None:
     ids, statuses, records, covers = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.record.extend(records)
-    _fill(columns.status, statuses)
-    _fill(columns.covers, [*map(int, covers)])
+    if any(statuses):
+        columns.status.extend(statuses)
+    if any(covers):
+        columns.covers.extend(map(int, covers))
 
 
 def _decode_read_replies(columns: peer_pb2.ReplicaReadReplies) -> list[ReplicaReadReply]:
-    count = _count(columns.id)
-    return list(
-        map(
-            ReplicaReadReply,
-            columns.id,
-            _statuses(columns.status, count),
-            _full(columns.record, count),
-            map(bool, _column(columns.covers, count, 0)),
-        )
-    )
+    ids, statuses, records, covers = columns_of(columns, _READ_REPLIES)
+    rows = zip(ids, _members(_STATUSES, statuses), records, map(bool, covers), strict=True)
+    return [*map(_make, repeat(ReplicaReadReply), rows)]
 
 
 def _decode_results(columns: kv_pb2.PutResults) -> list[PutResult]:
-    count = _count(columns.id)
-    acked = map(unpack_nodes, _full(columns.acked, count))
-    newer = _column(columns.newer, count, 0)
-    latest, numbers = _column(columns.latest, count, 0), _column(columns.number, count, b"")
-    contexts = _full(columns.context, count)
-    return list(map(PutResult, columns.id, contexts, acked, newer, latest, numbers))
+    ids, contexts, acked, newer, latest, numbers = columns_of(columns, _RESULTS)
+    return [*map(PutResult, ids, contexts, map(unpack_nodes, acked), newer, latest, numbers)]
 
 
-def _count(ids: Sequence[int]) -> int:
-    count = len(ids)
-    if count > FRAME_OPERATIONS_MAX:
-        raise BadFrame(f"a frame must have at most {FRAME_OPERATIONS_MAX:,} operations")
-    return count
-
-
-def _fill(column: Any, values: Sequence[Any]) -> None:
-    """Fill a column, or leave it empty if all values are the default."""
-    if any(values):
-        column.extend(values)
-
-
-def _full(column: Sequence[Any], count: int) -> Sequence[Any]:
-    if len(column) != count:
-        raise BadFrame(f"a column has {len(column)} entries in a frame of {count} operations")
-    return column
-
-
-def _column(column: Sequence[Any], count: int, default: Any) -> Sequence[Any]:
-    return _full(column, count) if column else [default] * count
-
-
-def _keys(column: Sequence[Any], count: int) -> Sequence[Any]:
-    if not all(map(is_storage_key, column)):
-        raise BadFrame("invalid storage key")
-    return _full(column, count)
-
-
-def _watermarks(column: Sequence[bytes], count: int) -> Sequence[bytes]:
-    try:
-        for watermark in column:
-            open_watermark(watermark)
-    except ForgedContext as exc:
-        raise BadFrame(str(exc)) from exc
-    return _column(column, count, b"")
-
-
-def _statuses(column: Sequence[int], count: int) -> Sequence[Status]:
-    return [_one_of(_STATUSES, status) for status in _column(column, count, 0)]
-
-
-def _one_of(known: Sequence[Any], number: int) -> Any:
-    if not 0 <= number < len(known):
-        raise BadFrame(f"{number} is not one of {', '.join(one.name for one in known)}")
-    return known[number]
+def _members(known: tuple[Any, ...], numbers: list[int]) -> Iterable[Any]:
+    """Convert unsigned numbers to the members of an enum, or raise BadFrame."""
+    if numbers and (highest := max(numbers)) >= len(known):
+        raise BadFrame(f"{highest} is not one of {', '.join(one.name for one in known)}")
+    return map(known.__getitem__, numbers)

@@ -13,11 +13,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import grpc
 
-from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -72,8 +72,8 @@ class InboundLink:
         """The unanswered requests. Both streams of a peer share this object."""
         self.is_bulk = is_bulk
         self.received_us = now_us()
-        self.owes_topology = False
-        self.owes_heartbeat = False
+        self.needs_topology = False
+        self.needs_heartbeat = False
         self.echo = 0
         """The sequence number of the last heartbeat that was received and not yet answered."""
         self.read_task: asyncio.Task[None] | None = None
@@ -87,12 +87,13 @@ class InboundLink:
             service.limits,
         )
 
-    def push(self, messages: list[PeerMessage]) -> None:
+    def push(self, messages: list[PeerMessage], size: int | None = None) -> None:
         """Queue replies. A read whose record does not fit in the queue is rejected instead.
 
-        A peer that keeps sending requests without reading the replies loses its stream.
+        A peer that keeps sending requests without reading the replies loses its stream. `size` is
+        the replies' total size, if it is already known.
         """
-        if not (left := self.outgoing.offer(messages)):
+        if not (left := self.outgoing.offer(messages, size)):
             return
         self.outgoing.push([_shortened(message) for message in left])
         if self.outgoing.is_overfull:
@@ -107,18 +108,18 @@ class InboundLink:
 
     def answer_heartbeat(self) -> None:
         """Send a heartbeat reply immediately."""
-        self.owes_heartbeat = True
+        self.needs_heartbeat = True
         self.outgoing.force_frame()
 
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)
-        frame = self._service.identity.begin_frame(with_topology=self.owes_topology)
-        if self.owes_heartbeat:
+        frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
+        if self.needs_heartbeat:
             frame.heartbeat.wall_ms = wall_ms()
             frame.heartbeat.reply = True
             frame.heartbeat.echo, self.echo = self.echo, 0
             frame.heartbeat.draining = self._service.is_draining
-        self.owes_topology = self.owes_heartbeat = False
+        self.needs_topology = self.needs_heartbeat = False
         return self._service.codec.encode(frame, messages)
 
 
@@ -135,16 +136,19 @@ class PeerService:
         overrides: Mapping[str, str] | None = None,
         who_answers: Callable[[str, NodeId], Awaitable[int]] | None = None,
         tls: TLS | None = None,
+        check_pause: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the service.
 
         `overrides` replaces the topology's addresses of some peers. `tls` holds the credentials for
-        probing which incarnation answers at a peer's address.
+        probing which incarnation answers at a peer's address. `check_pause` is called before each
+        frame is read, and calls `end_streams` if the process has been paused.
         """
         self.identity = identity
         self.codec = codec
         self.limits = limits
         self._pump = pump
+        self._check_pause = check_pause
         self._overrides = overrides or {}
         self._who_answers = who_answers or partial(incarnations.who_answers, tls=tls)
         self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
@@ -160,14 +164,15 @@ class PeerService:
         """Send replies to a node. They are dropped if it has no open stream."""
         if self._pump.tracing.open:
             self._pump.tracing.end(-node, messages)
-        bulk = self._streams.get((node, BULK))
-        limit = self.limits.bulk_bytes
-        if bulk is not None and max(map(payload, messages), default=0) > limit:
-            bulk.push([one for one in messages if payload(one) > limit])
-            messages = [one for one in messages if payload(one) <= limit]
+        sizes, limit = [*map(payload, messages)], self.limits.bulk_bytes
+        size = sum(sizes)
+        if size > limit and max(sizes) > limit and (bulk := self._streams.get((node, BULK))):
+            large_size = sum(each for each in sizes if each > limit)
+            bulk.push([one for one in messages if payload(one) > limit], large_size)
+            messages, size = [one for one in messages if payload(one) <= limit], size - large_size
         link = self._streams.get((node, LINK))
         if link is not None and messages:
-            link.push(messages)
+            link.push(messages, size)
 
     def end_streams(self) -> None:
         """End every accepted stream, because the requests buffered in them may be arbitrarily
@@ -179,7 +184,7 @@ class PeerService:
     def broadcast_topology(self) -> None:
         """Send the new topology to every peer now, ahead of any reply that depends on it."""
         for accepted in self._streams.values():
-            accepted.owes_topology = True
+            accepted.needs_topology = True
             if not accepted.is_bulk:
                 accepted.answer_heartbeat()
 
@@ -330,28 +335,46 @@ class PeerService:
 
     async def _read_frames(self, accepted: InboundLink, stream: Stream) -> None:
         accepted.read_task = asyncio.current_task()
-        while (data := await stream.read()) is not None:
-            self._take_frame(accepted, parse_frame(data))
+        while await stream.read_each(partial(self._take_frame, accepted)):
             await self._pump.has_room()
 
-    def _take_frame(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+    def _take_frame(self, accepted: InboundLink, data: bytes) -> bool:
         """Decode a frame and submit its requests to the core.
+
+        Returns:
+            Whether reading must pause, because too many requests are waiting for the core.
 
         Raises:
             BadFrame: The frame is malformed.
         """
+        self._check_pause()
+        if accepted.outgoing.is_closed:
+            return False
+        frame = parse_frame(data)
         accepted.received_us = now_us()
         self.identity.take(frame)
-        accepted.owes_topology |= self.identity.is_older(frame)
+        accepted.needs_topology |= self.identity.is_older(frame)
         if frame.HasField("heartbeat"):
             accepted.echo = frame.heartbeat.seq
             accepted.answer_heartbeat()
+        if frame.HasField("writes") or frame.HasField("reads") or frame.HasField("forwards"):
+            self._take_requests(accepted, frame)
+        if (
+            frame.HasField("exchange_asks")
+            or frame.HasField("settle_asks")
+            or frame.HasField("standing")
+            or frame.ballots
+        ):
+            self._take_background_requests(accepted, frame)
+        return self._pump.is_crowded
+
+    def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        """Submit a frame's replica reads, replica writes and forwarded writes, or reject them."""
         requests, failures = self.codec.requests(accepted.number, frame)
         if frame.trace:
             self._pump.tracing.on_peer_frame(accepted.number, frame)
-        in_flight, is_bulk = accepted.in_flight, accepted.is_bulk
-        for box in (requests.writes, requests.reads, requests.forwards, failures):
-            in_flight.begin(box, is_bulk=is_bulk)
+        every = chain(requests.writes, requests.reads, requests.forwards, failures)
+        accepted.in_flight.begin(every, is_bulk=accepted.is_bulk)
         if self.identity.refuses(frame):
             accepted.push(refused_by_epoch(requests, frame, self.identity.topology.epoch))
         else:
@@ -362,20 +385,18 @@ class PeerService:
                 self._pump.submit(requests)
         if failures:
             accepted.push(list(failures))
-        if (asks := self.codec.asks(accepted.number, frame)) is not None:
-            self._take_background_requests(accepted, asks, frame)
-        for letter in self.codec.letters(accepted.number, frame):
-            # No epoch check here: Paxos messages and status reports carry their own epoch.
-            self._pump.submit(letter)
 
-    def _take_background_requests(
-        self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
-    ) -> None:
-        accepted.in_flight.begin(asks.requests, is_bulk=accepted.is_bulk)
-        if tells := self.identity.reject_stale(frame, asks):
-            accepted.push([*tells])
-        if asks.requests:
-            self._pump.submit(asks)
+    def _take_background_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        """Submit a frame's background requests, Paxos messages and status report."""
+        if (background := self.codec.asks(accepted.number, frame)) is not None:
+            accepted.in_flight.begin(background.requests, is_bulk=accepted.is_bulk)
+            if rejections := self.identity.reject_stale(frame, background):
+                accepted.push([*rejections])
+            if background.requests:
+                self._pump.submit(background)
+        for event in self.codec.letters(accepted.number, frame):
+            # No epoch check here: Paxos messages and status reports carry their own epoch.
+            self._pump.submit(event)
 
 
 def _require_own(node: str) -> None:

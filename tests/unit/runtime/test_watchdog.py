@@ -90,3 +90,15 @@ def test_time_before_the_start_is_not_a_pause() -> None:
 
     asyncio.run(live())
     assert times.away == []
+
+
+def test_check_reports_a_pause_once_without_waiting_for_the_timer() -> None:
+    times = Times()
+    times.now += 0.5
+    times.watchdog.check()
+    assert times.away == []
+    times.now += 4.5
+    times.watchdog.check()
+    times.watchdog.check()
+    times.watchdog.beat()
+    assert times.away == [pytest.approx(5.0)]

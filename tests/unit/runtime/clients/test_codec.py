@@ -22,7 +22,6 @@ from kvnode.runtime.clients.codec import (
     encode_results,
     encode_sibling,
     pack_nodes,
-    serialized,
     unpack_nodes,
 )
 from kvproto import kv_pb2
@@ -31,8 +30,10 @@ from tests.unit.runtime.builders import validator
 
 
 def encode(*results: Result, explain_bytes: int = 1_000) -> kv_pb2.PipelineResponse:
-    frame = encode_results(validator(), results, hlc=5, wall_ms=6, explain_bytes=explain_bytes)
-    return kv_pb2.PipelineResponse.FromString(serialized(frame, results))
+    frame = kv_pb2.PipelineResponse(format=1, epoch=1, hlc=5, wall_ms=6)
+    return kv_pb2.PipelineResponse.FromString(
+        encode_results(frame, results, validator(), explain_bytes)
+    )
 
 
 def get(op_id: int, value: bytes | None = b"v", **changes: Any) -> GetResult:
@@ -169,6 +170,6 @@ def test_detail_carries_the_context_for_a_merged_write() -> None:
 
 
 def test_node_numbers_are_two_bytes_each_and_an_odd_one_is_ignored() -> None:
-    assert pack_nodes([1, 258]) == b"\x01\x00\x02\x01"
+    assert pack_nodes((1, 258)) == b"\x01\x00\x02\x01"
     assert unpack_nodes(b"\x01\x00\x02\x01\xff") == (1, 258)
-    assert unpack_nodes(pack_nodes([])) == ()
+    assert unpack_nodes(pack_nodes(())) == ()

@@ -1,4 +1,4 @@
-"""Pipelines under load: who waits is told, who comes too much is refused, bulk goes apart."""
+"""Client streams under load: heartbeats, overload, memory limits and the bulk stream."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def paired(request: Any, pair: bytes, *, bulk: bool = False) -> Any:
     return request
 
 
-def test_what_fits_neither_the_running_set_nor_the_queue_is_refused_at_once() -> None:
+def test_operations_beyond_the_running_and_queue_limits_are_rejected_immediately() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_running=2, operations_waiting=1) as site:
             talk = site.open("KV/Pipeline")
@@ -58,7 +58,7 @@ def test_what_fits_neither_the_running_set_nor_the_queue_is_refused_at_once() ->
     run(test)
 
 
-def test_a_frame_for_which_there_is_no_room_at_all_is_refused_by_its_ids() -> None:
+def test_frame_is_rejected_undecoded_when_the_queue_is_full() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_running=1, operations_waiting=2) as site:
             talk = site.open("KV/Pipeline")
@@ -74,7 +74,7 @@ def test_a_frame_for_which_there_is_no_room_at_all_is_refused_by_its_ids() -> No
     run(test)
 
 
-def test_a_unary_call_beyond_the_bounds_is_refused_and_one_within_waits_its_turn() -> None:
+def test_unary_call_is_rejected_while_the_node_is_at_its_limit() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_running=1, operations_waiting=0) as site:
             talk = site.open("KV/Pipeline")
@@ -93,7 +93,7 @@ def test_a_unary_call_beyond_the_bounds_is_refused_and_one_within_waits_its_turn
     run(test)
 
 
-def test_who_waits_for_an_answer_hears_that_the_node_lives_and_then_no_more() -> None:
+def test_client_receives_heartbeats_only_while_it_waits_for_a_response() -> None:
     async def test() -> None:
         async with Site(ALONE, client_beat_ms=5) as site:
             talk = site.open("KV/Pipeline")
@@ -105,15 +105,15 @@ def test_who_waits_for_an_answer_hears_that_the_node_lives_and_then_no_more() ->
             site.sync()
             while not (await heard(talk)).puts.id:
                 pass
-            while site.clients._beat is not None:
+            while site.clients._heartbeat_timer is not None:
                 await turns()
-            while not site.clients.is_idle:  # what was heard may still be in the sender's hands
+            while not site.clients.is_idle:  # the node's write may not have returned yet
                 await turns()
 
     run(test)
 
 
-def test_what_a_frame_waited_on_the_way_is_taken_off_its_time_outs() -> None:
+def test_transit_delay_is_subtracted_from_the_timeouts_of_a_frame() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -125,7 +125,7 @@ def test_what_a_frame_waited_on_the_way_is_taken_off_its_time_outs() -> None:
                 request.gets.timeout_ms[:] = timeouts_ms
                 return await asked(talk, request)
 
-            assert (await sent(5_000, 100)).gets.id, "clocks with origins of their own"
+            assert (await sent(5_000, 100)).gets.id, "the two clocks have different origins"
             late = await sent(8_000, 2_000, 60_000)
             while not late.gets.id:
                 late.MergeFrom(await heard(talk))
@@ -133,16 +133,16 @@ def test_what_a_frame_waited_on_the_way_is_taken_off_its_time_outs() -> None:
             (failure,) = late.failures
             assert failure.code == kv_pb2.TIMEOUT
             assert failure.message == "the deadline passed before the operation started"
-            assert (await asked(talk, frame(gets=1))).gets.id, "a sender that does not tell"
+            assert (await asked(talk, frame(gets=1))).gets.id, "a client that sends no time"
 
     run(test)
 
 
-def test_a_clock_that_stood_still_is_taken_for_a_delay_for_two_seconds_at_most() -> None:
-    """A client whose machine had been paused for 10 s could do nothing for a minute."""
+def test_paused_client_clock_counts_as_transit_delay_for_at_most_two_seconds() -> None:
+    """After a client's machine is paused, its clock stays behind, and its requests look late."""
 
     async def test() -> None:
-        stream = End().stream
+        stream = UnreadStream().stream
         assert [stream.delay_ms(at, 500 + at) for at in (1, 2, 40_000)] == [0, 0, 0]
         slept_ms = 10_000
         late = [stream.delay_ms(at - slept_ms, 500 + at) for at in range(50_000, 53_000, 100)]
@@ -157,7 +157,7 @@ async def large_answer(site: Site, talk: Talk) -> Any:
     return await asked(talk, frame(gets=1))
 
 
-def test_a_large_answer_leaves_where_it_was_asked_for_want_of_a_bulk_stream_and_says_so() -> None:
+def test_large_response_without_a_bulk_stream_is_sent_with_a_request_to_open_one() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             answer = await large_answer(site, site.open("KV/Pipeline"))
@@ -167,7 +167,7 @@ def test_a_large_answer_leaves_where_it_was_asked_for_want_of_a_bulk_stream_and_
     run(test)
 
 
-def test_a_large_answer_leaves_on_the_bulk_stream_of_its_pair() -> None:
+def test_large_response_is_sent_on_the_paired_bulk_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -180,13 +180,13 @@ def test_a_large_answer_leaves_on_the_bulk_stream_of_its_pair() -> None:
             answer = await heard(small)
             assert list(answer.gets.id) == [2]
             assert not answer.wants_bulk
-            while not site.clients.is_idle:  # what was heard may still be in the sender's hands
+            while not site.clients.is_idle:  # the node's write may not have returned yet
                 await turns()
 
     run(test)
 
 
-def test_a_bulk_stream_that_ended_is_used_no_more() -> None:
+def test_ended_bulk_stream_is_no_longer_used() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -205,23 +205,23 @@ def test_a_bulk_stream_that_ended_is_used_no_more() -> None:
 
 
 async def two_streams(site: Site) -> tuple[Talk, Talk, bytes]:
-    """Open a pair; return the small one, the one for large answers, and its name."""
+    """Open a pair of streams, and return the main stream, the bulk stream and the pair's id."""
     small, bulk, pair = site.open("KV/Pipeline"), site.open("KV/Pipeline"), os.urandom(16)
     await asked(bulk, paired(frame(gets=1), pair, bulk=True))
     await asked(small, paired(frame(gets=1), pair))
     return small, bulk, pair
 
 
-def test_who_says_his_last_word_before_a_large_answer_left_on_bulk_hears_the_end() -> None:
+def test_half_closed_stream_ends_once_its_last_response_has_moved_to_the_bulk_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             small, bulk, pair = await two_streams(site)
             stream = site.clients._pairs.streams[pair][False]
-            stream.owe(1)
+            stream.expect(1)
             await small.call.done_writing()
             while stream.outgoing._progress is None:
                 await turns()
-            stream.beat()  # As on a slow machine.
+            stream.heartbeat()  # As on a slow machine.
             await turns()
             stream.push([large(7)])
             assert (await small.end())[0] is grpc.StatusCode.OK
@@ -230,12 +230,12 @@ def test_who_says_his_last_word_before_a_large_answer_left_on_bulk_hears_the_end
     run(test)
 
 
-def test_a_bulk_stream_that_ends_with_answers_unsaid_takes_the_small_one_along() -> None:
+def test_bulk_stream_that_ends_with_unsent_responses_ends_the_main_stream() -> None:
     async def test() -> None:
         async with Site(ALONE, flush_after_ms=100) as site:
             small, _, pair = await two_streams(site)
             waiting = site.clients._pairs.streams[pair][True]
-            waiting.owe(10)
+            waiting.expect(10)
             waiting.push([large(7)])
             waiting.end()
             await small.end()
@@ -244,8 +244,8 @@ def test_a_bulk_stream_that_ends_with_answers_unsaid_takes_the_small_one_along()
     run(test)
 
 
-class End:
-    """A client's stream from which nothing is read until `read`."""
+class UnreadStream:
+    """A client stream whose responses stay queued until `read` is called."""
 
     def __init__(
         self,
@@ -254,15 +254,15 @@ class End:
         answers: MemoryBudget | None = None,
         **limits: Any,
     ) -> None:
-        self.heard: list[Result] = []
+        self.received: list[Result] = []
         self.frames = 0
         self.stream = ClientStream(
             SessionId(1),
             self._encode,
             Limits(**limits),
             waiting=lambda _: 0,
-            asked=requests or MemoryBudget(math.inf),
-            answers=answers or MemoryBudget(math.inf),
+            requests=requests or MemoryBudget(math.inf),
+            responses=answers or MemoryBudget(math.inf),
             latencies=Latencies(),
         )
 
@@ -272,7 +272,7 @@ class End:
         reading.cancel()
 
     def _encode(self, _: ClientStream, results: Sequence[Result]) -> bytes:
-        self.heard += results
+        self.received += results
         return b""
 
     async def _write(self, _: bytes) -> None:
@@ -283,80 +283,82 @@ def large(number: int) -> GetResult:
     return GetResult(number, LARGE, b"", 0, 0, None)
 
 
-def test_an_answer_is_large_by_all_that_it_tells() -> None:
+def test_siblings_count_towards_the_size_of_a_response() -> None:
     async def test() -> None:
-        small, bulk = End(), End()
+        small, bulk = UnreadStream(), UnreadStream()
         small.stream.bulk = bulk.stream
         one = SiblingReport(1, 1, 1, LARGE, False, 0, False, b"")
-        story = Detail((one, one._replace(value=b"v", won=True)), (), "", (), (), False, False)
-        found = GetResult(1, b"v", b"", 0, Confidence.SIBLINGS, story)
-        small.stream.owe(2)
+        detail = Detail((one, one._replace(value=b"v", won=True)), (), "", (), (), False, False)
+        found = GetResult(1, b"v", b"", 0, Confidence.SIBLINGS, detail)
+        small.stream.expect(2)
         small.stream.push([found, found._replace(id=2, detail=None)])
         await small.read()
         await bulk.read()
-        assert ([each.id for each in small.heard], bulk.heard) == ([2], [found])
+        assert ([each.id for each in small.received], bulk.received) == ([2], [found])
 
     run(test)
 
 
 @pytest.mark.parametrize("has_bulk", [True, False], ids=["bulk", "alone"])
-def test_a_value_that_finds_no_room_is_refused_and_the_stream_lives(has_bulk: bool) -> None:
-    """Who read as fast as his link allowed lost his streams, at one node after another."""
+def test_read_that_does_not_fit_in_the_queue_is_rejected_and_the_stream_stays_open(
+    has_bulk: bool,
+) -> None:
+    """A client that is limited only by its bandwidth must not be disconnected."""
 
     async def test() -> None:
-        small, bulk = End(outbox_bytes=1 << 20), End(outbox_bytes=1 << 20)
+        small, bulk = UnreadStream(outbox_bytes=1 << 20), UnreadStream(outbox_bytes=1 << 20)
         small.stream.bulk = bulk.stream if has_bulk else None
-        small.stream.owe(20)
+        small.stream.expect(20)
         for number in range(20):
             small.stream.push([large(number)])
         await small.read()
-        refused = [one for one in small.heard if isinstance(one, Failure)]
+        refused = [one for one in small.received if isinstance(one, Failure)]
         assert [one.id for one in refused] == list(range(7, 20))
         assert {one.code for one in refused} == {ErrorCode.OVERLOADED}
         assert all(one.retry_after_ms > 0 for one in refused)
         await bulk.read()
-        assert len(small.heard) + len(bulk.heard) == 20
+        assert len(small.received) + len(bulk.received) == 20
         small.stream.push([large(20)])
         await (bulk if has_bulk else small).read()
-        assert (bulk if has_bulk else small).heard[-1] == large(20)
+        assert (bulk if has_bulk else small).received[-1] == large(20)
         assert not small.stream.is_too_slow
 
     run(test)
 
 
-def test_clients_that_read_nothing_share_a_bound_and_shut_nobody_out() -> None:
-    """Forty that asked for 46 MiB each took a node 1.6 GiB: each had a bound, all had none."""
+def test_clients_that_do_not_read_share_a_budget_and_do_not_block_other_clients() -> None:
+    """The limit per stream is not enough, because there may be many streams."""
 
     async def test() -> None:
-        room = 100 * len(LARGE)
-        answers = MemoryBudget(room)
-        ends = [End(answers=answers) for _ in range(40)]
+        budget_bytes = 100 * len(LARGE)
+        answers = MemoryBudget(budget_bytes)
+        ends = [UnreadStream(answers=answers) for _ in range(40)]
         for end in ends:
-            end.stream.owe(50)
+            end.stream.expect(50)
             end.stream.push([large(number) for number in range(50)])
-        assert answers.free > -len(ends) * 2 * len(LARGE), "one each beside what they share"
-        reader = End(answers=answers)
-        reader.stream.owe(1)
+        assert answers.free > -len(ends) * 2 * len(LARGE), "at most one each beyond the budget"
+        reader = UnreadStream(answers=answers)
+        reader.stream.expect(1)
         reader.stream.push([large(1)])
         await reader.read()
-        assert reader.heard == [large(1)]
+        assert reader.received == [large(1)]
         for end in ends:
             end.stream.end()
-        assert answers.free == room
+        assert answers.free == budget_bytes
 
     run(test)
 
 
-def test_what_was_refused_takes_no_room_from_others_while_its_refusals_wait() -> None:
-    """Who sent on, and read nothing, had all other clients refused."""
+def test_rejected_requests_do_not_count_against_the_request_budget() -> None:
+    """Otherwise one client that never reads could get all other clients rejected."""
 
     async def test() -> None:
         requests = MemoryBudget(100)
-        end = End(requests=requests)
-        end.stream.owe(10, 40)
+        end = UnreadStream(requests=requests)
+        end.stream.expect(10, 40)
         end.stream.hold(40)
         for _ in range(5):
-            end.stream.owe(10, 40)
+            end.stream.expect(10, 40)
         assert requests.free == 60
         end.stream.push([large(number) for number in range(60)])
         await end.read()
@@ -365,36 +367,36 @@ def test_what_was_refused_takes_no_room_from_others_while_its_refusals_wait() ->
     run(test)
 
 
-def test_while_a_large_answer_is_on_its_way_the_small_stream_says_that_the_node_lives() -> None:
+def test_main_stream_sends_heartbeats_while_a_large_response_is_unsent() -> None:
     async def test() -> None:
-        small, bulk = End(), End()
+        small, bulk = UnreadStream(), UnreadStream()
         small.stream.bulk = bulk.stream
-        small.stream.owe(1)
+        small.stream.expect(1)
         small.stream.push([large(1)])
         for beats in (1, 2, 3):
             while small.frames < beats:
-                assert small.stream.beat()
+                assert small.stream.heartbeat()
                 await small.read()
         await bulk.read()
-        assert not small.stream.beat()
+        assert not small.stream.heartbeat()
 
     run(test)
 
 
-def test_a_request_whose_answer_leaves_on_bulk_is_in_flight_no_more_with_its_bytes() -> None:
+def test_response_on_the_bulk_stream_releases_its_request_on_the_main_stream() -> None:
     async def test() -> None:
-        small, bulk = End(), End()
+        small, bulk = UnreadStream(), UnreadStream()
         small.stream.bulk = bulk.stream
-        small.stream.owe(2, size=1_000)
+        small.stream.expect(2, size=1_000)
         small.stream.push([large(1)])
-        assert (small.stream.owed, small.stream.owed_bytes) == (1, 500)
+        assert (small.stream.outstanding, small.stream.outstanding_bytes) == (1, 500)
         small.stream.push([large(2)])
-        assert (small.stream.owed, small.stream.owed_bytes) == (0, 0)
+        assert (small.stream.outstanding, small.stream.outstanding_bytes) == (0, 0)
 
     run(test)
 
 
-def test_a_pair_of_a_wrong_length_ends_its_stream() -> None:
+def test_pair_id_of_the_wrong_length_ends_the_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")

@@ -143,7 +143,7 @@ def test_invalid_operation_fails_without_affecting_the_rest_of_its_frame() -> No
             second = first if first.HasField("gets") else await heard(talk)
             assert [failure.id for failure in first.failures] == [1]
             assert list(second.gets.id) == [2]
-            assert stream_of(site).owed == 0
+            assert stream_of(site).outstanding == 0
 
     run(test)
 
@@ -454,15 +454,15 @@ def test_bug_in_frame_handling_stops_the_node() -> None:
 
 def test_payload_size_includes_failure_messages() -> None:
     failure = Failure(1, ErrorCode.UNAVAILABLE, Outcome.NONE, "why " * 100, 0, ())
-    assert payload(failure) > 400
+    assert payload([failure]) > 400
 
 
 def test_payload_size_includes_read_details() -> None:
     sibling = SiblingReport(1, 1, 1, bytes(5_000), False, 0, False, b"")
     story = Detail((sibling, sibling), (), "", (), (), False, False)
     plain = GetResult(1, b"v" * 100, b"c" * 50, 0, 0, None)
-    assert 150 < payload(plain) < 300
-    assert payload(plain._replace(detail=story)) > 10_000
+    assert 150 < payload([plain]) < 300
+    assert payload([plain._replace(detail=story)]) > 10_000
 
 
 def test_answers_to_a_session_that_is_gone_are_dropped() -> None:
@@ -470,5 +470,17 @@ def test_answers_to_a_session_that_is_gone_are_dropped() -> None:
         async with Site(ALONE) as site:
             site.clients._push(SessionId(99), [GetResult(1, b"", b"", 0, 0, None)])
             assert site.clients.is_idle
+
+    run(test)
+
+
+def test_frame_that_arrived_during_a_process_pause_is_dropped_with_its_stream() -> None:
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            site.clients._check_pause = site.clients.end_streams
+            talk = site.open("KV/Pipeline")
+            await talk.say(frame(puts=1))
+            await talk.end()
+            assert site.clients.operations == 0
 
     run(test)

@@ -126,7 +126,7 @@ def test_an_empty_frame_holds_nothing() -> None:
     requests, failures = codec().requests(1, sent())
     assert (requests.writes, requests.reads, requests.forwards, failures) == ((), (), (), [])
     replies = codec().replies(1, sent())
-    assert (replies.writes, replies.reads, replies.forwards) == ((), (), [])
+    assert (replies.writes, replies.reads, replies.forwards) == ((), (), ())
 
 
 def test_deadlines_are_sent_as_the_time_remaining() -> None:

@@ -704,3 +704,16 @@ def test_no_frame_is_processed_after_end_streams() -> None:
             assert site.pump.events == before
 
     run(test)
+
+
+def test_frame_that_arrived_during_a_process_pause_is_dropped_with_its_stream() -> None:
+    async def test() -> None:
+        async with Site() as site:
+            talk = await linked(site)
+            accepted = site.peers._streams[2, "Link"]
+            site.peers._check_pause = site.peers.end_streams
+            await talk.say(requests(read(1)))
+            await talk.end()
+            assert accepted.in_flight.is_empty
+
+    run(test)
