@@ -15,6 +15,7 @@ from kvnode.core.messages import (
     Event,
     Failure,
     Instant,
+    Outbox,
     PeerDown,
     PeerMessage,
     PeerSuspect,
@@ -25,6 +26,7 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.scan.slices import SliceReader
 from kvnode.core.scan_messages import (
     ClientList,
     ClientLists,
@@ -32,6 +34,8 @@ from kvnode.core.scan_messages import (
     ListedKey,
     ListResult,
     ScanDetail,
+    SliceRequest,
+    SliceResponse,
 )
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
@@ -42,6 +46,23 @@ from tests.support.spaces import Spaces
 from tests.unit.core.builders import CLUSTER_KEY, DEFAULT, NOW, SECOND_US, WALL_MS
 
 SESSION = 4
+
+
+class _RecordingReader(SliceReader):
+    """Adds the slices that a node requests from itself, which need no message, to `sent`."""
+
+    def __init__(self, node: Node, sent: list[tuple[int, int, PeerMessage]]) -> None:
+        def respond(peer: int, response: SliceResponse) -> None:
+            sent.append((peer, peer, response))
+            node.pages.on_tell(peer, response)
+
+        super().__init__(node.replica, respond)
+        self._sent = sent
+
+    def on_ask(self, peer: int, request: SliceRequest, out: Outbox) -> None:
+        if peer == self._replica.number:
+            self._sent.append((peer, peer, request))
+        super().on_ask(peer, request, out)
 
 
 class Cores:
@@ -60,7 +81,8 @@ class Cores:
         """The sender, receiver and content of every message sent."""
         self.answers: list[ListResult | Failure] = []
         self._inboxes: dict[int, list[Event]] = {number: [] for number in self.nodes}
-        for number in self.nodes:
+        for number, node in self.nodes.items():
+            node.pages.slices = _RecordingReader(node, self.sent)
             self.hear(number, *(PeerUp(other) for other in self.nodes if other != number))
         self.run()
 

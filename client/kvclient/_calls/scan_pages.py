@@ -69,7 +69,7 @@ async def page_of(
 
     async def attempt(address: str, left_s: float) -> pb.ListResponse | KVError:
         request.timeout_ms = time_left_ms(left_s)
-        page = await cluster.pages.ask(address, request, left_s)
+        page = await cluster.pages.stream_to(address).fetch(request)
         if not page.HasField("failure"):
             return page
         failure = page.failure

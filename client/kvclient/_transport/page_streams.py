@@ -29,22 +29,14 @@ class PageStreams:
 
     def __init__(self, tls: TLS | None = None) -> None:
         self._tls = tls
-        self._open: dict[str, _PageStream] = {}
+        self._open: dict[str, PageStream] = {}
 
-    async def ask(self, address: str, request: pb.ListRequest, left_s: float) -> pb.ListResponse:
-        """Return a node's response, which may contain a failure.
-
-        Raises:
-            StreamEnded: The stream failed, or the timeout passed.
-        """
+    def stream_to(self, address: str) -> PageStream:
+        """Return the stream to a node, and open a new one if there is none or it has ended."""
         stream = self._open.get(address)
         if stream is None or stream.is_over:
-            stream = self._open[address] = _PageStream(address, self._tls)
-        try:
-            async with asyncio.timeout(left_s):
-                return await stream.ask(request)
-        except TimeoutError as exc:
-            raise StreamEnded(Code.DEADLINE_EXCEEDED, "timed out waiting for a response") from exc
+            stream = self._open[address] = PageStream(address, self._tls)
+        return stream
 
     def stop(self) -> None:
         """Cancel all streams without waiting."""
@@ -57,7 +49,7 @@ class PageStreams:
         await asyncio.gather(*(stream.ended() for stream in self._open.values()))
 
 
-class _PageStream:
+class PageStream:
     """The stream over which scan pages are fetched from one node."""
 
     def __init__(self, address: str, tls: TLS | None) -> None:
@@ -73,17 +65,27 @@ class _PageStream:
         """Whether the stream has ended."""
         return self._task.done()
 
-    async def ask(self, request: pb.ListRequest) -> pb.ListResponse:
-        """Send a request and return its response, or raise StreamEnded."""
+    async def fetch(self, request: pb.ListRequest) -> pb.ListResponse:
+        """Send a request and return its response, which may contain a failure.
+
+        The caller enforces the timeout by cancelling this call.
+
+        Raises:
+            StreamEnded: The stream failed.
+        """
         self._last += 1
         number = request.id = self._last
         data = request.SerializeToString()
         answer: asyncio.Future[pb.ListResponse] = asyncio.get_running_loop().create_future()
         self._waiting[number] = answer
         try:
-            stream = await asyncio.shield(self._stream)
-            async with self._writing:
-                await stream.write(data)
+            opened = self._stream
+            stream = opened.result() if opened.done() else await asyncio.shield(opened)
+            if stream.is_writable:
+                stream.write_nowait(data)
+            else:
+                async with self._writing:
+                    await stream.write(data)
             return await answer
         finally:
             del self._waiting[number]
@@ -96,16 +98,18 @@ class _PageStream:
         """Wait until the stream has ended."""
         await asyncio.gather(self._task, return_exceptions=True)
 
+    def _on_response(self, data: bytes) -> None:
+        page = pb.ListResponse.FromString(data)
+        if (answer := self._waiting.get(page.id)) is not None and not answer.done():
+            answer.set_result(page)
+
     async def _run(self, address: str) -> None:
         """Connect, and read responses until the stream ends."""
         stream, why = None, StreamEnded(Code.CANCELLED, "the client was closed")
         try:
             stream = await dial(address, _PATH, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls)
             self._stream.set_result(stream)
-            while (data := await stream.read()) is not None:
-                page = pb.ListResponse.FromString(data)
-                if (answer := self._waiting.get(page.id)) is not None and not answer.done():
-                    answer.set_result(page)
+            await stream.read_each(self._on_response)
             why = StreamEnded(Code.UNAVAILABLE, "the node closed the stream")
         except StreamEnded as ended:
             why = ended

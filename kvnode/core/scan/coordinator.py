@@ -17,8 +17,10 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
+from operator import attrgetter
 from typing import Any
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
@@ -60,6 +62,8 @@ _LASTING = (ErrorCode.UNKNOWN_KEYSPACE,)
 """Errors that are reported even if the page has partial results, because the next page would only
 fail in the same way.
 """
+_ENDS_AT = attrgetter("ends_at")
+_new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _DROPPED = "the keyspace was dropped during the scan"
 _OLD = "runs an older version that does not support scans"
 
@@ -79,7 +83,7 @@ class ScanCoordinator:
 
     def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
         self._replica = replica
-        self.slices = SliceReader(replica)
+        self.slices = SliceReader(replica, self.on_tell)
         """Reads key ranges from the local store for scan coordinators, including this node."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
@@ -108,7 +112,7 @@ class ScanCoordinator:
         # While one long scan is running a step, the waiting scans need no timer: they resume when
         # that step finishes.
         rest = self._rests_until if self._waiting and not self._is_one_working() else None
-        return earliest(rest, min(page.ends_at for page in self._pages))
+        return earliest(rest, min(map(_ENDS_AT, self._pages)))
 
     # ---- events --------------------------------------------------------------------------
 
@@ -260,6 +264,8 @@ class ScanCoordinator:
         """Ask more owners until r responses are likely. Return False if r is impossible."""
         suspects, r = self._coordinator.suspects, page.request.r
         waits = [node for node in part.asks if part.is_awaiting(node)]
+        if len(part.told) + len(waits) >= r and suspects.isdisjoint(waits):
+            return True
         fresh = [node for node in part.owners if node not in part.asks and self._is_linked(node)]
         if len(part.told) + len(waits) + len(fresh) < r:
             return False
@@ -274,7 +280,11 @@ class ScanCoordinator:
 
     def _ask(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
         gone = {*self._coordinator.suspects, *part.failed}
-        self._out.send(node, page.ask(part, node, gone=gone))
+        ask = page.ask(part, node, gone=gone)
+        if node == self._replica.number:
+            self.slices.on_ask(node, ask, self._out)
+        else:
+            self._out.send(node, ask)
 
     def _is_linked(self, node: NodeNumber) -> bool:
         return node == self._replica.number or node in self._coordinator.reachable
@@ -300,23 +310,18 @@ class ScanCoordinator:
             self._merge_records(page, part, tells)
             return
         merged = merge(tells, now_ms=self._wall_ms, is_reverse=request.span.is_reverse)
-        records: dict[StorageKey, bytes] = {}
-        for tell in tells:
-            records.update(zip(tell.keys, tell.records, strict=False))
         part.place = merged.place
-        every = merged.keys.items()
+        every = merged.keys
         if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
-            every = {key: is_agreed for key, is_agreed in every if is_entry(key)}.items()
+            every = {key: is_agreed for key, is_agreed in every.items() if is_entry(key)}
         if request.what is ScanDetail.ITEMS:
-            part.rows = {
-                key: self._listed(request, key, records.get(key, b"")) if is_agreed else None
-                for key, is_agreed in every
-            }
+            part.rows = self._items(request, every, tells)
         else:
-            part.rows = {key: ListedKey(key) if is_agreed else None for key, is_agreed in every}
+            part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
         page.trim(part)
-        self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
-        self._read_on()
+        if None in part.rows.values():
+            self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
+            self._read_on()
 
     def _merge_records(
         self, page: ScanPage, part: PagePart, tells: Sequence[SliceResponse]
@@ -338,15 +343,28 @@ class ScanCoordinator:
         part.place = merged.place
         part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
 
-    def _listed(self, request: ClientList, key: StorageKey, record: bytes) -> ListedKey | None:
-        """Return the item for a record on which the owners agree, or None if it needs a quorum
-        read.
+    def _items(
+        self, request: ClientList, keys: Mapping[StorageKey, bool], tells: Sequence[SliceResponse]
+    ) -> dict[StorageKey, ListedKey | None]:
+        """Map each key on which the owners agree to its item, and every other key to None."""
+        records: dict[StorageKey, bytes] = {}
+        for tell in tells:
+            records.update(zip(tell.keys, tell.records, strict=False))
+        rows: dict[StorageKey, ListedKey | None] = dict.fromkeys(keys)
+        for key in compress(keys, keys.values()):
+            record = records.get(key, b"")
+            if (found := visible_value(key, record)) is None:
+                rows[key] = self._decoded_item(key, record)
+                continue
+            context = b"" if request.is_bare else sign_vector(self._cluster_key, key, found.vector)
+            item = key, found.value, context, found.timestamp, found.expires_ms, 0
+            rows[key] = _new(ListedKey, item)
+        return rows
+
+    def _decoded_item(self, key: StorageKey, record: bytes) -> ListedKey | None:
+        """Return the item for a record whose context lists single dots. Return None if the record
+        is missing or damaged, and so needs a quorum read.
         """
-        # The usual case: one ordinary version, which needs no full decoding.
-        if (found := visible_value(key, record)) is not None:
-            is_bare = request.is_bare
-            context = b"" if is_bare else sign_vector(self._cluster_key, key, found.vector)
-            return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)
         with suppress(DamagedRecord):
             held = decode(key, record)
             (version,) = held.versions

@@ -21,7 +21,7 @@ from kvnode.core.scan_messages import SliceResponse
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
-from kvnode.core.versions.record import DELETED, UNDECIDED, DamagedRecord, decode, encode, verify
+from kvnode.core.versions.record import UNDECIDED, DamagedRecord, decode, encode, verify
 
 V = TypeVar("V")
 _SEED = 0x736C6963  # The hash seed: "slic" in ASCII.
@@ -50,9 +50,13 @@ def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = Fal
     """Merge several owners' scan responses for the same range, judging expiry at time `now_ms`."""
     first = tells[0]
     place = first_place(tells, is_reverse=is_reverse)
-    if all(_columns(tell) == _columns(first) for tell in tells[1:]):
-        pairs = zip(first.keys, first.lasts, strict=True)
-        found = {key: lasts != UNDECIDED for key, lasts in pairs if _may_be_there(lasts, now_ms)}
+    columns = [(tell.keys, tell.states, tell.lasts) for tell in tells]
+    if columns.count(columns[0]) == len(columns):
+        found = {
+            key: lasts != UNDECIDED
+            for key, lasts in zip(first.keys, first.lasts, strict=True)
+            if lasts > now_ms or lasts == UNDECIDED
+        }
         return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
     known: dict[StorageKey, list[tuple[int, int]]] = {}
     for tell in tells:
@@ -61,7 +65,7 @@ def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = Fal
     found = {
         key: _are_agreed(known[key], len(tells))
         for key in sorted(known, reverse=is_reverse)
-        if any(_may_be_there(lasts, now_ms) for _, lasts in known[key])
+        if any(lasts > now_ms or lasts == UNDECIDED for _, lasts in known[key])
     }
     return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
 
@@ -105,10 +109,6 @@ def first_place(tells: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
     return max(places) if is_reverse else min(places)
 
 
-def _columns(tell: SliceResponse) -> tuple[object, ...]:
-    return tell.keys, tell.states, tell.lasts
-
-
 def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
     """Return the records of a slice after verifying them.
 
@@ -141,10 +141,6 @@ def _joined(key: StorageKey, records: Sequence[bytes]) -> bytes:
     for held in others:
         merged = drop_duplicates(sync(merged, held), merged, held)
     return encode(key, with_payloads(merged, majority_payloads(every)) if others else merged)
-
-
-def _may_be_there(lasts: int, now_ms: int) -> bool:
-    return lasts == UNDECIDED or (lasts != DELETED and lasts > now_ms)
 
 
 def _are_agreed(told: Sequence[tuple[int, int]], owners: int) -> bool:

@@ -14,6 +14,7 @@ step advances it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence, Set
 from itertools import accumulate, islice
 from typing import NamedTuple
@@ -123,7 +124,7 @@ class PagePart:
         """The key range to request from further owners: the range that the first owner's response
         covers.
         """
-        place = next((tell.place for tell in self.told.values()), b"")
+        place = next(iter(self.told.values())).place if self.told else b""
         if not place:
             return self.span
         if self.span.is_reverse:
@@ -203,20 +204,32 @@ class ScanPage:
     """One scan page in progress."""
 
     __slots__ = (
-        "_bytes", "_hard_end", "_held", "_records_per_key", "_soft_end", "count", "failure",
-        "listed", "parts", "place", "request", "session", "step_began", "step_keys", "width",
+        "_bytes", "_first", "_held", "_last", "_records_per_key", "_soft_end", "count", "ends_at",
+        "failure", "is_small", "listed", "parts", "place", "request", "session", "step_began",
+        "step_keys", "width",
     )  # fmt: skip
 
     def __init__(self, session: int, request: ClientList, now: Instant) -> None:
         self.session = session
         self.request = request
-        span = request.span
-        self.place = span.end if span.is_reverse else span.start
+        start, end = request.span.start, request.span.end
+        self._first, self._last = (end, start) if request.span.is_reverse else (start, end)
+        self.place = self._first
         """The storage key position up to which the range has been scanned. It becomes the page's
         cursor.
         """
+        # A scan of a whole keyspace has no end key.
+        self.is_small = bool(end) and request.limit <= _SMALL
+        """Whether this page reads only a few entries of one collection, and so costs as little as a
+        few gets.
+        """
         time_us = request.deadline_us - now
-        self._hard_end = Instant(request.deadline_us - time_us // _HURRY)
+        self.ends_at = Instant(request.deadline_us - time_us // _HURRY)
+        """The time at which the page is returned even if requests to owners are still outstanding.
+
+        It becomes earlier once the page has made some progress, because a partial page can then be
+        returned.
+        """
         self._soft_end = Instant(now + min(PAGE_US, time_us // 2))
         self.step_began = now
         self.step_keys = SLICE_KEYS
@@ -233,29 +246,6 @@ class ScanPage:
         self.failure: Failure | None = None
 
     @property
-    def is_small(self) -> bool:
-        """Whether this page reads only a few entries of one collection, and so costs as little as a
-        few gets.
-        """
-        is_of_one = bool(self.request.span.end)  # A scan of a whole keyspace has no end key.
-        return is_of_one and self.request.limit <= _SMALL
-
-    @property
-    def ends_at(self) -> Instant:
-        """The time at which the page is returned even if requests to owners are still outstanding.
-
-        It is earlier once the page has made some progress, because a partial page can then be
-        returned.
-        """
-        return self._soft_end if self.has_moved else self._hard_end
-
-    @property
-    def is_through(self) -> bool:
-        """Whether the page has reached the end of the range."""
-        span = self.request.span
-        return self.place == (span.start if span.is_reverse else span.end)
-
-    @property
     def is_full(self) -> bool:
         """Whether the page has reached its limit in keys or bytes."""
         return self._room <= 0 or self._bytes >= PAGE_BYTES
@@ -270,12 +260,16 @@ class ScanPage:
     @property
     def has_moved(self) -> bool:
         """Whether the page has advanced from its starting position."""
-        span = self.request.span
-        return self.place != (span.end if span.is_reverse else span.start)
+        return self.place != self._first
 
     def is_over(self, now: Instant) -> bool:
         """Return whether the page should be answered after the step that has just finished."""
-        return self.is_through or self.is_full or self.failure is not None or now >= self._soft_end
+        return self._is_complete or now >= self._soft_end
+
+    @property
+    def _is_complete(self) -> bool:
+        """Whether the page has reached the end of its range, is full, or has failed."""
+        return self.place == self._last or self.failure is not None or self.is_full
 
     def next_parts(self, bits: int) -> list[tuple[Partition, KeyRange]]:
         """Return the partitions and ranges for the next step."""
@@ -337,21 +331,27 @@ class ScanPage:
 
         Partitions are added in order, up to the first one that was not read completely.
         """
+        parts, self.parts = self.parts, []
+        # `all` stops at the first partition that was not read completely.
+        is_whole = all(map(self._take, parts))
+        if self.has_moved:
+            self.ends_at = self._soft_end
+        if not self._is_complete:
+            self._size_next_step(parts, is_whole=is_whole)
+
+    def _size_next_step(self, parts: Sequence[PagePart], *, is_whole: bool) -> None:
         # Let the previous estimate of a partition's size decay only slowly, because a partition
         # that was read only in part looks smaller than it is.
         keys, size = (7 * each // 8 for each in self._held)
-        held = [part.held for part in self.parts]
+        held = [part.held for part in parts]
         self._held = SizeEstimate(
             max(keys, *(h.keys for h in held)), max(size, *(h.size for h in held))
         )
         # Count an empty partition as one record, so that the steps keep growing while the scan
         # crosses empty partitions.
         looked = sum(max(1, each.keys) for each in held)
-        found = sum(len(part.rows or ()) for part in self.parts)
+        found = sum(len(part.rows or ()) for part in parts)
         self._records_per_key = max(1.0, looked / found) if found else _GROWTH * looked
-        # `all` stops at the first partition that was not read completely.
-        is_whole = all(map(self._take, self.parts))
-        self.parts = []
         # After an incomplete partition, read one partition at a time. Only such a step can return a
         # record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
@@ -363,7 +363,7 @@ class ScanPage:
 
     def result(self) -> ListResult:
         """Return the result for the client."""
-        place = b"" if self.is_through else self.place
+        place = b"" if self.place == self._last else self.place
         return ListResult(self.request.id, tuple(self.listed), self.count, place)
 
     @property
@@ -395,34 +395,25 @@ class ScanPage:
         if part.rows is None:
             self.place = span.end if is_reverse else span.start
             return False
-        rows = list(part.rows.items())
-        if (room := self._room_for(rows)) < len(rows):
-            key = rows[room][0]
+        rows = [row for row in part.rows.values() if row is not None]
+        assert len(rows) == len(part.rows)  # A finished part has no outstanding reads.
+        added = len(rows) if self.request.what is ScanDetail.COUNT else self._add(rows)
+        self.count += added
+        if added < len(rows):
+            key = rows[added].key
             self.place = key + b"\x00" if is_reverse else key
-            self._add(rows[:room])
             return False
-        self._add(rows)
         self.place = part.place or (span.start if is_reverse else span.end)
         return not part.place and not self.is_full
 
-    def _room_for(self, rows: Sequence[tuple[StorageKey, ListedKey | None]]) -> int:
-        """Return how many of these rows fit into the page."""
-        if self.request.what is ScanDetail.COUNT:
-            return len(rows)
-        room = max(0, self._room)
+    def _add(self, rows: list[ListedKey]) -> int:
+        """Add as many of these rows as fit into the page, and return their number."""
+        rows = rows[: max(0, self._room)]
+        sizes = [len(row.key) + len(row.value) + len(row.context) for row in rows]
         # The size is tested before each key is added, so the last key may take the page over
         # `PAGE_BYTES`.
-        before = accumulate([_size(row) for _, row in rows[:room]], initial=self._bytes)
-        return sum([size < PAGE_BYTES for size in before][:-1])
-
-    def _add(self, rows: Sequence[tuple[StorageKey, ListedKey | None]]) -> None:
-        self.count += len(rows)
-        if self.request.what is not ScanDetail.COUNT:
-            listed = [row for _, row in rows if row is not None]
-            assert len(listed) == len(rows)  # A finished part has no outstanding reads.
-            self.listed += listed
-            self._bytes += sum(map(_size, listed))
-
-
-def _size(row: ListedKey | None) -> int:
-    return 0 if row is None else len(row.key) + len(row.value) + len(row.context)
+        totals = list(accumulate(sizes, initial=self._bytes))
+        count = min(len(rows), bisect_left(totals, PAGE_BYTES))
+        self.listed += rows[:count]
+        self._bytes = totals[count]
+        return count

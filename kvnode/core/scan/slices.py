@@ -10,7 +10,8 @@ An unproven owner says so in the status. The number of concurrent slices is boun
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import cast
 
@@ -33,6 +34,7 @@ from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, ref
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
 
 _compiled = compiled("sliced")
+_TOKEN_BYTES = 8
 SLICE_ID = 0b0100 << 60
 """The prefix (top four bits) that marks a local scan id as serving a client's scan."""
 
@@ -45,14 +47,18 @@ def is_slice(number: int) -> bool:
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_asked", "_last", "_replica")
+    __slots__ = ("_asked", "_last", "_replica", "_respond_locally")
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(
+        self, replica: Replica, respond_locally: Callable[[NodeNumber, SliceResponse], None]
+    ) -> None:
+        """Create the reader. `respond_locally` takes the slices that this node requested itself."""
         self._replica = replica
+        self._respond_locally = respond_locally
         self._last = 0
-        self._asked: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse]] = {}
-        """For each outstanding scan: the requester, the rest of its request, and the result so
-        far.
+        self._asked: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
+        """For each outstanding scan: the requester, the rest of its request, and the result of
+        the earlier scans, if there were any.
         """
 
     def on_ask(self, peer: NodeNumber, ask: SliceRequest, out: Outbox) -> None:
@@ -63,10 +69,11 @@ class SliceReader:
             return
         first, last = partition_bounds(ask.partition, bits)
         start, end = ask.span.start, ask.span.end
-        span = ask.span._replace(start=max(first, start), end=min(end or last or b"", last or end))
+        start, end = max(first, start), min(end or last or b"", last or end)
         limit = max(1, min(ask.limit, SLICE_KEYS))
-        nothing = refuse_slice(ask, Status.DONE)
-        self._scan(peer, ask._replace(span=span, limit=limit), nothing, out)
+        if (start, end, limit) != (ask.span.start, ask.span.end, ask.limit):
+            ask = ask._replace(span=ask.span._replace(start=start, end=end), limit=limit)
+        self._scan(peer, ask, None, out)
 
     def on_scanned(self, event: Scanned, out: Outbox) -> None:
         """Handle records read from the store: either continue reading, or send the response to the
@@ -80,24 +87,30 @@ class SliceReader:
         status = Status.DONE if is_proven else Status.UNPROVEN
         is_whole = not event.is_cut and is_end(event.pairs, min(ask.limit, SLICE_STEP))
         tell = tell_of(ask, event.pairs, status, is_whole=is_whole)
-        told = _joined(before, tell)
+        told = tell if before is None else _joined(before, tell)
         left = _rest(ask, tell)
-        if left is None or tell.place != _behind(event.pairs[-1][0], ask.span):
-            # Delay the response until the write-ahead log is synced only if one of its keys has an
-            # unsynced write, which is rare.
-            is_dirty = any(map(self._replica.is_dirty, told.keys))
-            out.send(peer, _brief(told) if ask.is_brief else told, durable=is_dirty)
-        else:
+        if left is not None and tell.place == _behind(event.pairs[-1][0], ask.span):
             self._scan(peer, left, told, out)
+            return
+        # Delay the response until the write-ahead log is synced only if one of its keys has an
+        # unsynced write, which is rare.
+        is_dirty = any(map(self._replica.is_dirty, told.keys))
+        told = _brief(told) if ask.is_brief else told
+        if is_dirty or peer != self._replica.number:
+            out.send(peer, told, durable=is_dirty)
+        else:
+            self._respond_locally(peer, told)
 
     def _scan(
-        self, peer: NodeNumber, ask: SliceRequest, before: SliceResponse, out: Outbox
+        self, peer: NodeNumber, ask: SliceRequest, before: SliceResponse | None, out: Outbox
     ) -> None:
         self._last += 1
         number, span = SLICE_ID | self._last, ask.span
         self._asked[number] = (peer, ask, before)
         limit, end = min(ask.limit, SLICE_STEP), span.end or None
-        keyspace = keyspace_of_head(span.head)
+        # The keyspace index skips whole tokens, so it cannot help within one collection.
+        is_one_token = span.start[:_TOKEN_BYTES] == span.end[:_TOKEN_BYTES]
+        keyspace = b"" if is_one_token else keyspace_of_head(span.head)
         scan = Scan(number, Family.RECORDS, span.start, end, limit, span.is_reverse, keyspace)
         out.scans.append(scan)
 
@@ -113,8 +126,8 @@ def _rest(ask: SliceRequest, tell: SliceResponse) -> SliceRequest | None:
 
 
 def _brief(told: SliceResponse) -> SliceResponse:
-    nothing = refuse_slice(told, told.status)
-    return nothing._replace(place=told.place, looked=told.looked, digest=digest_of(told.states))
+    digest = digest_of(told.states)
+    return SliceResponse(told.id, told.status, (), (), (), (), told.place, told.looked, digest)
 
 
 def _joined(first: SliceResponse, then: SliceResponse) -> SliceResponse:
@@ -140,19 +153,13 @@ def tell_of(
     place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
     meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
     rows, states, lasts = _sliced(meant, ask.span, is_alone=ask.is_alone)
-    if ask.with_records and (count := _fitting(rows, ask.room)) < len(rows):
-        rows, states, lasts = rows[:count], states[:count], lasts[:count]
-        place = _behind(rows[-1][0], ask.span) if rows else ask.span.start
-    return SliceResponse(
-        ask.id,
-        status,
-        tuple([key for key, _ in rows]),
-        states,
-        lasts,
-        tuple([data for _, data in rows]) if ask.with_records else (),
-        place,
-        len(pairs),
-    )
+    keys, records = zip(*rows, strict=True) if rows else ((), ())
+    if not ask.with_records:
+        records = ()
+    elif (count := _fitting(records, ask.room)) < len(records):
+        keys, states, lasts, records = keys[:count], states[:count], lasts[:count], records[:count]
+        place = _behind(keys[-1], ask.span) if keys else ask.span.start
+    return SliceResponse(ask.id, status, keys, states, lasts, records, place, len(pairs))
 
 
 _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
@@ -175,14 +182,13 @@ def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone:
     return rows, states, lasts
 
 
-def _fitting(rows: Sequence[tuple[bytes, bytes]], room: int) -> int:
+def _fitting(records: Sequence[bytes], room: int) -> int:
     """Return how many of these records fit into `room` bytes.
 
     If `room` is the full `SLICE_BYTES`, the result is at least 1, so that a larger record can be
     sent.
     """
-    sizes = accumulate(len(data) for _, data in rows)
-    count = sum(size <= room for size in sizes)
+    count = bisect_right(list(accumulate(map(len, records))), room)
     return count or int(room >= SLICE_BYTES)
 
 

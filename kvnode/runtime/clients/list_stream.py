@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.scan_messages import ClientList
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import ListCalls, encode_in_steps
 from kvnode.runtime.clients.rights.permits import list_for_caller
@@ -74,28 +75,24 @@ class ListStreams:
 
     async def _read_requests(self, calls: Stream) -> None:
         in_flight: dict[asyncio.Task[None], None] = {}
-        slots, writing = asyncio.Semaphore(CONCURRENT_PAGES), asyncio.Lock()
+        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
 
-        async def answer(asked: kv_pb2.ListRequest) -> None:
-            page = await self._page(asked)
-            page.id = asked.id
-            with suppress(StreamEnded):  # the read loop reports why the stream ended
-                async with writing:
-                    await calls.write(page.SerializeToString())
+        def start(data: bytes) -> bool:
+            """Start a page, and return whether the stream has reached its limit."""
+            task = loop.create_task(self._answer(parse(kv_pb2.ListRequest, data), calls, writing))
+            in_flight[task] = None
+            task.add_done_callback(ended)
+            return len(in_flight) >= CONCURRENT_PAGES
 
         def ended(task: asyncio.Task[None]) -> None:
             del in_flight[task]
-            slots.release()
             if not task.cancelled() and (bug := task.exception()) is not None:
                 self._fail(bug)
 
         try:
-            while (data := await calls.read()) is not None:
-                asked = parse(kv_pb2.ListRequest, data)
-                await slots.acquire()
-                task = asyncio.create_task(answer(asked))
-                in_flight[task] = None
-                task.add_done_callback(ended)
+            while await calls.read_each(start):
+                if len(in_flight) >= CONCURRENT_PAGES:
+                    await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
             await asyncio.gather(*in_flight)
         except InvalidOperation as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
@@ -105,26 +102,32 @@ class ListStreams:
                 task.cancel()
             await asyncio.gather(*left, return_exceptions=True)
 
-    async def _page(self, asked: kv_pb2.ListRequest) -> kv_pb2.ListResponse:
+    async def _answer(self, wire: kv_pb2.ListRequest, calls: Stream, writing: asyncio.Lock) -> None:
+        """Send the page for one request, or its failure."""
         began = now_us()
-        page, code = await self._page_or_failure(asked)
-        self._latencies.note("list", began, code)
-        return page
-
-    async def _page_or_failure(self, asked: kv_pb2.ListRequest) -> tuple[kv_pb2.ListResponse, int]:
-        """Return the response and its error code, which is 0 on success."""
         try:
-            if asked.cluster_id not in (b"", self._validator.topology.cluster_id):
-                raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
-            if why := self._why_closed():
-                raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
-            request = list_for_caller(self._validator, asked, asked.timeout_ms)
-            trace = extract(asked).get(0)
+            request = self._validated(wire)
+            trace = extract(wire).get(0)
             page = self._listings.page(request)
             result = await self._latencies.tracing.step("list", trace, page)
         except InvalidOperation as exc:
             result = Failure(0, exc.code, Outcome.NONE, str(exc), 0, ())
         if isinstance(result, Failure):
-            failure = encode_failure(result, self._validator)
-            return kv_pb2.ListResponse(failure=failure), result.code
-        return await encode_in_steps(self._validator, request, result), 0
+            response = kv_pb2.ListResponse(failure=encode_failure(result, self._validator))
+        else:
+            response = await encode_in_steps(self._validator, request, result)
+        self._latencies.note("list", began, result.code if isinstance(result, Failure) else 0)
+        response.id = wire.id
+        if calls.is_writable:
+            calls.write_nowait(response.SerializeToString())
+            return
+        with suppress(StreamEnded):  # the read loop reports why the stream ended
+            async with writing:
+                await calls.write(response.SerializeToString())
+
+    def _validated(self, wire: kv_pb2.ListRequest) -> ClientList:
+        if wire.cluster_id not in (b"", self._validator.topology.cluster_id):
+            raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
+        if why := self._why_closed():
+            raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+        return list_for_caller(self._validator, wire, wire.timeout_ms)

@@ -123,8 +123,9 @@ async def encode_in_steps(
     """Like `encode_page`, but yield to the event loop between steps: a page takes several ms."""
     response, rows = _empty_response(validator, request, result)
     for at in range(0, len(rows), _STEP):
+        if at:
+            await asyncio.sleep(0)
         _add_rows(response, request, rows[at : at + _STEP])
-        await asyncio.sleep(0)
     return response
 
 
@@ -164,11 +165,13 @@ def _add_rows(
             for row in rows:
                 add().key = called(row.key)  # twice as fast as passing a keyword argument
         case ScanDetail.ITEMS:
-            for row in rows:
+            for key, value, context, timestamp, expires_ms, confidence in rows:
                 entry = add()
-                _fill_item(entry, row)
+                entry.key, entry.value, entry.context = called(key), value, context
+                entry.timestamp, entry.expires_ms = timestamp, expires_ms
+                entry.confidence = confidence  # type: ignore[assignment]
                 if request.span.is_entries_only:
-                    entry.collection = decode_key(row.key).partition_part
+                    entry.collection = decode_key(key).partition_part
         case ScanDetail.RECORDS:
             for row in rows:
                 entry = add()
@@ -282,10 +285,3 @@ def _after_cursor(
     # Normalize the position. Otherwise a caller could forge cursors to probe other users' keys.
     place = _within(span, place)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)
-
-
-def _fill_item(entry: kv_pb2.ListEntry, row: ListedKey) -> None:
-    entry.key = called(row.key)
-    entry.value, entry.context = row.value, row.context
-    entry.timestamp, entry.expires_ms = row.timestamp, row.expires_ms
-    entry.confidence = row.confidence  # type: ignore[assignment]

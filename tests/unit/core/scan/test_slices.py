@@ -27,6 +27,11 @@ def ask(span: KeyRange = EVERY, **changes: object) -> SliceRequest:
     return asked._replace(**changes)  # type: ignore[arg-type]
 
 
+def reader(replica, local: list[SliceResponse] | None = None) -> SliceReader:
+    """Return a reader that appends the responses to its own node to `local`."""
+    return SliceReader(replica, lambda _, response: local.append(response))
+
+
 def pair(key: StorageKey, *, size: int = 0) -> tuple[bytes, bytes]:
     return key, encode(key, record(version("a1", bytes(size), key=key)))
 
@@ -113,7 +118,7 @@ def test_key_scan_resumes_after_the_end_of_a_collection() -> None:
 
 def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
     replica, out = Cores(topology()).nodes[1].replica, Outbox()
-    slices, key = SliceReader(replica), encode_key("default", b"key")
+    slices, key = reader(replica), encode_key("default", b"key")
     replica._unsynced.add(key, 7)
     for _ in range(2):
         slices.on_ask(2, ask(partition=partition_of_key(key, 4)), out)
@@ -122,8 +127,28 @@ def test_slice_with_an_unsynced_write_is_sent_once_it_is_durable() -> None:
     assert len(out.held_peers[2]) == len(out.peers[2]) == 1
 
 
+def test_own_slice_needs_no_message_unless_it_must_wait_for_a_sync() -> None:
+    replica, out, local = Cores(topology()).nodes[1].replica, Outbox(), []
+    slices, key = reader(replica, local), encode_key("default", b"key")
+    replica._unsynced.add(key, 7)
+    for returned in (0, 1):
+        slices.on_ask(1, ask(partition=partition_of_key(key, 4)), out)
+        slices.on_scanned(Scanned(out.scans[-1].id, [pair(key)]), out)
+        assert (len(local), len(out.held_peers[1]), out.peers) == (returned, 1, {})
+        replica.on_synced(7)
+    assert local == out.held_peers[1]
+
+
+def test_only_a_range_of_several_tokens_uses_the_keyspace_index() -> None:
+    slices, out = reader(Cores(topology()).nodes[1].replica), Outbox()
+    partition = partition_of_key(encode_key("default", b"room"), 4)
+    for span in (EVERY, entries_of(DEFAULT, b"room")):
+        slices.on_ask(2, ask(span, partition=partition), out)
+    assert [scan.keyspace for scan in out.scans] == [b"default", b""]
+
+
 def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() -> None:
-    slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
+    slices, out = reader(Cores(topology()).nodes[1].replica), Outbox()
     key = encode_key("default", b"key")
     partition = partition_of_key(key, 4)
     slices.on_ask(2, ask(partition=partition, limit=1 << 30), out)
@@ -144,7 +169,7 @@ def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() ->
 
 
 def test_replica_abstains_if_the_range_is_unreadable() -> None:
-    slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
+    slices, out = reader(Cores(topology()).nodes[1].replica), Outbox()
     slices.on_ask(2, ask(), out)
     slices.on_scanned(Scanned(out.scans[0].id, None), out)
     [tell] = out.peers[2]

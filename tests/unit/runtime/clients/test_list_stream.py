@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 
 from kvnode.core.ring.topology import Keyspace
+from kvnode.runtime.clients.list_stream import CONCURRENT_PAGES
 from kvproto import kv_pb2
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import Site, Talk, run
@@ -33,6 +34,17 @@ def test_pages_and_failures_are_matched_to_requests_by_id() -> None:
             assert pages[8].failure.code == kv_pb2.UNKNOWN_KEYSPACE
             assert pages[9].failure.code == kv_pb2.INVALID_REQUEST
             assert (await asked(talk, kv_pb2.ListRequest(id=10)))[10].count == 0
+
+    run(test)
+
+
+def test_more_requests_than_the_limit_of_concurrent_pages_are_all_answered() -> None:
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            ids = range(1, 3 * CONCURRENT_PAGES)
+            requests = [kv_pb2.ListRequest(id=number, collection=b"room") for number in ids]
+            pages = await asked(site.open("KV/Lists"), *requests)
+            assert pages == {number: kv_pb2.ListResponse(id=number) for number in ids}
 
     run(test)
 
