@@ -1,37 +1,35 @@
-"""Creates the components that keep a node's data equal to that of the other replicas.
+"""Creates a node's background services, and connects them to each other.
 
-These are anti-entropy, tree rebuilding, reaping, settling and cleanup. This module connects them to
-each other and reports their state. kvnode.core.jobs delivers their events and runs their timers.
+To add a service, subclass `kvnode.core.jobs.service.Service` and create it in `Background`. The
+services run in the order of their creation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
 from kvnode.core.antientropy.exchange import SharedRanges
-from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.responder import ExchangeResponder, Holdings, PeerClocks
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
-from kvnode.core.background_messages import (
-    BackgroundRequests,
-    BackgroundResponses,
-    KeysResponse,
-    LogLosers,
-    Prune,
-    StateRequest,
-)
 from kvnode.core.conflicts.log_handoff import LogHandoff
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.handoff.delivery import Handoff
+from kvnode.core.handoff.fallback import Fallback
+from kvnode.core.handoff.hints import Hints
+from kvnode.core.integrity.damaged import Integrity
+from kvnode.core.jobs.failures import JobFailures, JobName
+from kvnode.core.jobs.service import Registry, Tick
+from kvnode.core.jobs.supervisor import Supervisor
+from kvnode.core.keys import Partition
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
-from kvnode.core.messages import (
-    NodeNumber,
-)
+from kvnode.core.messages import NodeNumber
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.reaping.reaper import Reaper
+from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -40,113 +38,95 @@ from kvnode.core.settings import Limits
 
 @dataclass(frozen=True, slots=True)
 class Convergence:
-    """How this node stands, for those who wait until all are equal."""
+    """This node's progress towards holding the same data as the other replicas."""
 
     unproven: tuple[Partition, ...]
     unknown: tuple[Partition, ...]
     """Partitions whose trees are being rebuilt."""
     in_flight: int
-    """Exchanges and keys that are being mended, here or for others."""
+    """The exchanges, key repairs and scans for peers' exchanges that are in progress."""
     roots: dict[tuple[NodeNumber, Partition], int] = field(default_factory=dict)
-    """For each other owner and partition: the root of what both own."""
+    """For each other owner and partition: the Merkle root of the data that both replicate."""
 
 
 class Background:
-    """The background work of one node."""
-
-    __slots__ = (
-        "_replica",
-        "_rows",
-        "cleanup",
-        "holdings",
-        "log_handoff",
-        "pruner",
-        "reaper",
-        "rebuilder",
-        "repairer",
-        "responder",
-        "schedule",
-        "settler",
-    )  # fmt: skip
+    """The background services of one node."""
 
     def __init__(
-        self, replica: Replica, limits: Limits, is_healthy: Callable[[NodeNumber], bool]
+        self,
+        replica: Replica,
+        fallback: Fallback,
+        hints: Hints,
+        proposer: Proposer,
+        limits: Limits,
+        *,
+        is_healthy: Callable[[NodeNumber], bool],
+        failures: JobFailures,
     ) -> None:
+        """`failures` names the jobs that start paused."""
         self._replica = replica
-        self.holdings = Holdings(
-            replica.number,
-            replica.last_own,
-            replica.trees,
-            replica.floors,
-            replica.proving,
-            lambda: replica.topology,
+        self._hints = hints
+        self._epochs = OwnershipEpochs(replica.topology)
+        self.registry = registry = Registry(replica.questions)
+        self.supervisor = Supervisor(replica, registry, failures)
+        self.holdings = holdings = Holdings.of(replica)
+        self.integrity = Integrity(registry, replica, limits)
+        self.rebalancer = Rebalancer(
+            registry, replica.number, holdings.topology, proposer,
+            is_proven=replica.proving.has_all, keeps=self._keeps,
+        )  # fmt: skip
+        self.handoff = Handoff(
+            registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms
         )
-        self.repairer = KeyRepairer(
-            replica.number,
-            replica.questions,
-            window=limits.exchange_window,
-            per_s=limits.exchange_keys_per_s,
-        )
-        self.reaper = Reaper(replica, self.holdings, limits)
-        self.responder = ExchangeResponder(self.holdings, self._on_peer_floors, replica.peer_levels)
+        self.responder = ExchangeResponder(
+            registry, holdings, replica.peer_levels,
+            on_peer_floors=self._on_peer_floors, keeps_for=self._keeps_for, alarms=replica.alarms,
+        )  # fmt: skip
         self.schedule = ExchangeSchedule(
-            self.holdings, self.repairer, limits, self._on_peer_floors, replica.questions
-        )
-        self.pruner = Pruner(replica, limits)
-        self.settler = Settler(replica, limits, is_healthy)
-        self.log_handoff = LogHandoff(replica, is_healthy)
-        self.cleanup = KeyspaceCleanup(replica)
-        self.schedule.former.give_up = self._give_up
-        self.schedule.exchanges.copies.store = partial(take_copy, replica)
-        self._rows = OwnershipEpochs(replica.topology)
-        self.schedule.changed_after = self._rows.changed_after
-        self.rebuilder = TreeRebuilder(replica)
+            registry, holdings, limits,
+            on_peer_floors=self._on_peer_floors, changed_after=self._epochs.changed_after,
+            hints_for=hints.pending_for, store=partial(take_copy, replica), give_up=self._give_up,
+        )  # fmt: skip
+        self.reaper = Reaper(registry, replica, holdings, limits)
+        self.pruner = Pruner(registry, replica, limits)
+        self.settler = Settler(registry, replica, limits, is_healthy)
+        self.log_handoff = LogHandoff(registry, replica, is_healthy)
+        self.cleanup = KeyspaceCleanup(registry, replica)
+        self.rebuilder = TreeRebuilder(registry, replica)
 
-    def note_topology(self) -> Set[Partition]:
-        """Record the replica's new topology. Return the partitions whose replicas have changed."""
-        before = self._rows.epoch
-        self._rows.follow(self._replica.topology)
-        return self._rows.changed_after(before)
-
-    def asked_for(self, event: BackgroundRequests) -> list[StorageKey]:
-        """Return the records that the turn which answers must see."""
-        return [
-            request.key
-            for request in event.requests
-            if isinstance(request, StateRequest | LogLosers | Prune)
-        ]
-
-    def told_of(self, event: BackgroundResponses) -> list[StorageKey]:
-        """Return the records that the turn which hears it must see."""
-        copies = (
-            response
-            for response in event.responses
-            if isinstance(response, KeysResponse) and response.records
-        )
-        return [key for response in copies for key in response.keys]
-
-    # ---- for people ----------------------------------------------------------------------
+    def on_topology(self, tick: Tick) -> None:
+        """Notify the services that the replica has applied a new topology."""
+        before = self._epochs.epoch
+        self._epochs.follow(self._replica.topology)
+        self.supervisor.on_topology(self._epochs.changed_after(before), tick)
 
     def convergence(self) -> Convergence:
-        """Return how this node stands. Costs O(partitions)."""
-        replica = self._replica
+        """Return this node's pending anti-entropy work and Merkle roots. Costs O(partitions)."""
+        replica, schedule = self._replica, self.schedule
         roots = {}
         for partition in replica.proving.owned():
             for node in replica.topology.holders(partition, replica.topology.replicas):
                 view = self.holdings.shared(node, partition)
                 if view is not None:
                     roots[node, partition] = replica.trees.root(partition, view.least_n)
-        return Convergence(
-            replica.proving.unproven,
-            replica.trees.unknown,
-            self.schedule.exchanges.in_flight + self.repairer.in_flight + self.responder.in_flight,
-            roots,
-        )
+        busy = schedule.exchanges.in_flight + schedule.repairer.in_flight + self.responder.in_flight
+        return Convergence(replica.proving.unproven, replica.trees.unknown, busy, roots)
 
-    # ---- within --------------------------------------------------------------------------
+    def _keeps(self) -> bool:
+        """Return whether this node holds data that it does not own and that others may need."""
+        # While settling is paused, nothing checks whether the conflict log must be handed over.
+        keeps_log = self.log_handoff.keeps_any or self.supervisor.is_paused(JobName.SETTLING)
+        return self._hints.pending > 0 or self.schedule.former.keeps_any or keeps_log
 
-    def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
-        self.reaper.proof.on_report(peer, view.partition, heard)
+    def _keeps_for(self, node: NodeNumber) -> bool:
+        """Return whether this node holds data that another node may lack.
+
+        Hints for any node count, because a hint goes to the nodes that own its key at delivery.
+        """
+        return self._hints.pending > 0 or self.schedule.former.keeps_for(node)
+
+    def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, clocks: PeerClocks) -> None:
+        self.reaper.proof.on_report(peer, view.partition, clocks)
 
     def _give_up(self, partition: Partition) -> None:
         self.cleanup.give_up(partition)

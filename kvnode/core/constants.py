@@ -242,9 +242,9 @@ SERVED_US = 1_000_000
 then no longer throttled.
 """
 
-UPKEEP_US = 8_000
-"""While a node handles client operations, it checks the timers of its background tasks at this
-interval, in microseconds.
+SERVICE_DELAY_US = 8_000
+"""When a client's operation leaves work for the background services, such as a hint or a conflict,
+they run after at most this many microseconds.
 """
 
 REST_TIMES = 3

@@ -1,16 +1,17 @@
-"""Which of a turn's events can be decided now, and which wait for what is stored of them.
+"""Splits a turn's events into those that can be handled now and those that must wait for data.
 
-An event of many operations needs not wait as a whole: each operation is heard as if its frame had
-come late or had been shorter. Of a slice of the store its beginning is heard, as if the scan had
-ended there: whoever walks goes on from its last entry.
+An operation waits if its record must come from the disk (kvnode.runtime.disk.cold_reads), or if the
+turn has reached its read limit (kvnode.core.backlog). The other operations of the same event need
+not wait with it. The core accepts frames in any order, so it makes no difference that one frame's
+operations are handled in several turns.
 
-Laws: each operation is in exactly one part, and both parts keep the order; what needs nothing never
-waits; only a slice whose first entry has to wait does so. That one frame's operations are then
-heard in several turns changes nothing for the core, which takes frames in any order anyway:
-tests/sim parts its turns by chance.
-Tests: tests/unit/core/test_event_split.py.
-Left out: for what they wait: for the disk (kvnode.runtime.disk.cold_reads), or for a turn that has
-room (kvnode.core.backlog).
+The result of a scan is cut before the first entry that must wait, as if the scan had ended there.
+The component that requested the scan continues after the last entry.
+
+Invariants:
+- Each operation is in exactly one of the two parts, and both parts keep the order.
+- An operation that needs no data never waits.
+- A scan's result waits only if its first entry must.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from kvnode.core.messages import ClientOps, Event, PeerReplies, PeerRequests, Sc
 def split(
     events: Iterable[Event], waits: Callable[[Event], bool]
 ) -> tuple[list[Event], list[Event]]:
-    """Return what can be decided now, and what has to wait.
+    """Return the events that can be handled now, and those that must wait.
 
     Args:
-        events: of one turn.
-        waits: says whether something that an event needs is not there. Cost: called once for each
-            event, and for each operation of those that wait.
+        events: The events of one turn.
+        waits: Returns whether data that an event needs is missing. It is called once for each
+            event, and once for each operation of an event that waits.
     """
     now: list[Event] = []
     later: list[Event] = []
@@ -46,7 +47,7 @@ def split(
 
 
 def pieces(event: Event) -> list[Event]:
-    """Return an event as one for each of its operations, or entries."""
+    """Return one event for each of an event's operations or scanned entries."""
     match event:
         case ClientOps(session, gets, puts, digests):
             ones: list[Event] = [ClientOps(session, (get,), ()) for get in gets]
@@ -67,11 +68,11 @@ def pieces(event: Event) -> list[Event]:
             ones = [Scanned(number, [pair], is_cut=True) for pair in pairs]
         case _:
             return [event]
-    # The event itself, if it is one: who waits is known by it.
+    # A single operation keeps its event object, because callers identify waiting events by it.
     return ones if len(ones) > 1 else [event]
 
 
 def _beginning(event: Scanned, waits: Callable[[Event], bool]) -> Scanned | None:
-    """Return a slice up to the first entry that has to wait; None: that is its first one."""
+    """Return a scan's result up to the first entry that must wait, or None if that is empty."""
     ready = next(at for at, one in enumerate(pieces(event)) if waits(one))
     return Scanned(event.id, (event.pairs or [])[:ready], is_cut=True) if ready else None

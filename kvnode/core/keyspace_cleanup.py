@@ -26,16 +26,16 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Family, is_end
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
+from kvnode.core.messages import Instant, NodeNumber, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.conflict_log import key_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import key_in
 from kvnode.core.ring.topology import Topology
 
-CLEAN_ID = 0b0110 << 60
-"""The prefix (top four bits) that marks a scan id as belonging to the keyspace cleanup."""
 CLEANED = b"cleaned"
 _KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.RECORDS: StorageKey,
@@ -97,16 +97,18 @@ def _latest(topology: Topology, number: NodeNumber) -> int:
     return max(settled, topology.dropped[-1].epoch if topology.dropped else 0)
 
 
-class KeyspaceCleanup:
+class KeyspaceCleanup(Service):
     """Scans one node's store for obsolete data and removes it."""
 
     __slots__ = (
         "_began", "_is_busy", "_latest", "_limit", "_progress", "_replica", "_scan", "_state",
-        "_topology", "_wakes_at",
-        "cleaned", "given_up",
+        "_topology", "_wakes_at", "cleaned", "given_up",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica) -> None:
+    job = JobName.CLEANUP
+
+    def __init__(self, registry: Registry, replica: Replica) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._progress: CleanupProgress | None = None
         """The cleanup's position, or None until it has been read from the store."""
@@ -133,26 +135,27 @@ class KeyspaceCleanup:
         """
         return self._wakes_at if self._is_due and not self._scan else None
 
-    def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
+    def on_time(self, tick: Tick) -> None:
         """Request the next batch of stored entries to examine, if a cleanup is due."""
-        if not self._is_due or self._scan or now < self._wakes_at:
+        if not self._is_due or self._scan or tick.now < self._wakes_at:
             return
-        self._began, self._is_busy = now, is_busy
-        self._scan = self._replica.questions.next(CLEAN_ID)
+        self._began, self._is_busy = tick.now, tick.is_busy
+        self._scan = self._new_id()
         if self._progress is None:
-            out.scans.append(Scan(self._scan, Family.META, CLEANED, CLEANED + b"\x00", 1))
+            tick.out.scans.append(Scan(self._scan, Family.META, CLEANED, CLEANED + b"\x00", 1))
             return
         if not self._progress.aim:
             self._progress = CleanupProgress(self._progress.cleaned, self._latest)
-        self._limit = _SLICE_BUSY if is_busy else _SLICE
+        self._limit = _SLICE_BUSY if tick.is_busy else _SLICE
         self._state = self._now()
         family, place = _FAMILIES[self._progress.family], self._progress.place
-        out.scans.append(Scan(self._scan, family, place, None, self._limit))
+        tick.out.scans.append(Scan(self._scan, family, place, None, self._limit))
 
-    def on_scanned(self, event: Scanned, now: Instant) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Remove the obsolete entries in a batch that the store has read, or load the saved
         progress.
         """
+        now = tick.now
         if event.id != self._scan:
             return
         self._scan = 0
@@ -179,7 +182,7 @@ class KeyspaceCleanup:
     @property
     def _is_due(self) -> bool:
         topology = self._replica.topology
-        # Cache `_latest` per topology: this runs twice per turn, and the topology rarely changes.
+        # Cache `_latest` per topology: this runs with every timer, and the topology rarely changes.
         if topology is not self._topology:
             self._topology = topology
             self._latest = _latest(topology, self._replica.number)

@@ -1,23 +1,36 @@
-"""Ids of what one life of a node asks the others by itself: to mend, to compare, to settle.
+"""Ids for the requests and scans that a node starts on its own initiative.
 
-    4 bits: whose question it is | 60 bits: which one
+    12 bits: tag | 52 bits: sequence number
 
-Law: no two questions share a number, not those of two lives either: answers to an earlier one may
-still be held by somebody whose log is slow, and must fit no question of this one. Tests:
-tests/unit/core/test_request_ids.py. Left out: operations of clients
-(kvnode.core.quorum.operations).
+The tag identifies the sender within this process (kvnode.core.jobs.service). All senders share one
+sequence, which starts at a position derived from the process's random actor id. A peer with a slow
+disk can still respond to an earlier process, and that response must match no current request.
+
+Client operations have ids of their own (kvnode.core.quorum.operations). Every release treats an id
+above `OPERATION_ID_MAX` as background work, so one of a tag's top two bits must be set.
 """
 
 from __future__ import annotations
 
+_SEQUENCE_BITS = 52
+_SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
+TAG_MASK = (1 << 64) - 1 - _SEQUENCE_MASK
 
-def prefix_of(request_id: int) -> int:
-    """Return an id with all but its top four bits cleared. Those bits name the id's owner."""
-    return request_id & 0b1111 << 60
+
+def make_tag(label: int, number: int) -> int:
+    """Return the tag, shifted into place, for a 4-bit job label and an 8-bit service number."""
+    assert 0b0100 <= label <= 0b1111
+    assert 0 <= number <= 0xFF
+    return (label << 8 | number) << _SEQUENCE_BITS
+
+
+def label_of(request_id: int) -> int:
+    """Return the job label in an id."""
+    return request_id >> 60
 
 
 class RequestIdAllocator:
-    """The numbers of one life."""
+    """Allocates the background ids of one process."""
 
     __slots__ = ("_last",)
 
@@ -26,10 +39,10 @@ class RequestIdAllocator:
 
     @property
     def last(self) -> int:
-        """Which question was the latest, whosever it was."""
+        """A counter that rises with each allocated id. It orders other events relative to them."""
         return self._last
 
-    def next(self, kind: int) -> int:
-        """Return the id of another question; `kind`, the top bits, says whose it is."""
+    def next(self, tag: int) -> int:
+        """Return a new id with this tag."""
         self._last += 1
-        return kind | self._last
+        return tag | self._last & _SEQUENCE_MASK

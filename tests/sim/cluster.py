@@ -288,7 +288,7 @@ class Cluster:
         self.tell("change", node, *(type(change).__name__ for change in changes))
         if host.life is not None:
             ends_at = Instant(self.now_us + 10_000_000)
-            host.life.proposer.submit(Proposal(change_id, changes, ends_at, outcomes.append))
+            host.life.propose(Proposal(change_id, changes, ends_at, outcomes.append))
             host.wake()
         return outcomes
 

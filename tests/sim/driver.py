@@ -278,7 +278,7 @@ class Driver:
         )
         check_turn(
             turn,
-            items=items_of(portion.events),
+            items=items_of(portion.events, life),
             waiting=waiting,
             fetched=len(portion.records) + len(portion.hints),
             limits=world.limits,

@@ -78,9 +78,9 @@ def _late_owners_wake_reads_for_good() -> list[Place]:
 def _settling_wakes_for_what_it_may_not_do() -> list[Place]:
     on_time = Settler.on_time
 
-    def before(self: Settler, *args: Any, is_allowed: bool, **more: Any) -> None:
-        on_time(self, *args, is_allowed=is_allowed, **more)
-        if not is_allowed:
+    def before(self: Settler, tick: Any) -> None:
+        on_time(self, tick)
+        if not tick.is_time_sure:
             self._wakes_at = self._earliest()
 
     return [(Settler, "on_time", before)]

@@ -21,7 +21,7 @@ from kvnode.core.background_messages import (
     LogLosers,
 )
 from kvnode.core.batch import Family
-from kvnode.core.conflicts.log_handoff import is_log_handoff
+from kvnode.core.conflicts.log_handoff import LogHandoff
 from kvnode.core.constants import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -51,7 +51,7 @@ Floors have their own bound, per partition and incarnation, since a reset remove
 """
 
 
-def items_of(events: Iterable[Event]) -> int:
+def items_of(events: Iterable[Event], node: Node | None = None) -> int:
     """Count the input items in some events: requests, responses, scanned entries and the rest.
 
     Each losing sibling to log counts as one item, and so does each streamed record.
@@ -74,7 +74,10 @@ def items_of(events: Iterable[Event]) -> int:
                 )
             case Scanned(number, pairs):
                 # Handed-off conflict log entries that the scan does not find are written.
-                count += 1 + (LOG_HANDOFF_ENTRIES if is_log_handoff(number) else len(pairs or ()))
+                owner = node and node.background.registry.owner_of(number)
+                count += 1 + (
+                    LOG_HANDOFF_ENTRIES if type(owner) is LogHandoff else len(pairs or ())
+                )
             case ConflictsRestored():
                 count += 1 + len(event.entries)
             case _:
@@ -150,7 +153,7 @@ def check_queues(life: Node, *, nodes: int, seed: int) -> None:
         ("operations", life.coordinator.in_flight, limits.operations_in_flight),
         ("bytes of hints", in_hints, limits.hint_bytes),
         ("hints under way", life.handoff.in_flight, limits.hint_window * nodes),
-        ("keys that are mended", len(upkeep.repairer._jobs), limits.exchange_window),
+        ("keys that are mended", len(upkeep.schedule.repairer._jobs), limits.exchange_window),
         ("conflicts that are settled", upkeep.settler.in_flight, limits.settle_window),
         ("conflicts watched", len(upkeep.settler._agreed), SETTLING_KEYS_MAX),
         ("own writes", len(life.fallback._last_own), OWN_WRITES_MAX),

@@ -13,19 +13,19 @@ from pathlib import Path
 
 from kvnode.cli.main import main
 from kvnode.core.antientropy.exchange_runner import ExchangeRunner
-from kvnode.core.antientropy.key_repair import MEND_ID
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import job_of_request
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.node import Node
+from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
-from kvnode.core.request_ids import prefix_of
 
 PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
 
@@ -87,7 +87,8 @@ def _plant_in_anti_entropy(bugs: Path) -> None:
 
     def buggy_write(self, write, now):
         reply = on_write(self, write, now)
-        if prefix_of(write.id) == MEND_ID and (bugs / BAD_REPAIR).exists():
+        job = job_of_request(write.id) if write.id > OPERATION_ID_MAX else None
+        if job is JobName.ANTI_ENTROPY and (bugs / BAD_REPAIR).exists():
             raise PlantedBug(BAD_REPAIR)
         return reply
 

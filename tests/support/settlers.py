@@ -14,6 +14,7 @@ from kvnode.core.background_messages import SETTLE_REQUESTS, SETTLE_RESPONSES
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
+from kvnode.core.jobs.service import Registry
 from kvnode.core.keys import Partition, StorageKey, partition_of_key
 from kvnode.core.messages import (
     Instant,
@@ -22,6 +23,7 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Scan,
+    Scanned,
 )
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.node_clock import NodeClock
@@ -33,6 +35,7 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode
 from kvnode.storage.port import check_changes
 from tests.support.peer_frames import check_sendable
+from tests.support.services import tick
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, WALL_MS, topology
 
@@ -61,8 +64,11 @@ class Owner:
         actor = 100 * self.number + self.lives
         clock = HybridClock(max_skew_ms=self.limits.max_skew_ms)
         self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
-        self.pruner = Pruner(self.replica, self.limits)
-        self.settling = Settler(self.replica, self.limits, lambda node: node not in self.absent)
+        services = Registry(self.replica.questions)
+        self.pruner = Pruner(services, self.replica, self.limits)
+        self.settling = Settler(
+            services, self.replica, self.limits, lambda node: node not in self.absent
+        )
 
     def family(self, family: Family) -> list[tuple[bytes, bytes]]:
         return sorted((key, value) for (kind, key), value in self.store.items() if kind is family)
@@ -129,7 +135,7 @@ class Settlers:
 
         def act(out: Outbox) -> None:
             owner.settling.on_time(
-                self.now, self.wall_ms, out, is_busy=is_busy, is_allowed=is_allowed
+                tick(self.now, out, self.wall_ms, is_busy=is_busy, is_time_sure=is_allowed)
             )
 
         self._send(owner, owner.turn(act, self.wall_ms))
@@ -148,11 +154,11 @@ class Settlers:
         def act(out: Outbox) -> None:
             settling = owner.settling
             if isinstance(message, SETTLE_REQUESTS):
-                owner.pruner.on_request(source, message, self.wall_ms, out)
+                owner.pruner.on_request(source, message, tick(self.now, out, self.wall_ms))
             elif isinstance(message, SETTLE_RESPONSES):
-                settling.on_response(source, message, self.now, self.wall_ms, out)
+                settling.on_response(source, message, tick(self.now, out, self.wall_ms))
             elif isinstance(message, ReplicaWriteReply):
-                settling.on_write_reply(source, message, self.now, out)
+                settling.on_write_reply(source, message, tick(self.now, out, self.wall_ms))
             else:
                 reply = owner.replica.on_write(message, self.now)
                 if message.id:
@@ -188,7 +194,7 @@ class Settlers:
         for number in numbers:
             owner = self.owners[number]
             owner.replica.follow(topology)
-            owner.settling.follow(changed)
+            owner.settling.on_topology(changed, tick(self.now))
 
     def _send(self, owner: Owner, out: Outbox) -> None:
         for boxes in (out.peers, out.held_peers):
@@ -203,5 +209,5 @@ class Settlers:
 
     def _scanned(self, owner: Owner, scan: Scan) -> None:
         owner.settling.on_scanned(
-            scan.id, answer_scan(scan, dict(owner.family(scan.family))), self.now
+            Scanned(scan.id, answer_scan(scan, dict(owner.family(scan.family)))), tick(self.now)
         )

@@ -12,9 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 
 from kvnode.core.antientropy.exchange import SharedRanges
-from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID
-from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
-from kvnode.core.antientropy.responder import ANSWER_ID, ExchangeResponder, Holdings, PeerClocks
+from kvnode.core.antientropy.responder import ExchangeResponder, Holdings, PeerClocks
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.background_messages import EXCHANGE_REQUESTS, EXCHANGE_RESPONSES
 from kvnode.core.batch import Family
@@ -30,13 +28,13 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Scan,
+    Scanned,
     Status,
     WriteKind,
 )
 from kvnode.core.replica.hash_trees import HashTrees, fingerprint
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
@@ -44,10 +42,10 @@ from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, fin
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, decode, encode, metadata_of
 from tests.support.peer_frames import check_sendable
+from tests.support.services import registry, tick
 from tests.support.spaces import Spaces
 
 BITS = 1
-_KIND = 0b1111 << 60
 
 
 def three_owners(*keyspaces: Keyspace, nodes: int = 3, bits: int = BITS) -> Topology:
@@ -92,18 +90,27 @@ class Side:
             self.proving,
             lambda: self.topology,
         )
-        questions = RequestIdAllocator(1_000 + number)
-        self.repairer = KeyRepairer(
-            number, questions, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
-        )
         self.peer_levels = PeerLevels(number)
-        self.answers = ExchangeResponder(self.holdings, self.on_peer_floors, self.peer_levels)
-        self.schedule = ExchangeSchedule(
-            self.holdings, self.repairer, limits, self.on_peer_floors, questions
+        self.registry = registry(1_000 + number)
+        self.answers = ExchangeResponder(
+            self.registry,
+            self.holdings,
+            self.peer_levels,
+            on_peer_floors=self.on_peer_floors,
+            keeps_for=lambda node: self.schedule.former.keeps_for(node),
+            alarms=[],
         )
-        self.schedule.former.give_up = self.give_up
-        self.schedule.exchanges.copies.store = self.copy
-        self.answers.keeps_for = self.schedule.former.keeps_for
+        self.schedule = ExchangeSchedule(
+            self.registry,
+            self.holdings,
+            limits,
+            on_peer_floors=self.on_peer_floors,
+            changed_after=lambda _: frozenset(),
+            hints_for=lambda _: 0,
+            store=self.copy,
+            give_up=self.give_up,
+        )
+        self.repairer = self.schedule.repairer
         self.damaged: set[StorageKey] = set()
 
     def hold(self, key: StorageKey, record: Record) -> None:
@@ -138,8 +145,8 @@ class Side:
         for partition, epoch in began:
             self.floors.begin_term(partition, epoch)
         self.proving.doubt([partition for partition, _ in began])
-        self.schedule.follow(changed, now)
-        self.answers.follow(changed)
+        self.schedule.on_topology(changed, tick(now))
+        self.answers.on_topology(changed, tick(now))
 
     def give_up(self, partition: Partition) -> None:
         """Drop a partition that this node no longer replicates."""
@@ -170,23 +177,18 @@ class Side:
             case ReplicaWrite():
                 out.send(sender, self._merge(message))
             case ReplicaReadReply():
-                assert message.id & _KIND == MEND_ID
-                self.repairer.on_read_reply(sender, message, now, out)
+                self.registry.owner_of(message.id).on_read_reply(sender, message, tick(now, out))
             case ReplicaWriteReply():
-                assert message.id & _KIND == MEND_ID
-                self.repairer.on_write_reply(sender, message, now, out)
+                self.registry.owner_of(message.id).on_write_reply(sender, message, tick(now, out))
             case _ if isinstance(message, EXCHANGE_REQUESTS):
-                self.answers.on_request(sender, message, out)
+                self.answers.on_request(sender, message, tick(now, out))
             case _:
                 assert isinstance(message, EXCHANGE_RESPONSES)
-                self.schedule.on_response(sender, message, now, out)
+                self.schedule.on_response(sender, message, tick(now, out))
 
     def on_scanned(self, scan: Scan, now: Instant, out: Outbox) -> None:
-        if scan.id & _KIND == ANSWER_ID:
-            self.answers.on_scanned(scan.id, self.scan(scan), out)
-        else:
-            assert scan.id & _KIND == EXCHANGE_ID
-            self.schedule.on_scanned(scan.id, self.scan(scan), now, out)
+        event = Scanned(scan.id, self.scan(scan))
+        self.registry.owner_of(scan.id).on_scanned(event, tick(now, out))
 
     def sum_up(self) -> None:
         """Compute the collection digests that an exchange needs, each in a single step."""
@@ -246,8 +248,8 @@ class Sides:
         return self.sides[number]
 
     def link(self, a: NodeNumber, b: NodeNumber) -> None:
-        self.sides[a].schedule.on_up(b, self.now)
-        self.sides[b].schedule.on_up(a, self.now)
+        self.sides[a].schedule.on_up(b, tick(self.now))
+        self.sides[b].schedule.on_up(a, tick(self.now))
 
     def follow(self, topology: Topology) -> None:
         """Install a new topology at all replicas."""
@@ -257,9 +259,7 @@ class Sides:
 
     def part(self, a: NodeNumber, b: NodeNumber) -> None:
         for here, there in ((a, b), (b, a)):
-            out = Outbox()
-            self.sides[here].schedule.on_down(there)
-            self.sides[here].repairer.on_down(there, self.now, out)
+            self.sides[here].schedule.on_down(there, tick(self.now))
         self._mail = deque(each for each in self._mail if {each[0], each[1]} != {a, b})
 
     def run(self, seconds: float) -> None:
@@ -267,15 +267,13 @@ class Sides:
         end = Instant(self.now + int(seconds * 1e6))
         while True:
             self._deliver_all()
-            wakes = [at for side in self.sides.values() if (at := self._wake_of(side)) is not None]
+            wakes = [
+                at for side in self.sides.values() if (at := side.schedule.next_wake()) is not None
+            ]
             if not wakes or min(wakes) > end:
                 self.now = end
                 return
             self.now = max(Instant(self.now + 1), min(wakes))
-
-    def _wake_of(self, side: Side) -> Instant | None:
-        both = (side.schedule.next_wake(), side.repairer.next_wake(self.now))
-        return min((at for at in both if at is not None), default=None)
 
     def _deliver_all(self) -> None:
         self._tick()
@@ -297,8 +295,7 @@ class Sides:
     def _tick(self) -> None:
         for number, side in self.sides.items():
             out = Outbox()
-            side.schedule.on_time(self.now, out)
-            side.repairer.on_time(self.now, out)
+            side.schedule.on_time(tick(self.now, out))
             side.sum_up()
             self._post(number, out)
 

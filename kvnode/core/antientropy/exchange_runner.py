@@ -33,18 +33,16 @@ from kvnode.core.antientropy.exchange import (
 )
 from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.responder import ExchangeStart, Holdings, page_of
-from kvnode.core.antientropy.streaming import StreamReceiver
+from kvnode.core.antientropy.streaming import Store, StreamReceiver
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.batch import Family
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 
-EXCHANGE_ID = 0b1100 << 60
-"""The prefix (top four bits) that marks a request or scan id as belonging to an exchange."""
 ANSWER_US = 5_000_000
 """How long an exchange waits for a peer's response, in microseconds."""
 _RUNNING_MAX = 8
@@ -85,21 +83,8 @@ class ExchangeRunner:
     """The queue of exchanges that this node initiates, and the state of those in progress."""
 
     __slots__ = (
-        "_by_id",
-        "_holdings",
-        "_ids",
-        "_is_busy",
-        "_limits",
-        "_now",
-        "_on_end",
-        "_out",
-        "_queue",
-        "_repairer",
-        "_rests_until",
-        "_runs",
-        "_together",
-        "copies",
-        "on_capacity",
+        "_by_id", "_holdings", "_is_busy", "_limits", "_new_id", "_now", "_on_capacity", "_on_end",
+        "_out", "_queue", "_repairer", "_rests_until", "_runs", "_together", "copies",
     )  # fmt: skip
 
     def __init__(
@@ -107,14 +92,19 @@ class ExchangeRunner:
         holdings: Holdings,
         repairer: KeyRepairer,
         limits: Limits,
+        new_id: NewId,
+        *,
+        store: Store,
         on_end: OnEnd,
-        questions: RequestIdAllocator,
+        on_capacity: Callable[[Instant], None],
     ) -> None:
+        """`on_capacity` is called when key repairs finish, since another exchange may then run."""
         self._holdings = holdings
         self._repairer = repairer
         self._limits = limits
         self._on_end = on_end
-        self._ids = questions
+        self._new_id = new_id
+        self._on_capacity = on_capacity
         self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
         self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
@@ -128,11 +118,7 @@ class ExchangeRunner:
         """How many exchanges for partitions that are catching up (unproven) may run at once while
         the node serves clients.
         """
-        self.copies = StreamReceiver(limits.transfer_bytes_per_s)
-        self.on_capacity: Callable[[Instant], None] = lambda _: None
-        """Called when a key repair finishes, to wake the scheduler: another exchange may now be
-        able to run, and no other event would signal that.
-        """
+        self.copies = StreamReceiver(limits.transfer_bytes_per_s, store)
 
     @property
     def in_flight(self) -> int:
@@ -364,7 +350,7 @@ class ExchangeRunner:
             if not run.repairing and self._runs.get(_name(run)) is run:
                 self._now, self._out = now, out
                 self._resume(run, run.mended)
-                self.on_capacity(now)
+                self._on_capacity(now)
 
         peer, is_one_way = run.begun.peer, run.begun.view.guest != 0
         for key, is_held in keys:
@@ -398,7 +384,7 @@ class ExchangeRunner:
         return self._runs.get(name)
 
     def _id_for(self, run: _Run, responder: NodeNumber) -> int:
-        number = self._ids.next(EXCHANGE_ID)
+        number = self._new_id()
         self._by_id[number] = (_name(run), responder)
         return number
 

@@ -30,10 +30,10 @@ class FormerReplica:
 
     __slots__ = ("_copies", "_gone", "_holdings", "_looks_at", "_topology", "give_up")
 
-    def __init__(self, holdings: Holdings) -> None:
+    def __init__(self, holdings: Holdings, give_up: Callable[[Partition], None]) -> None:
+        """`give_up` is called to drop all local data of a partition."""
         self._holdings = holdings
-        self.give_up: Callable[[Partition], None] = lambda _: None
-        """Called to drop all local data of a partition."""
+        self.give_up = give_up
         self._copies: dict[Partition, dict[NodeNumber, int]] = {}
         """For each partition that this node no longer owns: the current owners that have received
         all its records, each with this node's Merkle root hash at that time.

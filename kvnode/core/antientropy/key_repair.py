@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Instant,
@@ -28,11 +29,8 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
 
-MEND_ID = 0b1010 << 60
-"""The prefix (top four bits) that marks a request id as belonging to a key repair."""
 _TURNS_MAX = 6
 """The maximum number of times that one key's record is sent back and forth and merged. Two nodes
 agree after three merges, unless writes keep arriving.
@@ -74,22 +72,13 @@ class KeyRepairer:
     """Runs this node's key repairs within a concurrency limit and a rate limit."""
 
     __slots__ = (
-        "_earned_at",
-        "_here",
-        "_ids",
-        "_jobs",
-        "_per_s",
-        "_tokens",
-        "_waiting",
-        "_window",
-    )
+        "_earned_at", "_here", "_jobs", "_new_id", "_per_s", "_tokens", "_waiting", "_window",
+    )  # fmt: skip
 
-    def __init__(
-        self, here: NodeNumber, questions: RequestIdAllocator, *, window: int, per_s: int
-    ) -> None:
+    def __init__(self, here: NodeNumber, new_id: NewId, *, window: int, per_s: int) -> None:
         """Repair at most `window` keys at a time, and start at most `per_s` repairs a second."""
         self._here = here
-        self._ids = questions
+        self._new_id = new_id
         self._window = window
         self._per_s = per_s
         self._jobs: dict[int, _Job] = {}
@@ -193,7 +182,7 @@ class KeyRepairer:
         key, peer, done, is_held, is_one_way = waiting
         holder = self._here if is_held else peer
         gives_up_at = Instant(now + _TIMEOUT_US)
-        job_id = self._ids.next(MEND_ID)
+        job_id = self._new_id()
         job = _Job(key, self._here, peer, done, gives_up_at, holder, is_one_way)
         self._jobs[job_id] = job
         out.send(holder, ReplicaRead(job_id, key, gives_up_at, b""))

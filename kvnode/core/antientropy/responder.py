@@ -36,8 +36,10 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family, is_end
 from kvnode.core.features import PeerLevels
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.messages import NodeNumber, Outbox, Scan
+from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
@@ -47,12 +49,11 @@ from kvnode.core.replica.hash_trees import (
 )
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 
-ANSWER_ID = 0b1001 << 60
-"""The prefix (top four bits) that marks a scan id as serving a peer's anti-entropy request."""
 _SCANS_MAX = 64
 _PAGE_MAX = 4 * PAGE
 
@@ -69,6 +70,12 @@ class Holdings(NamedTuple):
     floors: NodeClock
     proving: UnprovenPartitions
     topology: Callable[[], Topology]
+
+    @classmethod
+    def of(cls, replica: Replica) -> Holdings:
+        """Return the holdings of a replica."""
+        state = (replica.trees, replica.floors, replica.proving)
+        return cls(replica.number, replica.last_own, *state, lambda: replica.topology)
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return the keyspaces of a partition that this node and a peer both own.
@@ -159,73 +166,83 @@ class ExchangeStart(NamedTuple):
 OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 
 
-class ExchangeResponder:
+class ExchangeResponder(Service):
     """The responding side of all exchanges on one node."""
 
     __slots__ = (
-        "_compared",
-        "_holdings",
-        "_legacy",
-        "_next",
-        "_on_peer_floors",
-        "_scans",
-        "alarms",
-        "is_busy",
-        "keeps_for",
-    )
+        "_compared", "_holdings", "_keeps_for", "_legacy", "_on_peer_floors", "_scans", "alarms",
+    )  # fmt: skip
+
+    job = JobName.ANTI_ENTROPY
+    serves = (RootsRequest, HashesRequest, KeysRequest, TakeOver)
 
     def __init__(
-        self, holdings: Holdings, on_peer_floors: OnPeerClock, peer_levels: PeerLevels
+        self,
+        registry: Registry,
+        holdings: Holdings,
+        peer_levels: PeerLevels,
+        *,
+        on_peer_floors: OnPeerClock,
+        keeps_for: Callable[[NodeNumber], bool],
+        alarms: list[str],
     ) -> None:
+        """Create the responder.
+
+        Args:
+            registry: The registry to join.
+            holdings: The local state that is compared.
+            peer_levels: The features that the peers' releases support.
+            on_peer_floors: Receives each node clock that a peer reports.
+            keeps_for: Returns whether this node holds data, such as hints, that a node may lack.
+            alarms: The list to which messages for the operator are added.
+        """
+        super().__init__(registry)
         self._holdings = holdings
         self._on_peer_floors = on_peer_floors
         self._legacy = LegacyGuard(peer_levels)
-        self._next = 0
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
         """For each peer and partition: the request id of the last comparison, and how many times
         this node had discarded the partition's node clock by then.
         """
-        self.keeps_for: Callable[[NodeNumber], bool] = lambda _: False
-        """Returns whether this node holds data, such as hints, that the given node may lack."""
-        self.alarms: list[str] = []
-        self.is_busy = False
-        """Whether this node is currently serving client requests."""
+        self._keeps_for = keeps_for
+        self.alarms = alarms
 
     @property
     def in_flight(self) -> int:
         """The number of scans in flight."""
         return len(self._scans)
 
-    def follow(self, changed: Set[Partition]) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Invalidate the comparisons of partitions whose owners have changed."""
         for name in [name for name in self._compared if name[1] in changed]:
             del self._compared[name]
 
-    def on_request(self, peer: NodeNumber, request: ExchangeRequest, out: Outbox) -> None:
+    def on_request(self, sender: NodeNumber, request: ExchangeRequest, tick: Tick) -> None:
         """Handle a peer's request."""
         match request:
             case RootsRequest():
-                answers = tuple(self._compare(peer, request.id, line) for line in request.lines)
+                answers = tuple(self._compare(sender, request.id, line) for line in request.lines)
                 epoch = self._holdings.topology().epoch
-                response = RootsResponse(request.id, answers, not self.keeps_for(peer), epoch)
-                out.send(peer, response, durable=True)
+                response = RootsResponse(request.id, answers, not self._keeps_for(sender), epoch)
+                tick.out.send(sender, response, durable=True)
             case HashesRequest():
-                view = self._holdings.compared(peer, request.partition)
+                view = self._holdings.compared(sender, request.partition)
                 hashes = HashesResponse(request.id, *self._hashes(view, request))
-                out.send(peer, hashes, durable=_is_visited(view))
+                tick.out.send(sender, hashes, durable=_is_visited(view))
             case KeysRequest():
-                self._scan(peer, request, out)
+                self._scan(sender, request, tick.out)
             case TakeOver():
-                self._take_over(peer, request)
+                # A peer's node clock takes disk space. Without any, a later exchange merges it.
+                if tick.has_disk_space:
+                    self._take_over(sender, request)
             case _:
                 assert_never(request)
 
-    def on_scanned(
-        self, scan_id: int, pairs: Sequence[tuple[bytes, bytes]] | None, out: Outbox
-    ) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Send the result of a scan to the peer that requested it."""
-        found = self._scans.pop(scan_id, None)
+        pairs, out = event.pairs, tick.out
+        found = self._scans.pop(event.id, None)
         if found is None:
             return
         peer, request, view = found
@@ -233,7 +250,7 @@ class ExchangeResponder:
             self._refuse(peer, request, out)
             return
         if request.wants_records:
-            out.send(peer, self._copies(request, view, pairs), durable=True)
+            out.send(peer, self._copies(request, view, pairs, is_busy=tick.is_busy), durable=True)
             return
         page = page_of(pairs, self._holdings.trees, view, limit=_limit(request))
         response = KeysResponse(
@@ -247,7 +264,12 @@ class ExchangeResponder:
         out.send(peer, response, durable=_is_visited(view))
 
     def _copies(
-        self, request: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
+        self,
+        request: KeysRequest,
+        view: SharedRanges,
+        pairs: Sequence[tuple[bytes, bytes]],
+        *,
+        is_busy: bool,
     ) -> KeysResponse:
         """Return a batch of records to stream, as stored. The receiver verifies their checksums."""
         is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(request))
@@ -260,7 +282,7 @@ class ExchangeResponder:
             is_last=is_last,
             covered=b"" if is_last else pairs[-1][0],
             records=tuple([Encoded(data) for _, data in shown]),
-            is_busy=self.is_busy,
+            is_busy=is_busy,
         )
 
     def _compare(self, peer: NodeNumber, roots_id: int, line: PartitionRoot) -> RootResult:
@@ -318,8 +340,7 @@ class ExchangeResponder:
         first, last = self._holdings.trees.leaf_bounds(view.partition, 0, LEAVES - 1)
         start = max(first, request.start)
         end = min(last, request.end) if last and request.end else request.end or last
-        self._next += 1
-        scan_id = ANSWER_ID | self._next
+        scan_id = self._new_id()
         self._scans[scan_id] = (peer, request, view)
         out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(request)))
 

@@ -23,19 +23,21 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from typing import assert_never
 
 from kvnode.core.antientropy.exchange import ExchangeStats
-from kvnode.core.antientropy.exchange_runner import ANSWER_US, EXCHANGE_ID, ExchangeRunner
+from kvnode.core.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
 from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.antientropy.progress import AntiEntropyProgress
 from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnPeerClock, PeerClocks
-from kvnode.core.antientropy.streaming import StreamSources
+from kvnode.core.antientropy.streaming import Store, StreamSources
 from kvnode.core.background_messages import (
-    ExchangeResponse,
+    BackgroundResponse,
+    HashesResponse,
+    KeysResponse,
     PartitionRoot,
     RootComparison,
     RootResult,
@@ -43,17 +45,21 @@ from kvnode.core.background_messages import (
     RootsResponse,
     TakeOver,
 )
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
 from kvnode.core.keys import Partition
-from kvnode.core.messages import Instant, NodeNumber, Outbox
+from kvnode.core.messages import (
+    Instant,
+    NodeNumber,
+    Outbox,
+    ReplicaReadReply,
+    ReplicaWriteReply,
+    Scanned,
+)
 from kvnode.core.replica.node_clock import BadClockReport
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 
-SWEEP_ID = EXCHANGE_ID
-"""The prefix (top four bits) of the ids of root hash requests. Exchanges use the same prefix; their
-responses are distinguished by message type.
-"""
 _BATCH = 32
 _RETRY_US = 1_000_000
 """Microseconds between comparisons with a peer while a partition is catching up (unproven)."""
@@ -89,73 +95,85 @@ class _Peer:
     """The number of hints for this peer at the last check, or None before the first check."""
 
 
-class ExchangeSchedule:
+class ExchangeSchedule(Service):
     """The initiating side of all anti-entropy comparisons on one node."""
 
     __slots__ = (
-        "_holdings",
-        "_ids",
-        "_limits",
-        "_now",
-        "_on_peer_floors",
-        "_out",
-        "_peers",
-        "_sources",
-        "_wakes_at",
-        "changed_after",
-        "exchanges",
-        "former",
-        "hints_for",
-        "on_proven",
-        "progress",
+        "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_floors", "_out",
+        "_peers", "_sources", "_wakes_at", "exchanges", "former", "on_proven", "progress",
+        "repairer",
     )  # fmt: skip
+
+    job = JobName.ANTI_ENTROPY
 
     def __init__(
         self,
+        registry: Registry,
         holdings: Holdings,
-        repairer: KeyRepairer,
         limits: Limits,
+        *,
         on_peer_floors: OnPeerClock,
-        questions: RequestIdAllocator,
+        changed_after: Callable[[int], Set[Partition]],
+        hints_for: Callable[[NodeNumber], int],
+        store: Store,
+        give_up: Callable[[Partition], None],
     ) -> None:
+        """Create the schedule, with its exchange runner and key repairer.
+
+        Args:
+            registry: The registry to join.
+            holdings: The local state that is compared.
+            limits: The node's settings.
+            on_peer_floors: Receives each node clock that a peer reports.
+            changed_after: Returns the partitions whose owners have changed after an epoch.
+            hints_for: Returns the number of hints that this node holds for a peer.
+            store: Stores a streamed record.
+            give_up: Drops all local data of a partition that has been handed over.
+        """
+        super().__init__(registry)
         self._holdings = holdings
         self._limits = limits
         self._on_peer_floors = on_peer_floors
-        self._ids = questions
+        self._changed_after = changed_after
+        self._hints_for = hints_for
         self._peers: dict[NodeNumber, _Peer] = {}
         self._sources = StreamSources()
         self._now = Instant(0)
         self._out = Outbox()
         self._wakes_at: Instant | None = None
         self.on_proven: Callable[[Partition], None] = lambda _: None
-        self.changed_after: Callable[[int], Set[Partition]] = lambda _: frozenset()
-        """Returns the partitions whose owners have changed after the given epoch."""
-        self.hints_for: Callable[[NodeNumber], int] = lambda _: 0
-        """Returns the number of hints that this node holds for a peer."""
+        """An optional observer, which is called when a partition has caught up."""
         self.progress = AntiEntropyProgress()
-        self.former = FormerReplica(holdings)
-        self.exchanges = ExchangeRunner(holdings, repairer, limits, self._on_end, questions)
-        self.exchanges.on_capacity = self._wake
+        self.former = FormerReplica(holdings, give_up)
+        self.repairer = KeyRepairer(
+            holdings.number, self._new_id,
+            window=limits.exchange_window, per_s=limits.exchange_keys_per_s,
+        )  # fmt: skip
+        self.exchanges = ExchangeRunner(
+            holdings, self.repairer, limits, self._new_id,
+            store=store, on_end=self._on_end, on_capacity=self._wake,
+        )  # fmt: skip
 
     # ---- events --------------------------------------------------------------------------
 
-    def on_up(self, peer: NodeNumber, now: Instant) -> None:
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Schedule a comparison of all partitions with a peer that has become reachable.
 
         The peer may have restarted, so earlier exchanges with it are aborted.
         """
         self.exchanges.on_down(peer)
         wait = _SETTLE_US if self._holdings.proving.is_whole else 0
-        at = Instant(now + wait)
+        at = Instant(tick.now + wait)
         self._peers[peer] = _Peer(at, at)
-        self._wakes_at = now
+        self._wakes_at = tick.now
 
-    def on_down(self, peer: NodeNumber) -> None:
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
         self.exchanges.on_down(peer)
+        self.repairer.on_down(peer, tick.now, tick.out)
 
-    def follow(self, changed: Set[Partition], now: Instant) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Invalidate the comparisons of partitions whose owners have changed.
 
         Partitions that this node has just acquired are compared immediately.
@@ -163,12 +181,12 @@ class ExchangeSchedule:
         self.stop(changed)
         self._sources.forget(changed)
         self.progress.forget(changed)
-        self.former.look(now)
+        self.former.look(tick.now)
         for number, peer in self._peers.items():
             peer.lines = {at: begun for at, begun in peer.lines.items() if at not in changed}
             if self._in_a_hurry(number):
-                peer.next_at = min(peer.next_at, now)
-        self._wakes_at = now
+                peer.next_at = min(peer.next_at, tick.now)
+        self._wakes_at = tick.now
 
     def kick(self, now: Instant) -> None:
         """Start a sweep (a comparison of the shared partitions) with every peer immediately."""
@@ -176,6 +194,7 @@ class ExchangeSchedule:
             peer.next_at = peer.all_at = min(peer.all_at, now)
             peer.hints = 0
         self._wakes_at = now
+        self._registry.wake()
 
     def stop(self, partitions: Set[Partition]) -> None:
         """Abort the comparisons of these partitions. The next sweep starts them again."""
@@ -183,45 +202,50 @@ class ExchangeSchedule:
             peer.left = deque(each for each in peer.left if each not in partitions)
         self.exchanges.stop(partitions)
 
-    def on_response(
-        self, sender: NodeNumber, response: ExchangeResponse, now: Instant, out: Outbox
-    ) -> None:
+    def needs(self, message: Message) -> Needs:
+        """Return the local records and reap traces that streamed records are merged with."""
+        keys = message.keys if isinstance(message, KeysResponse) and message.records else ()
+        return Needs(records=keys, tombstones=keys)
+
+    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
         """Handle a peer's response."""
-        self._now, self._out = now, out
+        self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
         if isinstance(response, RootsResponse):
             self._on_roots(sender, response)
-        else:
-            self.exchanges.on_response(sender, response, now, out)
-        self._wakes_at = now
+        elif isinstance(response, HashesResponse | KeysResponse):
+            self.exchanges.on_response(sender, response, tick.now, tick.out)
 
-    def on_scanned(
-        self,
-        scan_id: int,
-        pairs: Sequence[tuple[bytes, bytes]] | None,
-        now: Instant,
-        out: Outbox,
-    ) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle the result of a scan of this node's own records."""
-        self._now, self._out = now, out
-        self.exchanges.on_scanned(scan_id, pairs, now, out)
-        self._wakes_at = now
+        self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
+        self.exchanges.on_scanned(event.id, event.pairs, tick.now, tick.out)
 
-    def on_time(self, now: Instant, out: Outbox, *, is_busy: bool = False) -> None:
-        """Run the partition comparisons and exchanges that are due, if there are any."""
-        if self._wakes_at is None or now < self._wakes_at:
-            return
-        self._now, self._out = now, out
-        for number, peer in self._peers.items():
-            self._sweep(number, peer)
-        # Throttle exchanges while this node, or a peer that streams to it, serves clients. A node
-        # that has lost data is not throttled: catching up helps clients more than it slows them.
-        is_busy |= now < self.exchanges.copies.yields_until
-        self.exchanges.on_time(now, out, is_busy=is_busy and not self._holdings.proving.is_missed)
-        self._wakes_at = self._earliest()
+    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
+        """Handle a record that was read for a key repair."""
+        self.repairer.on_read_reply(sender, reply, tick.now, tick.out)
+
+    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
+        """Handle the reply to a repair write."""
+        self.repairer.on_write_reply(sender, reply, tick.now, tick.out)
+
+    def on_time(self, tick: Tick) -> None:
+        """Run the partition comparisons, exchanges and key repairs that are due."""
+        self._now, self._out = now, out = tick.now, tick.out
+        if self._wakes_at is not None and now >= self._wakes_at:
+            for number, peer in self._peers.items():
+                self._sweep(number, peer)
+            # Throttle exchanges while this node, or a peer that streams to it, serves clients. A
+            # node that has lost data is not throttled: catching up helps clients more than it slows
+            # them.
+            is_busy = tick.is_busy or now < self.exchanges.copies.yields_until
+            is_busy = is_busy and not self._holdings.proving.is_missed
+            self.exchanges.on_time(now, out, is_busy=is_busy)
+            self._wakes_at = self._earliest()
+        self.repairer.on_time(now, out)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
-        return self._wakes_at
+        return earliest(self._wakes_at, self.repairer.next_wake(self._now))
 
     def _wake(self, now: Instant) -> None:
         self._wakes_at = now
@@ -272,7 +296,7 @@ class ExchangeSchedule:
         """Return whether hints are being delivered to a peer: some exist, and their number is
         falling.
         """
-        before, peer.hints = peer.hints, self.hints_for(number)
+        before, peer.hints = peer.hints, self._hints_for(number)
         return peer.hints > 0 and (before is None or peer.hints < before)
 
     def _request_roots(self, number: NodeNumber, peer: _Peer) -> None:
@@ -302,7 +326,7 @@ class ExchangeSchedule:
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
         if lines:
-            peer.request_id = self._ids.next(SWEEP_ID)
+            peer.request_id = self._new_id()
             peer.gives_up_at = Instant(self._now + ANSWER_US)
             self._out.send(number, RootsRequest(peer.request_id, tuple(lines)), durable=True)
 
@@ -317,7 +341,7 @@ class ExchangeSchedule:
             return
         # If the peer has an older topology, ignore the partitions whose owners have changed since.
         # The nodes may disagree about which data they share, so it could wrongly appear equal.
-        void = self.changed_after(response.epoch) if response.epoch else ()
+        void = self._changed_after(response.epoch) if response.epoch else ()
         for answer in response.answers:
             begun = lines.pop(answer.partition, None)
             if begun is not None and answer.partition not in void:

@@ -34,6 +34,9 @@ SOURCE_US = 5_000_000
 streams from other owners.
 """
 
+Store = Callable[[StorageKey, Encoded], bool]
+"""Stores a streamed record, and returns False if the disk is full."""
+
 
 class StreamSources:
     """Chooses the peer from which a new replica streams a partition.
@@ -85,18 +88,17 @@ class StreamSources:
 class StreamReceiver:
     """Stores streamed records and limits the rate at which they are requested."""
 
-    __slots__ = ("_free_at", "_per_s", "_record_bytes", "records", "store", "yields_until")
+    __slots__ = ("_free_at", "_per_s", "_record_bytes", "_store", "records", "yields_until")
 
-    def __init__(self, per_s: int) -> None:
+    def __init__(self, per_s: int, store: Store) -> None:
         """Limit streaming to `per_s` bytes a second."""
+        self._store = store
         self._per_s = per_s
         self._free_at = Instant(0)
         self._record_bytes = SLICE_BUSY_BYTES // 16
         """The average record size in bytes in the last streamed batch; initially a high
         estimate.
         """
-        self.store: Callable[[StorageKey, Encoded], bool] = lambda *_: False
-        """Stores a record, and returns False if the disk is full."""
         self.yields_until = Instant(0)
         """Until this instant, streaming is throttled because the sender is serving clients."""
         self.records = 0
@@ -114,7 +116,7 @@ class StreamReceiver:
         if slice_.is_busy:
             self.yields_until = Instant(now + SERVED_US)
         for key, record in zip(slice_.keys, slice_.records, strict=False):
-            if not self.store(key, record):
+            if not self._store(key, record):
                 return None
         self.records += len(slice_.records)
         size = sum(map(len, slice_.records))

@@ -15,16 +15,16 @@ from array import array
 from collections.abc import Sequence
 
 from kvnode.core.batch import Family, WriteBatch, is_end
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant, Outbox, Scan, Scanned
+from kvnode.core.messages import Instant, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.chunk_digests import CollectionDigests
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import note_tombstone
 
-REBUILD_ID = 0b1011 << 60
-"""The prefix (top four bits) that marks a scan id as belonging to a hash tree rebuild."""
 SLICE = 512
 """The number of records read in one step (slice) of a rebuild. Processing them takes about 2 ms."""
 _GAP_US = 1_000
@@ -128,19 +128,20 @@ class TreeRebuild:
         leaves[self._trees.leaf_of(key)] ^= xor
 
 
-class TreeRebuilder:
+class TreeRebuilder(Service):
     """Runs the rebuilds of hash trees and chunk digests on one node."""
 
-    __slots__ = ("_at", "_began", "_is_busy", "_making", "_replica", "_scan", "_scans")
+    __slots__ = ("_at", "_began", "_making", "_replica", "_scan")
 
-    def __init__(self, replica: Replica) -> None:
+    job = JobName.TREE_REBUILD
+
+    def __init__(self, registry: Registry, replica: Replica) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._making: TreeRebuild | CollectionDigests | None = None
-        self._scans = 0
         self._scan = 0
         """The id of the outstanding scan, or 0."""
         self._at = self._began = Instant(0)
-        self._is_busy = False
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
@@ -148,11 +149,10 @@ class TreeRebuilder:
         is_wanted = trees.is_incomplete or trees.sums.are_wanted
         return self._at if is_wanted and not self._scan else None
 
-    def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
+    def on_time(self, tick: Tick) -> None:
         """Request the next batch of records if a hash tree or chunk digest needs rebuilding."""
-        self._is_busy = is_busy
         trees = self._replica.trees
-        if self._scan or now < self._at or not (trees.is_incomplete or trees.sums.are_wanted):
+        if self._scan or tick.now < self._at or not (trees.is_incomplete or trees.sums.are_wanted):
             return
         if trees.is_incomplete and not isinstance(self._making, TreeRebuild):
             self._making = TreeRebuild(trees, trees.unknown[0])
@@ -160,13 +160,13 @@ class TreeRebuilder:
             self._making = trees.sums.next()
         assert self._making is not None
         start, end = self._making.next_range()
-        self._began = now
-        self._scans += 1
-        self._scan = REBUILD_ID | self._scans
-        out.scans.append(Scan(self._scan, Family.RECORDS, start, end, SLICE))
+        self._began = tick.now
+        self._scan = self._new_id()
+        tick.out.scans.append(Scan(self._scan, Family.RECORDS, start, end, SLICE))
 
-    def on_scanned(self, event: Scanned, now: Instant) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Add a batch of records that the store has read to the rebuild in progress."""
+        now = tick.now
         if event.id != self._scan:
             return
         self._scan = 0
@@ -177,7 +177,7 @@ class TreeRebuilder:
             self._give_up(making)
             self._at = Instant(now + _RETRY_US)
             return
-        rest = rests_until(self._began, now) if self._is_busy else now
+        rest = rests_until(self._began, now) if tick.is_busy else now
         self._at = max(rest, Instant(now + _GAP_US))
         is_last = is_end(event.pairs, SLICE)
         if isinstance(making, TreeRebuild):

@@ -17,34 +17,26 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 
-from kvnode.core.background_messages import KeepLosers, LoggedResponse
+from kvnode.core.background_messages import BackgroundResponse, KeepLosers, LoggedResponse
 from kvnode.core.batch import Family, is_end
-from kvnode.core.conflicts.settler import SETTLE_ID
 from kvnode.core.constants import LOG_HANDOFF_ENTRIES
-from kvnode.core.keys import keyspace_of, partition_of_key
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
+from kvnode.core.keys import Partition, keyspace_of, partition_of_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.conflict_log import DamagedEntry, decode_entry, key_of
 from kvnode.core.replica.replica import Replica
 
-_ID = SETTLE_ID | 1 << 59
-"""The prefix (top five bits) of the request and scan ids of the conflict log handover. These ids
-are a subset of the ids that conflict settlement uses.
-"""
 ANSWER_US = 2_000_000
 """Microseconds to wait for the owners' responses, and before a failed batch of entries is
 retried.
 """
 
 Pair = tuple[bytes, bytes]
-
-
-def is_log_handoff(number: int) -> bool:
-    """Return whether a request or scan id belongs to the conflict log handover."""
-    return number >> 59 == _ID >> 59
 
 
 @dataclass(slots=True)
@@ -63,16 +55,20 @@ class _Slice:
     have: set[NodeNumber] = field(default_factory=set)
 
 
-class LogHandoff:
+class LogHandoff(Service):
     """Sends this node's conflict log when it leaves, and receives the logs of other departing
     nodes.
     """
 
-    __slots__ = (
-        "_at", "_due_at", "_is_healthy", "_is_leaving", "_offered", "_replica", "_slice",
-    )  # fmt: skip
+    __slots__ = ("_at", "_due_at", "_is_healthy", "_is_leaving", "_offered", "_replica", "_slice")
 
-    def __init__(self, replica: Replica, is_healthy: Callable[[NodeNumber], bool]) -> None:
+    job = JobName.SETTLING
+    serves = (KeepLosers,)
+
+    def __init__(
+        self, registry: Registry, replica: Replica, is_healthy: Callable[[NodeNumber], bool]
+    ) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._is_healthy = is_healthy
         self._is_leaving = False
@@ -85,15 +81,18 @@ class LogHandoff:
         """For each departing sender: the id of the local scan that checks for duplicates, and the
         received entries that have not been stored yet.
         """
-        self.follow()
+        self._check_leaving()
 
     @property
     def keeps_any(self) -> bool:
         """Whether this node still has log entries that would be lost if it left now."""
         return self._at is not None
 
-    def follow(self) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Apply a new topology. Costs O(partitions) on a departing member."""
+        self._check_leaving()
+
+    def _check_leaving(self) -> None:
         topology, number = self._replica.topology, self._replica.number
         member = topology.by_number(number)
         is_leaving = member is not None and not member.stays and not topology.partitions_of(number)
@@ -101,16 +100,16 @@ class LogHandoff:
             self._is_leaving, self._slice = is_leaving, None
             self._at = b"" if is_leaving and self._replica.conflicts.entries else None
 
-    def on_time(self, now: Instant, out: Outbox) -> None:
+    def on_time(self, tick: Tick) -> None:
         """Time out the batch of entries in flight, or read the next batch, if either is due."""
-        if self._at is None or now < self._due_at:
+        if self._at is None or tick.now < self._due_at:
             return
         if self._slice is not None:
-            self._end(self._slice, now)
+            self._end(self._slice, tick.now)
             return
-        self._slice = _Slice(self._replica.questions.next(_ID), now)
-        self._due_at = Instant(now + ANSWER_US)
-        out.scans.append(
+        self._slice = _Slice(self._new_id(), tick.now)
+        self._due_at = Instant(tick.now + ANSWER_US)
+        tick.out.scans.append(
             Scan(self._slice.id, Family.CONFLICT_LOG, self._at, None, LOG_HANDOFF_ENTRIES)
         )
 
@@ -118,31 +117,31 @@ class LogHandoff:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return None if self._at is None else self._due_at
 
-    def on_scanned(self, event: Scanned, now: Instant, out: Outbox) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle the result of a scan of the local conflict log.
 
         The scan has read either entries to hand over, or entries to check a sender's batch for
         duplicates.
         """
         if self._slice is not None and self._slice.id == event.id and event.pairs is not None:
-            self._send(self._slice, event.pairs, now, out)
+            self._send(self._slice, event.pairs, tick.now, tick.out)
         for sender, (scan_id, request) in [*self._offered.items()]:
             if scan_id == event.id:
                 del self._offered[sender]
-                self._take(sender, request, event.pairs, out)
+                self._take(sender, request, event.pairs, tick)
 
     # ---- the departing node --------------------------------------------------------------
 
-    def on_response(self, sender: NodeNumber, response: LoggedResponse, now: Instant) -> None:
+    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
         """Handle an owner's response."""
         slice_ = self._slice
         if slice_ is None or slice_.id != response.id or sender not in slice_.awaited:
             return
         del slice_.awaited[sender]
-        if response.is_done:
+        if isinstance(response, LoggedResponse) and response.is_done:
             slice_.have.add(sender)
         if not slice_.awaited:
-            self._end(slice_, now)
+            self._end(slice_, tick.now)
 
     def _send(self, slice_: _Slice, pairs: Sequence[Pair], now: Instant, out: Outbox) -> None:
         topology = self._replica.topology
@@ -175,26 +174,26 @@ class LogHandoff:
 
     # ---- the receiving nodes -------------------------------------------------------------
 
-    def on_request(self, sender: NodeNumber, request: KeepLosers, out: Outbox) -> None:
+    def on_request(self, sender: NodeNumber, request: KeepLosers, tick: Tick) -> None:
         """Handle conflict log entries from a departing member.
 
         Most of them are usually stored here already, so the local log is first scanned for
         duplicates.
         """
         if (earlier := self._offered.pop(sender, None)) is not None:
-            out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
+            tick.out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
         if not request.entries:
-            out.send(sender, LoggedResponse(request.id, is_done=True), durable=True)
+            tick.out.send(sender, LoggedResponse(request.id, is_done=True), durable=True)
             return
-        scan_id = self._replica.questions.next(_ID)
+        scan_id = self._new_id()
         self._offered[sender] = scan_id, request
         first, last = request.entries[0][0], request.entries[-1][0]
-        out.scans.append(
+        tick.out.scans.append(
             Scan(scan_id, Family.CONFLICT_LOG, first, last + b"\x00", LOG_HANDOFF_ENTRIES)
         )
 
     def _take(
-        self, sender: NodeNumber, request: KeepLosers, held: Sequence[Pair] | None, out: Outbox
+        self, sender: NodeNumber, request: KeepLosers, held: Sequence[Pair] | None, tick: Tick
     ) -> None:
         """Store the received entries that the duplicate scan did not find in the local log.
 
@@ -202,7 +201,7 @@ class LogHandoff:
         """
         replica = self._replica
         if held is None or self._is_leaving or replica.refuses is not None:
-            out.send(sender, LoggedResponse(request.id, is_done=False))
+            tick.out.send(sender, LoggedResponse(request.id, is_done=False))
             return
         known_to = request.entries[-1][0] if is_end(held, LOG_HANDOFF_ENTRIES) else held[-1][0]
         names = {name for name, _ in held}
@@ -211,7 +210,7 @@ class LogHandoff:
             if not replica.is_dropped(key_of(pair[0])):
                 replica.conflicts.add_encoded(replica.batch, (pair,))
         rest = tuple(pair for pair in request.entries if pair[0] > known_to)
-        self.on_request(sender, KeepLosers(request.id, rest), out)
+        self.on_request(sender, KeepLosers(request.id, rest), tick)
 
 
 def _valid(pairs: Sequence[Pair]) -> Iterator[Pair]:

@@ -27,8 +27,10 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages import NodeNumber, Outbox
+from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.conflict_log import entry_of
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -45,26 +47,31 @@ def digest(record: bytes) -> bytes:
     return mmh3.mmh3_x64_128_digest(record, _SEED)
 
 
-class Pruner:
+class Pruner(Service):
     """Handles requests to report a conflicting record, log its losing siblings and remove them."""
 
     __slots__ = ("_limits", "_replica", "_rows")
 
-    def __init__(self, replica: Replica, limits: Limits) -> None:
+    job = JobName.SETTLING
+    serves = (StateRequest, LogLosers, Prune)
+
+    def __init__(self, registry: Registry, replica: Replica, limits: Limits) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._limits = limits
         self._rows = OwnershipEpochs(replica.topology)
 
+    def needs(self, message: Message) -> Needs:
+        """Return the record that a request is about."""
+        return Needs([message.key] if isinstance(message, StateRequest | LogLosers | Prune) else ())
+
     def on_request(
-        self,
-        sender: NodeNumber,
-        request: StateRequest | LogLosers | Prune,
-        wall_ms: int,
-        out: Outbox,
+        self, sender: NodeNumber, request: StateRequest | LogLosers | Prune, tick: Tick
     ) -> None:
         """Handle a settlement request. The response is delayed until the state that it describes is
         durable, because the requester acts on it.
         """
+        wall_ms, out = tick.wall_ms, tick.out
         match request:
             case StateRequest():
                 out.send(sender, self._state(request), durable=True)

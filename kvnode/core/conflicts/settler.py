@@ -32,12 +32,14 @@ from collections import deque
 from collections.abc import Callable, Sequence, Set
 from typing import NamedTuple
 
-from kvnode.core.background_messages import SettleResponse
+from kvnode.core.background_messages import BackgroundResponse, SettleResponse
 from kvnode.core.batch import Family, is_end
 from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition, StorageKey, is_storage_key, keyspace_of, partition_of_key
-from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaWriteReply, Scan
+from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaWriteReply, Scan, Scanned
 from kvnode.core.replica.conflict_log import end_before
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Resolve
@@ -45,12 +47,6 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import settle
 
-SETTLE_ID = 0b0111 << 60
-"""The prefix (top four bits) that marks a request or scan id as belonging to conflict
-settlement.
-"""
-_PURGE = SETTLE_ID
-"""The id of the scan for expired entries of the conflict log."""
 _SLICE = 64
 _PURGE_SLICE = 128
 _TIMEOUT_US = 10_000_000
@@ -82,7 +78,7 @@ class _Agreed(NamedTuple):
     """
 
 
-class Settler:
+class Settler(Service):
     """Settles conflicts in the background by logging and removing their losing siblings.
 
     It handles the keys whose first owner is this node, and also purges this node's conflict log.
@@ -90,17 +86,21 @@ class Settler:
 
     __slots__ = (
         "_agreed", "_changes", "_counted", "_cursor", "_is_healthy", "_is_resting", "_jobs",
-        "_limits", "_now", "_out", "_purges_at", "_queue", "_recounts_at", "_removed", "_replica",
-        "_scan", "_tokens", "_tokens_at", "_wakes_at", "_walk", "_walks_at", "_wall_ms",
-        "settled",
+        "_limits", "_now", "_out", "_purge_scan", "_purges_at", "_queue", "_recounts_at",
+        "_removed", "_replica", "_scan", "_tokens", "_tokens_at", "_wakes_at", "_walk", "_walks_at",
+        "_wall_ms", "settled",
     )  # fmt: skip
+
+    job = JobName.SETTLING
 
     def __init__(
         self,
+        registry: Registry,
         replica: Replica,
         limits: Limits,
         is_healthy: Callable[[NodeNumber], bool],
     ) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._limits = limits
         self._is_healthy = is_healthy
@@ -115,6 +115,8 @@ class Settler:
         self._wakes_at = _NEVER
         self._scan = 0
         """The id of the outstanding scan of the conflict index, or 0."""
+        self._purge_scan = 0
+        """The id of the latest scan for expired entries of the conflict log."""
         self._cursor = b""
         """The key at which the scan of the conflict index continues; empty between two passes."""
         self._counted = 0
@@ -152,12 +154,12 @@ class Settler:
 
     # ---- events --------------------------------------------------------------------------
 
-    def on_down(self, node: NodeNumber) -> None:
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Abort the settlements that involve a node that has gone down."""
-        for number in [number for number, job in self._jobs.items() if node in job.owners]:
+        for number in [number for number, job in self._jobs.items() if peer in job.owners]:
             del self._jobs[number]
 
-    def follow(self, changed: Set[Partition]) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Discard the state of conflicts in partitions whose owners have changed."""
         bits = self._replica.topology.partition_bits
 
@@ -168,14 +170,13 @@ class Settler:
         self._queue = deque(filter(stays, self._queue))
         self._agreed = {key: agreed for key, agreed in self._agreed.items() if stays(key)}
 
-    def on_scanned(
-        self, scan: int, pairs: Sequence[tuple[bytes, bytes]] | None, now: Instant
-    ) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle a batch of entries that was read from the conflict index or the conflict log."""
-        self._now = self._wakes_at = now
-        if scan == _PURGE:
+        pairs = event.pairs
+        self._now = self._wakes_at = tick.now
+        if event.id == self._purge_scan:
             self._purge(pairs or ())
-        elif scan == self._scan:
+        elif event.id == self._scan:
             self._scan = 0
             self._counted += len(pairs or ())
             self._queue.extend(
@@ -188,22 +189,20 @@ class Settler:
             else:
                 self._end_walk(is_whole=pairs is not None)
 
-    def on_response(
-        self, sender: NodeNumber, response: SettleResponse, now: Instant, wall_ms: int, out: Outbox
-    ) -> None:
+    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
         """Handle an owner's response."""
         job = self._jobs.get(response.id)
-        if job is None or sender not in job.owners:
+        if job is None or sender not in job.owners or not isinstance(response, SettleResponse):
             return
-        self._now, self._wall_ms, self._out = now, wall_ms, out
+        self._now, self._wall_ms, self._out = tick.now, tick.wall_ms, tick.out
         keyspace, _ = self._place(job.key)
-        # A new topology has dropped the key's keyspace or is moving the key, and `follow` has not
-        # been called for it yet. Abandon the settlement.
+        # A new topology has dropped the key's keyspace or is moving the key, and `on_topology` has
+        # not been called for it yet. Abandon the settlement.
         if keyspace is None:
             del self._jobs[response.id]
             return
         had_pruned = job.has_pruned
-        job.on_response(sender, response, w=keyspace.w, now_ms=self._wall_ms, out=out)
+        job.on_response(sender, response, w=keyspace.w, now_ms=self._wall_ms, out=tick.out)
         if job.stage is SettlementStage.AGREED:
             self._on_agreed(job, keyspace)
         if job.has_pruned and not had_pruned:
@@ -211,36 +210,25 @@ class Settler:
             self._agreed.pop(job.key, None)
         self._after(job)
 
-    def on_write_reply(
-        self, sender: NodeNumber, reply: ReplicaWriteReply, now: Instant, out: Outbox
-    ) -> None:
+    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
         """Handle an owner's reply to a repair."""
         job = self._jobs.get(reply.id)
         if job is not None and sender in job.owners:
-            self._now = now
-            job.on_write_reply(sender, reply, out)
+            self._now = tick.now
+            job.on_write_reply(sender, reply, tick.out)
             self._after(job)
 
-    def on_time(
-        self, now: Instant, wall_ms: int, out: Outbox, *, is_busy: bool, is_allowed: bool
-    ) -> None:
-        """Start the settlements and scans that are due, within the concurrency and rate limits.
-
-        Args:
-            now: The time in monotonic microseconds.
-            wall_ms: The wall-clock time in ms since 1970.
-            out: The outbox of this turn.
-            is_busy: Whether the node is serving clients.
-            is_allowed: Whether a majority of the members confirm this node's clock.
-        """
+    def on_time(self, tick: Tick) -> None:
+        """Start the settlements and scans that are due, within the concurrency and rate limits."""
+        now, is_allowed = tick.now, tick.is_time_sure
         log = self._replica.conflicts
         if now < self._wakes_at and not (self._is_resting and log.open):
             return
-        self._now, self._wall_ms, self._out = now, wall_ms, out
+        self._now, self._wall_ms, self._out = now, tick.wall_ms, tick.out
         for number in [number for number, job in self._jobs.items() if job.gives_up_at <= now]:
             del self._jobs[number]
         if is_allowed:
-            self._earn(is_busy=is_busy)
+            self._earn(is_busy=tick.is_busy)
             while self._queue and self._can_begin:
                 self._begin(self._queue.popleft())
             self._walk_on()
@@ -281,7 +269,7 @@ class Settler:
             pace_us = max(_WALK_PACE_US, 500 * self._limits.settle_after_ms)
             self._walks_at = Instant(self._now + pace_us)
         self._tokens -= 1
-        self._scan = self._replica.questions.next(SETTLE_ID)
+        self._scan = self._new_id()
         self._out.scans.append(Scan(self._scan, Family.CONFLICTS, self._cursor, None, _SLICE))
 
     def _end_walk(self, *, is_whole: bool) -> None:
@@ -362,7 +350,8 @@ class Settler:
                 may_go_ms = min(may_go_ms, LOGGED_MS_LEAST)
             end = end_before(self._wall_ms - may_go_ms)
             self._removed = self._replica.conflicts.removed
-            self._out.scans.append(Scan(_PURGE, Family.CONFLICT_LOG, b"", end, _PURGE_SLICE))
+            self._purge_scan = scan_id = self._new_id()
+            self._out.scans.append(Scan(scan_id, Family.CONFLICT_LOG, b"", end, _PURGE_SLICE))
 
     def _purge(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if self._replica.conflicts.removed != self._removed:
@@ -382,7 +371,7 @@ class Settler:
             return
         self._tokens -= 1
         job = Settlement(
-            self._replica.questions.next(SETTLE_ID),
+            self._new_id(),
             key,
             owners,
             here=self._replica.number,

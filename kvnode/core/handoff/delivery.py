@@ -18,12 +18,15 @@ See Dynamo (SOSP 2007), section 4.6, and docs/internals/hinted-handoff.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, Hints, hint_record, owner_bounds, split_hint_key
-from kvnode.core.keys import StorageKey
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -33,17 +36,15 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Scan,
+    Scanned,
     Status,
     WriteKind,
 )
 from kvnode.core.pacing import rests_until
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
 
-HANDOFF_ID = 0b1000 << 60
-"""The prefix (top four bits) that marks a request or scan id as belonging to hinted handoff."""
 _SLICE = 32
 _REST_US = 1_000_000
 """Microseconds between passes over an owner's hints when some could not be delivered."""
@@ -60,12 +61,18 @@ cause many small scans, which cost more than the hints in them.
 """
 _NEVER_YET = Instant(0)
 
-OwnersOf = Callable[[StorageKey], Sequence[NodeNumber]]
 
+class Placement(Protocol):
+    """Locates the replicas of a key in the current topology."""
 
-def is_handoff(number: int) -> bool:
-    """Return whether a request or scan id belongs to hinted handoff."""
-    return number >> 60 == HANDOFF_ID >> 60
+    def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
+        """Return the nodes that replicate a key, including pending replicas."""
+
+    def is_dropped(self, key: StorageKey) -> bool:
+        """Return whether a key's keyspace has been dropped."""
+
+    def is_moving(self, key: StorageKey) -> bool:
+        """Return whether a key's replicas are changing."""
 
 
 @dataclass(slots=True)
@@ -112,38 +119,30 @@ class _Request:
         self.waits_for = list(self.recipients)
 
 
-class Handoff:
+class Handoff(Service):
     """Delivers all the hints that this node holds."""
 
     __slots__ = (
-        "_hints",
-        "_ids",
-        "_limits",
-        "_owners_of",
-        "_requests",
-        "_tokens",
-        "_tokens_at",
-        "_up",
-        "_wakes_at",
-        "_walks",
-        "alarms",
-        "is_dropped",
-        "is_moving",
-    )
+        "_hints", "_limits", "_placement", "_requests", "_tokens", "_tokens_at", "_up", "_wakes_at",
+        "_walks", "alarms",
+    )  # fmt: skip
+
+    job = JobName.HANDOFF
 
     def __init__(
         self,
+        registry: Registry,
         hints: Hints,
         limits: Limits,
-        owners_of: OwnersOf,
-        questions: RequestIdAllocator,
+        placement: Placement,
         *,
         number: NodeNumber,
+        alarms: list[str],
     ) -> None:
+        super().__init__(registry)
         self._hints = hints
         self._limits = limits
-        self._owners_of = owners_of
-        self._ids = questions
+        self._placement = placement
         self._walks: dict[NodeNumber, _Walk] = {}
         self._requests: dict[int, _Request] = {}
         self._up: dict[NodeNumber, None] = {number: None}
@@ -153,46 +152,37 @@ class Handoff:
         self._tokens = 0.0
         self._tokens_at = Instant(0)
         self._wakes_at: Instant | None = None
-        self.alarms: list[str] = []
-        """Alarm messages for the operator. The node collects them after each batch of events
-        (turn).
-        """
-        self.is_dropped: Callable[[StorageKey], bool] = lambda _: False
-        """Returns whether a key's keyspace has been dropped."""
-        self.is_moving: Callable[[StorageKey], bool] = lambda _: False
-        """Returns whether a key's replicas are moving. Hints for such a key do not expire. A hint
-        may be dropped once a write quorum has the write, but during a move, a quorum of the old
-        replicas is not necessarily a quorum of the new ones.
-        """
+        self.alarms = alarms
+        """The list to which messages for the operator are added."""
 
     @property
     def in_flight(self) -> int:
         """The number of outstanding requests."""
         return len(self._requests)
 
-    def on_up(self, node: NodeNumber) -> None:
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Start delivering hints to a node that has become reachable."""
-        self._up[node] = None
+        self._up[peer] = None
         for owner, walk in self._walks.items():
             # A hint for another owner may now be addressed to this node.
-            if owner == node or walk.reroutes:
+            if owner == peer or walk.reroutes:
                 walk.rests_until, walk.cursor = Instant(0), b""
 
-    def on_topology(self) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Recheck all hints after a topology change, because their keys may have new owners."""
         for owner in self._hints.ledgers:
             walk = self._walks.setdefault(owner, _Walk())
             walk.reroutes, walk.cursor, walk.rests_until = True, b"", _NEVER_YET
 
-    def on_down(self, node: NodeNumber) -> None:
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Abort the hint deliveries to a node that has gone down, and keep those hints.
 
         If a hint has several recipients and only this node has acknowledged it, that delivery is
         aborted too, because the node may return with an empty disk.
         """
-        self._up.pop(node, None)
+        self._up.pop(peer, None)
         for request_id, request in list(self._requests.items()):
-            if node in request.recipients:
+            if peer in request.recipients:
                 self._end(request_id, request)
 
     def hurry(self) -> None:
@@ -204,13 +194,15 @@ class Handoff:
         for owner, walk in self._walks.items():
             if owner in self._up:
                 walk.rests_until = Instant(0)
+        self._registry.wake()
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return self._wakes_at
 
-    def on_time(self, now: Instant, wall_ms: int, out: Outbox, *, is_busy: bool) -> None:
+    def on_time(self, tick: Tick) -> None:
         """Deliver more hints, as far as the limits on hints in flight and on the rate allow."""
+        now, is_busy = tick.now, tick.is_busy
         if not self._requests and not self._hints.ledgers:
             self._wakes_at = None
             return
@@ -223,17 +215,20 @@ class Handoff:
             if walk.began and not walk.in_flight:
                 self._rest(walk, now, is_busy=is_busy)
             if self._has_capacity(walk, is_busy=is_busy) and now >= walk.rests_until:
-                self._walk_on(owner, walk, now, wall_ms, out, is_busy=is_busy)
+                self._walk_on(owner, walk, now, tick.wall_ms, tick.out, is_busy=is_busy)
         self._wakes_at = self._earliest(walking, is_busy=is_busy)
 
-    def on_scanned(
-        self, scan: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant, wall_ms: int,
-        out: Outbox,
-    ) -> None:  # fmt: skip
+    def needs(self, message: Message) -> Needs:
+        """Return the hints that a scan has found."""
+        pairs = message.pairs if isinstance(message, Scanned) else None
+        return Needs(hints=[name for name, _ in pairs or ()])
+
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Send the hints that a scan has found. Their current contents are sent, because a hint may
         have changed since the scan.
         """
-        found = [(n, walk) for n, walk in self._walks.items() if walk.scan == scan]
+        pairs, now = event.pairs, tick.now
+        found = [(n, walk) for n, walk in self._walks.items() if walk.scan == event.id]
         if not found:
             return
         ((owner, walk),) = found
@@ -250,11 +245,11 @@ class Handoff:
             if hint is not None and self._hints.is_sent(name):
                 walk.needs_another_pass = True
             elif hint is not None:
-                self._send(name, hint, walk, now, wall_ms, out)
+                self._send(name, hint, walk, now, tick.wall_ms, tick.out)
         if walk.in_flight and not walk.began:
             walk.began = now
 
-    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply) -> None:
+    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
         """Handle a recipient's acknowledgement or refusal of a hint."""
         request = self._requests.get(reply.id)
         if request is None or sender not in request.waits_for:
@@ -267,7 +262,7 @@ class Handoff:
             self._hints.on_delivered(request.name, reply.id)
             self._end(reply.id, request)
 
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply) -> None:
+    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle an owner's reply to the check whether it already has the write in an expired hint.
 
         The hint is dropped once w owners have the write.
@@ -355,7 +350,7 @@ class Handoff:
             return
         self._tokens -= count
         first, end = owner_bounds(owner)
-        walk.scan = self._ids.next(HANDOFF_ID)
+        walk.scan = self._new_id()
         out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
@@ -389,13 +384,15 @@ class Handoff:
             )
             for target in targets:
                 out.send(target, write)
-        elif self._is_aged(hint.created_ms, wall_ms) and not self.is_moving(key):
+        elif self._is_aged(hint.created_ms, wall_ms) and not self._placement.is_moving(key):
+            # An expired hint may be dropped once a write quorum has it. That does not hold during a
+            # move, when a quorum of the old replicas is not necessarily a quorum of the new ones.
             self._check_expired(name, hint, walk, deadline, out)
 
     def _addressees(self, owner: NodeNumber, key: StorageKey) -> list[NodeNumber]:
         """Return the nodes that must receive a hint that was stored for `owner`."""
-        owners = self._owners_of(key)
-        if self.is_dropped(key):
+        owners = self._placement.owners_of(key)
+        if self._placement.is_dropped(key):
             return [next((node for node in owners if node in self._up), owner)]
         return [owner] if owner in owners else list(owners)
 
@@ -403,7 +400,9 @@ class Handoff:
         self, name: bytes, hint: Hint, walk: _Walk, deadline: Instant, out: Outbox
     ) -> None:
         owner, key = split_hint_key(name)
-        others = [node for node in self._owners_of(key) if node in self._up and node != owner]
+        others = [
+            node for node in self._placement.owners_of(key) if node in self._up and node != owner
+        ]
         if len(others) < hint.w:
             return
         record = decode(key, hint.record)
@@ -412,7 +411,7 @@ class Handoff:
             out.send(node, ReplicaRead(number, key, deadline, b""))
 
     def _begin(self, request: _Request) -> int:
-        number = self._ids.next(HANDOFF_ID)
+        number = self._new_id()
         self._requests[number] = request
         request.walk.in_flight += 1
         self._hints.note_sent(request.name, number)

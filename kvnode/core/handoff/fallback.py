@@ -46,7 +46,7 @@ _NOTHING = Encoded(b"")
 class Fallback:
     """Serves coordinators' reads and writes from this node's hints."""
 
-    __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced")
+    __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced", "is_syncing")
 
     def __init__(self, replica: Replica, hints: Hints) -> None:
         self._replica = replica
@@ -58,6 +58,8 @@ class Fallback:
         later write could supersede such a write by accident.
         """
         self._forgot_own = False
+        self.is_syncing = False
+        """Whether any hint is not durable yet. If none is, `on_synced` need not be called."""
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
         """Return the nodes that replicate a key, including pending replicas.
@@ -72,6 +74,10 @@ class Fallback:
         partition = partition_of_key(key, topology.partition_bits)
         width = len(topology.owner_numbers[partition])
         return topology.holders(partition, keyspace.copies if keyspace else width)
+
+    def is_dropped(self, key: StorageKey) -> bool:
+        """Return whether a key's keyspace has been dropped."""
+        return self._replica.is_dropped(key)
 
     def is_moving(self, key: StorageKey) -> bool:
         """Return whether a key's partition is moving or its keyspace's n, r or w is changing."""
@@ -90,6 +96,7 @@ class Fallback:
     def on_synced(self, turn: int) -> None:
         """Record that the write-ahead log is durable up to and including this turn."""
         self._unsynced.on_synced(turn)
+        self.is_syncing = bool(self._unsynced)
 
     def is_dirty(self, key: StorageKey) -> bool:
         """Return whether the hints for a key could still be lost in a crash."""
@@ -211,6 +218,7 @@ class Fallback:
             raise RecordLimitExceeded(measure(record))
         encoded = self._hints.keep(owner, key, record, w=w)
         self._unsynced.add(key, self._replica.turn)
+        self.is_syncing = True
         return encoded
 
     def _held(self, key: StorageKey, owners: Sequence[NodeNumber]) -> Record:

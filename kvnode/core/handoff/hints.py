@@ -190,15 +190,9 @@ class Hints:
     """
 
     __slots__ = (
-        "_batch",
-        "_bytes",
-        "_bytes_max",
-        "_found",
-        "_sent",
-        "_unreadable",
-        "_wall_ms",
+        "_batch", "_bytes", "_bytes_max", "_found", "_sent", "_unreadable", "_wall_ms", "is_active",
         "ledgers",
-    )
+    )  # fmt: skip
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -209,6 +203,10 @@ class Hints:
         self._wall_ms = 0
         self.ledgers: dict[NodeNumber, HintLedger] = {}
         self._sent: dict[bytes, _Sent] = {}
+        self.is_active = False
+        """Whether the latest turn has fetched hints, or a delivery is in flight. If neither is the
+        case, a turn that fetches no hints cannot change any, and need not call `begin`.
+        """
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
         """Compute the per-owner hint statistics at startup, by reading every stored hint."""
@@ -231,6 +229,7 @@ class Hints:
         self._unreadable = unreadable
         self._batch = batch
         self._wall_ms = wall_ms
+        self.is_active = bool(found or unreadable or self._sent)
 
     @property
     def pending(self) -> int:

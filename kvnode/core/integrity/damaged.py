@@ -12,11 +12,13 @@ a valid record.
 
 from __future__ import annotations
 
-from kvnode.core.integrity.disputes import Disputes, is_dispute
-from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule, is_recovery
-from kvnode.core.integrity.scrub import Scrub, is_scrub
+from kvnode.core.integrity.disputes import Disputes
+from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
+from kvnode.core.integrity.scrub import Scrub
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaReadReply
+from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
 from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.settings import Limits
@@ -24,27 +26,23 @@ from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.dvvset import Record
 
 
-def is_integrity(number: int) -> bool:
-    """Return whether a request id belongs to the recovery of a damaged record, or to the resolution
-    of differing payloads for one version (a dispute).
-    """
-    return is_recovery(number) or is_dispute(number)
-
-
-class Integrity:
+class Integrity(Service):
     """Runs one node's integrity tasks: the scrub, the recovery of damaged records, and the
     resolution of differing payloads for one version (disputes).
     """
 
-    __slots__ = ("_now", "_out", "_replica", "disputes", "recovery", "scrub")
+    __slots__ = ("_now", "_replica", "disputes", "recovery", "scrub")
 
-    def __init__(self, replica: Replica, limits: Limits) -> None:
+    job = JobName.SCRUBBING
+    needs_disk_space = False
+
+    def __init__(self, registry: Registry, replica: Replica, limits: Limits) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._now = Instant(0)
-        self._out = Outbox()
-        self.disputes = Disputes(self._owners_of, replica.questions)
-        self.recovery = RecordRecovery(self._rule_of, self._replace, replica.questions)
-        self.scrub = Scrub(self._on_damaged, bytes_per_s=limits.scrub_bytes_per_s)
+        self.disputes = Disputes(self._owners_of, self._new_id)
+        self.recovery = RecordRecovery(self._rule_of, self._replace, self._new_id)
+        self.scrub = Scrub(self._on_damaged, self._new_id, bytes_per_s=limits.scrub_bytes_per_s)
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due, or None if nothing is scheduled."""
@@ -52,36 +50,25 @@ class Integrity:
             self.scrub.next_wake(), self.recovery.next_wake(), self.disputes.next_wake()
         )
 
-    @property
-    def is_recovering(self) -> bool:
-        """Whether any damaged record is being recovered. If not, callers need not call `key_of`."""
-        return self.recovery.damaged > 0
+    def needs(self, message: Message) -> Needs:
+        """Return the damaged record that a reply may replace."""
+        key = self.recovery.key_of(message.id)
+        return Needs(() if key is None else [key])
 
-    def key_of(self, number: int) -> StorageKey | None:
-        """Return the key whose record must be read before the reply with this id is handled, if
-        any.
-        """
-        return self.recovery.key_of(number) if is_recovery(number) else None
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
+        """Verify a batch of data that the scrub has read."""
+        self._now = tick.now
+        self.scrub.on_scanned(event.id, event.pairs, tick.now)
 
-    def on_scanned(self, number: int, pairs: list[tuple[bytes, bytes]] | None) -> None:
-        """Handle the result of a scan if it belongs to the scrub."""
-        if is_scrub(number):
-            self.scrub.on_scanned(number, pairs, self._now)
-
-    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply) -> None:
+    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle another owner's record for a damaged or disputed key."""
-        if is_recovery(reply.id):
-            self.recovery.on_read_reply(sender, reply, self._now)
-        elif is_dispute(reply.id):
-            self.disputes.on_read_reply(sender, reply, self._now, self._out)
+        self.recovery.on_read_reply(sender, reply, tick.now)
+        self.disputes.on_read_reply(sender, reply, tick.now, tick.out)
 
-    def begin(self, now: Instant, out: Outbox) -> None:
-        """Remember the time and the outbox of the turn (batch of events) that is starting."""
-        self._now, self._out = now, out
-
-    def end(self) -> None:
-        """End a turn: queue the damaged and disputed keys that it found, and run the timers."""
-        now, out = self._now, self._out
+    def on_time(self, tick: Tick) -> None:
+        """Queue the damaged and disputed keys that this turn has found, and run the timers."""
+        self._now = now = tick.now
+        out = tick.out
         for key in self._replica.damaged:
             self._take_up(key)
         for key in self._replica.disputed:

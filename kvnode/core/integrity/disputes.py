@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from kvnode.core.constants import DISPUTED_KEYS_MAX
 from kvnode.core.integrity.inquiry import TIMEOUT_US, Inquiries, Inquiry
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Instant,
@@ -28,22 +29,14 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import DamagedRecord, decode, encode, metadata_of
 from kvnode.core.versions.record_size import fits
 
-DISPUTE_ID = 0b1111 << 60
-"""The prefix (top four bits) that marks a request id as belonging to a dispute's resolution."""
 _WINDOW = 8
 """The maximum number of disputed keys whose owners are being queried at the same time."""
-
-
-def is_dispute(number: int) -> bool:
-    """Return whether a request id belongs to a dispute."""
-    return number >> 60 == DISPUTE_ID >> 60
 
 
 @dataclass(slots=True)
@@ -62,12 +55,12 @@ class Disputes:
     def __init__(
         self,
         owners_of: Callable[[StorageKey], tuple[NodeNumber, ...]],
-        questions: RequestIdAllocator,
+        new_id: NewId,
     ) -> None:
         """`owners_of` returns a key's n owners, or nothing if this node is not one of them."""
         self._owners_of = owners_of
         self._inquiries: Inquiries[_Job] = Inquiries(
-            DISPUTE_ID, questions, self._begin, window=_WINDOW, waiting_most=DISPUTED_KEYS_MAX
+            new_id, self._begin, window=_WINDOW, waiting_most=DISPUTED_KEYS_MAX
         )
         self.settled = 0
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.request_ids import RequestIdAllocator
 
 REST_US = 5_000_000
 """Microseconds to wait before the owners are queried again for the same key."""
@@ -46,20 +46,18 @@ no longer needs one.
 class Inquiries(Generic[InquiryT]):
     """A queue of keys for which the owners' records must be fetched, with timeouts and retries."""
 
-    __slots__ = ("_begin", "_ids", "_kind", "_most", "_open", "_waiting", "_window")
+    __slots__ = ("_begin", "_most", "_new_id", "_open", "_waiting", "_window")
 
     def __init__(
         self,
-        kind: int,
-        questions: RequestIdAllocator,
+        new_id: NewId,
         begin: Begin[InquiryT],
         *,
         window: int,
         waiting_most: int,
     ) -> None:
-        """Create an empty queue. `kind` gives the top bits of the request ids."""
-        self._kind = kind
-        self._ids = questions
+        """Create an empty queue."""
+        self._new_id = new_id
         self._begin = begin
         self._window = window
         self._most = waiting_most
@@ -119,7 +117,7 @@ class Inquiries(Generic[InquiryT]):
         return min(due, default=None)
 
     def _request(self, key: StorageKey, attempt: int, now: Instant, out: Outbox) -> None:
-        number = self._ids.next(self._kind)
+        number = self._new_id()
         blank = Inquiry(key, number, Instant(now + TIMEOUT_US), attempt)
         inquiry = self._begin(blank, out)
         if inquiry is not None:

@@ -19,15 +19,13 @@ from typing import NamedTuple
 
 from kvnode.core.constants import DAMAGED_KEYS_MAX
 from kvnode.core.integrity.inquiry import Inquiries, Inquiry
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
-RECOVERY_ID = 0b1101 << 60
-"""The prefix (top four bits) that marks a request id as belonging to a record's recovery."""
 _WINDOW = 16
 """The most damaged keys that are queried at a time."""
 
@@ -45,11 +43,6 @@ class RecoveryRule(NamedTuple):
 
 Overwrite = Callable[[StorageKey, Record], None]
 """Replaces a damaged record. An empty record means that the key is absent."""
-
-
-def is_recovery(number: int) -> bool:
-    """Return whether a request id belongs to record recovery."""
-    return number >> 60 == RECOVERY_ID >> 60
 
 
 @dataclass(slots=True)
@@ -78,13 +71,13 @@ class RecordRecovery:
         self,
         rule_of: Callable[[StorageKey], RecoveryRule | None],
         overwrite: Overwrite,
-        questions: RequestIdAllocator,
+        new_id: NewId,
     ) -> None:
         """`rule_of` returns None for a key without owners, which is then not recovered."""
         self._rule_of = rule_of
         self._overwrite = overwrite
         self._inquiries: Inquiries[_Job] = Inquiries(
-            RECOVERY_ID, questions, self._begin, window=_WINDOW, waiting_most=DAMAGED_KEYS_MAX
+            new_id, self._begin, window=_WINDOW, waiting_most=DAMAGED_KEYS_MAX
         )
         self.recovered = 0
 

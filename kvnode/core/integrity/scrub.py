@@ -16,12 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.core.batch import Family, is_end
+from kvnode.core.jobs.service import NewId
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import DamagedRecord, verify
 
-SCRUB_ID = 0b1110 << 60
-"""The prefix (top four bits) that marks a scan id as belonging to the scrub."""
 SLICE_BYTES = 128 << 10
 """The target size in bytes of one batch (slice) that the scrub reads. Verifying its checksums takes
 about 50 µs.
@@ -44,42 +43,28 @@ _TIMEOUT_US = 10_000_000
 """Microseconds after which an unanswered scan of the store is requested again."""
 
 
-def is_scrub(number: int) -> bool:
-    """Return whether a scan id belongs to the scrub."""
-    return number >> 60 == SCRUB_ID >> 60
-
-
 class Scrub:
     """The position and statistics of this node's scrub."""
 
     __slots__ = (
-        "_began_at",
-        "_due_at",
-        "_family",
-        "_limit",
-        "_next",
-        "_on_damage",
-        "_per_s",
-        "_place",
-        "_scan",
-        "found",
-        "on_sound",
-        "passes",
-        "verified",
-    )
+        "_began_at", "_due_at", "_family", "_limit", "_new_id", "_on_damage", "_per_s", "_place",
+        "_scan", "found", "on_sound", "passes", "verified",
+    )  # fmt: skip
 
-    def __init__(self, on_damage: Callable[[StorageKey, str], None], *, bytes_per_s: int) -> None:
+    def __init__(
+        self, on_damage: Callable[[StorageKey, str], None], new_id: NewId, *, bytes_per_s: int
+    ) -> None:
         """`on_damage` receives each damaged key and the reason. A rate of 0 disables the scrub."""
         self._on_damage = on_damage
         self._per_s = bytes_per_s
         self._family = 0
         self._place = b""
         self._limit = _FIRST_SLICE
-        self._next = 0
+        self._new_id = new_id
         self._scan = 0
         self._due_at = self._began_at = _NOT_YET
         self.on_sound: Callable[[StorageKey, bytes], object] = _ignore
-        """Called with each valid record."""
+        """An optional observer, which is called with each valid record."""
         self.passes = 0
         """The number of times that the scrub has read the whole store."""
         self.verified = 0
@@ -107,8 +92,7 @@ class Scrub:
             return
         if not self._place and not self._family:
             self._began_at = now
-        self._next += 1
-        self._scan = SCRUB_ID | self._next
+        self._scan = self._new_id()
         self._due_at = Instant(now + _TIMEOUT_US)
         family = _FAMILIES[self._family]
         out.scans.append(Scan(self._scan, family, self._place, None, self._limit))

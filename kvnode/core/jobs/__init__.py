@@ -1,1 +1,1 @@
-"""Background jobs: their common interface, and how a node contains a bug in one of them."""
+"""Background services: their interface, their registry, and how a node contains a bug in one."""

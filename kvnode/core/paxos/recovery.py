@@ -50,23 +50,9 @@ class QuorumRecovery:
     """One member's Paxos proposer and acceptor for recovering from the loss of a majority."""
 
     __slots__ = (
-        "_accepted",
-        "_actor",
-        "_again_at",
-        "_answers",
-        "_awaited",
-        "_backoff",
-        "_decode",
-        "_encode",
-        "_generation",
-        "_number",
-        "_promised",
-        "_proposal",
-        "_round",
-        "_tries",
-        "_value",
-        "_voter",
-        "decided",
+        "_accepted", "_actor", "_again_at", "_answers", "_awaited", "_backoff", "_decode",
+        "_encode", "_generation", "_number", "_promised", "_proposal", "_round", "_tries", "_value",
+        "_voter", "decided",
     )  # fmt: skip
 
     def __init__(

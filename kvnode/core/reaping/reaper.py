@@ -31,14 +31,16 @@ from typing import NamedTuple
 
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import (
-    ExchangeResponse,
+    BackgroundResponse,
     PartitionRoot,
     RootComparison,
     RootsRequest,
     RootsResponse,
 )
 from kvnode.core.batch import Family, is_end
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
+from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
@@ -51,8 +53,6 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 
-REAP_ID = 0b1111 << 60
-"""The prefix (top four bits) that marks a request or scan id as belonging to the reaper."""
 _SLICE, _SLICE_BUSY = 512, 128
 """The total number of tombstone index entries that one step of the reaper reads: normally, and
 while it is throttled in favor of clients.
@@ -97,35 +97,21 @@ class _Left:
     """
 
 
-class Reaper:
+class Reaper(Service):
     """Purges (reaps) one node's tombstones and expired records once that is safe."""
 
     __slots__ = (
-        "_began",
-        "_holdings",
-        "_is_busy",
-        "_is_collecting",
-        "_left",
-        "_max_skew_ms",
-        "_next_pass",
-        "_of",
-        "_pass_began",
-        "_replica",
-        "_request",
-        "_scan",
-        "_scans",
-        "_share_ms",
-        "_shares",
-        "_todo",
-        "_unanswered",
-        "_wakes_at",
-        "_wall_ms",
-        "expiry",
-        "proof",
-        "reaped",
+        "_began", "_holdings", "_is_busy", "_is_collecting", "_left", "_max_skew_ms", "_next_pass",
+        "_of", "_pass_began", "_replica", "_request", "_scans", "_share_ms", "_shares", "_todo",
+        "_unanswered", "_wakes_at", "_wall_ms", "expiry", "proof", "reaped",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica, holdings: Holdings, limits: Limits) -> None:
+    job = JobName.REAPING
+
+    def __init__(
+        self, registry: Registry, replica: Replica, holdings: Holdings, limits: Limits
+    ) -> None:
+        super().__init__(registry)
         self._replica = replica
         self._holdings = holdings
         self.proof = ReapProof(replica, holdings)
@@ -147,7 +133,6 @@ class Reaper:
         the queue of records to purge; any other lies in the traces of purged records.
         """
         self._left: dict[Partition, _Left] = {}
-        self._scan = 0
         self._scans: dict[int, _Stretch] = {}
         self._wakes_at = self._next_pass = self._began = Instant(0)
         self._pass_began = Instant(-1_000 * limits.exchange_interval_ms)
@@ -168,7 +153,7 @@ class Reaper:
 
     # ---- events ----------------------------------------------------------------------------
 
-    def follow(self, changed: Set[Partition]) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Discard what is known about partitions whose owners have changed."""
         self.proof.forget(changed)
         self.expiry.follow(changed)
@@ -176,21 +161,29 @@ class Reaper:
             self._left.pop(partition, None)
             self._replica.tombstones.look_anew(partition)
 
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+        """Discard the peer's reports. One may have arrived after its previous process went down."""
+        self.proof.on_down(peer)
+
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+        """Discard the reports of a peer that has gone down."""
+        self.proof.on_down(peer)
+
     def on_given_up(self, partition: Partition) -> None:
         """Forget a partition that this node has dropped."""
         self._left.pop(partition, None)
         self.expiry.on_given_up(partition)
 
-    def on_response(self, member: NodeNumber, response: ExchangeResponse) -> None:
+    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
         """Handle a member's node clocks and its report of whether it holds hints for this node."""
         if not isinstance(response, RootsResponse) or response.id != self._request:
             return
         if response.keeps_nothing:
-            self.expiry.on_nothing_kept(member)
+            self.expiry.on_nothing_kept(sender)
         for answer in response.answers:
             if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
                 report = PeerClocks(answer.report, answer.is_proven)
-                self.proof.on_report(member, answer.partition, report)
+                self.proof.on_report(sender, answer.partition, report)
         self._unanswered -= 1
         if self._is_collecting and not self._unanswered:
             self._wakes_at = Instant(0)
@@ -201,34 +194,23 @@ class Reaper:
         """Return when `on_time` must be called next, or None while scans are outstanding."""
         return None if self._scans else self._wakes_at
 
-    def on_time(
-        self,
-        now: Instant,
-        wall_ms: int,
-        out: Outbox,
-        *,
-        is_busy: bool = False,
-        is_allowed: bool = True,
-    ) -> None:
-        """Run the next step of reaping if it is due.
-
-        `is_allowed` is False while a majority of members do not confirm this node's wall clock.
-        """
-        self._is_busy = is_busy
-        if self._scans or now < self._wakes_at:
+    def on_time(self, tick: Tick) -> None:
+        """Run the next step of reaping if it is due and other members confirm the clock."""
+        self._is_busy = tick.is_busy
+        if self._scans or tick.now < self._wakes_at:
             return
-        if not is_allowed:
-            self._wakes_at = Instant(now + _OFF_US)
+        if not tick.is_time_sure:
+            self._wakes_at = Instant(tick.now + _OFF_US)
         elif self._is_collecting:
             self._is_collecting = False
             self._plan_pass()
-            self._step(now, out)
+            self._step(tick.now, tick.out)
             if not self._scans:
-                self._rest(now)
+                self._rest(tick.now)
         elif self._todo:
-            self._step(now, out)
+            self._step(tick.now, tick.out)
         else:
-            self._begin_pass(now, wall_ms, out)
+            self._begin_pass(tick.now, tick.wall_ms, tick.out)
 
     def _begin_pass(self, now: Instant, wall_ms: int, out: Outbox) -> None:
         since_ms = wall_ms % self._share_ms
@@ -267,7 +249,7 @@ class Reaper:
 
     def _request_clocks(self, due: Sequence[Partition], out: Outbox) -> None:
         """Request every member's node clocks, and whether it holds hints for this node."""
-        request_id = self._replica.questions.next(REAP_ID)
+        request_id = self._new_id()
         self._request, self._unanswered = request_id, 0
         self.expiry.on_requested(self._replica.questions.last)
         holdings = self._holdings
@@ -317,34 +299,29 @@ class Reaper:
                 self.expiry.begin(partition)
             end = first + b"\x01" if is_queue else self._end_of(partition)
             stretch = _Stretch(partition, start, entries // len(some), is_queue)
-            self._scan += 1
-            self._scans[REAP_ID | self._scan] = stretch
-            out.scans.append(
-                Scan(REAP_ID | self._scan, Family.TOMBSTONES, start, end, stretch.limit)
-            )
+            scan_id = self._new_id()
+            self._scans[scan_id] = stretch
+            out.scans.append(Scan(scan_id, Family.TOMBSTONES, start, end, stretch.limit))
 
     def _end_of(self, partition: Partition) -> bytes | None:
         is_last = partition + 1 == self._replica.topology.partitions
         return None if is_last else self._replica.tombstones.start(Partition(partition + 1))
 
-    def wanted(self, event: Scanned) -> list[StorageKey]:
-        """Return the keys whose records must be read before these tombstone index entries are
-        handled.
-        """
-        stretch = self._scans.get(event.id)
-        if (
-            stretch is None
-            or not stretch.is_queue
-            or not self.proof.has_enough_reports(stretch.partition)
-        ):
-            return []
+    def needs(self, message: Message) -> Needs:
+        """Return the records and traces that a batch of tombstone index entries refers to."""
+        stretch = self._scans.get(message.id)
+        if not (isinstance(message, Scanned) and stretch and stretch.is_queue):
+            return Needs()
+        if not self.proof.has_enough_reports(stretch.partition):
+            return Needs()
         latest = self._wall_ms - self._max_skew_ms
-        return [key_at(name) for name, _ in event.pairs or () if due_at(name) <= latest]
+        keys = [key_at(name) for name, _ in message.pairs or () if due_at(name) <= latest]
+        return Needs(records=keys, tombstones=keys)
 
-    def on_scanned(self, event: Scanned, now: Instant) -> None:
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Handle a batch of tombstone index entries, and purge the records that are safe to remove.
 
-        The caller has already fetched the records that `wanted` returned.
+        The caller has already fetched the records that `needs` returned.
         """
         stretch = self._scans.pop(event.id, None)
         if stretch is None:
@@ -359,7 +336,7 @@ class Reaper:
         else:
             self._take_reaped(stretch.partition, pairs, is_last=is_last)
         if not self._scans:
-            self._rest(now)
+            self._rest(tick.now)
 
     def _rest(self, now: Instant) -> None:
         if not self._todo:

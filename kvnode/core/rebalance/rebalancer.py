@@ -6,9 +6,11 @@ low rate while nothing is moving, so that plans know each node's free disk space
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import NamedTuple
 
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.service import Registry, Service, Tick
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.proposer import Proposer
@@ -41,31 +43,24 @@ compared, so that a change in disk usage alone does not trigger a report.
 """
 
 
-class Rebalancer:
+class Rebalancer(Service):
     """Sends this member's status reports, collects the other members', and proposes rebalancing
     steps.
     """
 
     __slots__ = (
-        "_driver",
-        "_is_proven",
-        "_keeps",
-        "_look_at",
-        "_near",
-        "_number",
-        "_proposer",
-        "_report_at",
-        "_reported",
-        "_statuses",
-        "_to_prove",
-        "_topology",
-        "room",
+        "_current_topology", "_driver", "_is_proven", "_keeps", "_look_at", "_near", "_number",
+        "_proposer", "_report_at", "_reported", "_statuses", "_to_prove", "_topology", "room",
     )  # fmt: skip
+
+    job = JobName.REBALANCING
+    needs_disk_space = False
 
     def __init__(
         self,
+        registry: Registry,
         number: NodeNumber,
-        topology: Topology,
+        topology: Callable[[], Topology],
         proposer: Proposer,
         *,
         is_proven: Callable[[Partition], bool],
@@ -74,15 +69,18 @@ class Rebalancer:
         """Start without any other member's status.
 
         Args:
+            registry: The registry to join.
             number: This member's number.
-            topology: The current topology.
+            topology: Returns the current topology.
             proposer: The proposer that gets steps decided.
             is_proven: Returns whether this node has caught up on a partition.
             keeps: Returns whether this node holds data for keys that it does not own.
         """
+        super().__init__(registry)
         self._number = number
-        self._topology = topology
-        self._to_prove = to_prove(topology, number)
+        self._current_topology = topology
+        self._topology = topology()
+        self._to_prove = to_prove(self._topology, number)
         self._proposer = proposer
         self._is_proven = is_proven
         self._keeps = keeps
@@ -100,9 +98,9 @@ class Rebalancer:
         """The status and reachability of all members, as this one sees them."""
         return ClusterView(self._statuses, self._near)
 
-    def follow(self, topology: Topology) -> None:
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         """Apply a new topology."""
-        self._topology = topology
+        self._topology = topology = self._current_topology()
         # Cache the partitions that status reports must cover; they are needed several times a
         # second.
         self._to_prove = to_prove(topology, self._number)
@@ -111,14 +109,14 @@ class Rebalancer:
         for number in gone:
             del self._statuses[number]
 
-    def on_up(self, node: NodeNumber) -> None:
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Schedule an immediate status report, because a member has become reachable."""
-        self._near[node] = None
+        self._near[peer] = None
         self._look_at = self._report_at = Instant(0)
 
-    def on_down(self, node: NodeNumber) -> None:
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Record that a member is unreachable."""
-        self._near.pop(node, None)
+        self._near.pop(peer, None)
         self._driver.look_soon()
 
     def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
@@ -126,13 +124,13 @@ class Rebalancer:
         self._statuses[sender] = status
         self._proposer.on_life(sender, status.voter)
 
-    def on_time(self, now: Instant, out: Outbox) -> None:
+    def on_time(self, tick: Tick) -> None:
         """Send a status report if one is due, and propose a step if it is this member's turn."""
-        if now >= self._look_at:
-            self._report(now, out)
+        if tick.now >= self._look_at:
+            self._report(tick.now, tick.out)
         due_at = self._driver.next_wake(self._topology)
-        if due_at is not None and now >= due_at:
-            following = self._driver.take(self._topology, self.view, now)
+        if due_at is not None and tick.now >= due_at:
+            following = self._driver.take(self._topology, self.view, tick.now)
             if following is not None:
                 self._proposer.propose(following)
 

@@ -116,9 +116,9 @@ class ScanCoordinator:
 
     # ---- events --------------------------------------------------------------------------
 
-    def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
+    def begin(self, out: Outbox, now: Instant, wall_ms: int, *, is_busy: bool) -> None:
         """Remember the outbox and the time of the turn (batch of events) that is starting."""
-        self._out, self._now, self._wall_ms = out, now, wall_ms
+        self._out, self._now, self._wall_ms, self._is_busy = out, now, wall_ms, is_busy
 
     def on_lists(self, event: ClientLists) -> None:
         """Start the pages that a client has requested."""

@@ -1,1 +1,1 @@
-"""What a turn must see, and what it looks after beside operations."""
+"""Steps that prepare a turn: choosing the keys to fetch, precomputing, and filtering writes."""

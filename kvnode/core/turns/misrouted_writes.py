@@ -1,17 +1,13 @@
-"""Writes that come for a copy which is gone: their keyspace has fewer copies than others, and this
-node has a part in the partition, but none in them.
+"""Rejects writes for keys that this node no longer replicates.
 
-    sent, or heard and waiting --the keyspace gets fewer copies, and is cleaned up--> a turn for it
+After a keyspace's n is lowered, a node can still own a partition without replicating that keyspace
+in it. The cleanup of such a partition runs once (kvnode.core.keyspace_cleanup), so a write that was
+in flight meanwhile would stay forever. The node replies REFUSED_EPOCH, and the sender continues
+with the current replicas.
 
-Stored now, they would stay for good: a partition that is still owned is cleaned up once
-(kvnode.core.keyspace_cleanup). They are answered as what is of an older epoch, and whoever sent
-them goes on with those who hold the key now.
-
-Laws: what came from somebody who goes by a later topology is taken: by that, this node may hold the
-key. Tests: tests/unit/core/turns/test_misrouted_writes.py; as whole clusters:
-tests/sim/test_broken_altering.py. Left out: partitions in which this node has no part any more,
-which are looked at again and again (kvnode.core.antientropy.former_replica); hints
-(kvnode.core.handoff.fallback).
+A write from a sender with a newer topology is accepted, because this node may replicate the key in
+that topology. Writes for partitions that the node does not own at all need no check here, since
+kvnode.core.antientropy.former_replica searches for those periodically.
 """
 
 from __future__ import annotations
@@ -26,9 +22,7 @@ _NOTHING = Encoded(b"")
 
 
 def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> PeerRequests:
-    """Refuse the writes that are not to be stored here; return the event with all others."""
-    if not (replica.narrow and event.writes):
-        return event  # nearly always
+    """Refuse the misrouted writes, and return the event without them."""
     misrouted = {
         at: write
         for at, write in enumerate(event.writes)

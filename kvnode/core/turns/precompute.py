@@ -1,7 +1,7 @@
-"""What a turn will ask of large values, worked out by whichever thread has read what is held.
+"""Computes on a reader thread the checksums and merges of large values that a turn will need.
 
-Laws: nothing is decided here, and nothing that turns see changes: see kvnode.core.precompute.
-Tests: tests/unit/core/turns/test_precompute.py.
+The results go into a cache (kvnode.core.precompute). Nothing is decided here, and no other state
+changes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import DamagedRecord, verified_digest, verify, visible_value
 
 PRECOMPUTE_FROM = 64 << 10
-"""Bytes. What a turn does with fewer takes it less than to look for the result."""
+"""The size in bytes from which a value's results are precomputed. For a smaller value, the cache
+lookup would cost more than it saves.
+"""
 
 
 def precompute(
@@ -29,11 +31,13 @@ def precompute(
     *,
     least: int = PRECOMPUTE_FROM,
 ) -> None:
-    """Work out what these events will need of a record that was just read, if that has so many
-    bytes, or what they bring for it. For any thread."""
+    """Precompute what these events will do with a record that was just read. Thread-safe.
+
+    Nothing is computed unless the stored record or an incoming value has at least `least` bytes.
+    """
     size = len(held or b"")
     if size < least and len(events) > 1:
-        return  # what brings a large value is an event by itself
+        return  # A large incoming value always arrives in an event of its own.
     for event in events:
         if held and size >= least:
             _precompute_reads(replica, event, key, held)
@@ -68,5 +72,5 @@ def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: byt
         if any(digest.key == key for digest in event.digests):
             ahead.work(verified_digest, key, held)
     elif isinstance(event, PeerRequests) and any(read.key == key for read in event.reads):
-        with suppress(DamagedRecord):  # the turn will find that, too
+        with suppress(DamagedRecord):  # The turn will find the damage and report it.
             ahead.work(verify, key, held)

@@ -1,7 +1,7 @@
-"""What a turn must see of the store: the keys that its events are about.
+"""Lists the keys that must be fetched from the store before a turn.
 
-Laws: each key once, those for the background last; nothing is decided here.
-Tests: tests/unit/core/test_node.py.
+The core performs no I/O, so a turn can read only the data that was fetched for it. Planning changes
+nothing, and the runtime may plan the same events several times.
 """
 
 from __future__ import annotations
@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvnode.core.background import Background
 from kvnode.core.background_messages import BackgroundRequests, BackgroundResponses
-from kvnode.core.handoff.delivery import is_handoff
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import hint_key
-from kvnode.core.integrity.damaged import Integrity
+from kvnode.core.jobs.service import Message, Registry
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -26,10 +24,11 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.operations import OPERATION_ID_MAX
 
 
 class PrefetchKeys(NamedTuple):
-    """The keys that a turn must see, each once; records for the background come last."""
+    """The keys that a turn needs, each once. The records for background services come last."""
 
     records: list[StorageKey]
     hints: list[bytes]
@@ -39,54 +38,45 @@ class PrefetchKeys(NamedTuple):
 
 
 class PrefetchPlanner:
-    """Says what the turns of one node must see."""
+    """Plans the turns of one node."""
 
-    __slots__ = ("_background", "_coordinator", "_fallback", "_integrity", "_jobs")
+    __slots__ = ("_coordinator", "_fallback", "_jobs", "_services")
 
     def __init__(
-        self,
-        coordinator: Coordinator,
-        fallback: Fallback,
-        integrity: Integrity,
-        background: Background,
-        jobs: Supervisor,
+        self, coordinator: Coordinator, fallback: Fallback, services: Registry, jobs: Supervisor
     ) -> None:
         self._coordinator = coordinator
         self._fallback = fallback
-        self._integrity = integrity
-        self._background = background
+        self._services = services
         self._jobs = jobs
 
     def plan(self, events: Sequence[Event]) -> PrefetchKeys:
-        """Return the keys that a turn with these events must see."""
+        """Return the keys that a turn with these events needs."""
         keys: dict[StorageKey, None] = {}
-        behind: dict[StorageKey, None] = {}
         hints: dict[bytes, None] = {}
         tombstones: dict[StorageKey, None] = {}
+        others: list[Message] = []
         for event in events:
             if isinstance(event, PeerRequests):
                 self._plan_requests(event, keys, hints, tombstones)
             elif isinstance(event, ClientOps):
                 self._plan_operations(event, keys, hints)
             elif isinstance(event, PeerReplies):
-                if event.reads and self._integrity.is_recovering:
-                    found = (self._integrity.key_of(read.id) for read in event.reads)
-                    keys.update((key, None) for key in found if key is not None)
+                others += event.reads
             elif isinstance(event, BackgroundRequests):
-                behind.update(dict.fromkeys(self._background.asked_for(event)))
+                others += event.requests
             elif isinstance(event, BackgroundResponses):
-                copied = dict.fromkeys(self._background.told_of(event))
-                behind.update(copied)
-                tombstones.update(copied)
-            elif isinstance(event, Scanned) and event.pairs:
-                if is_handoff(event.id):
-                    hints.update((name, None) for name, _ in event.pairs)
-                else:
-                    ripe = dict.fromkeys(self._jobs.records_needed(event))
-                    behind.update(ripe)
-                    tombstones.update(ripe)
-        if behind:
-            keys.update(behind)
+                others += event.responses
+            elif isinstance(event, Scanned):
+                others.append(event)
+        for message in others:
+            service = self._services.by_request_type.get(type(message))
+            if service is None and message.id > OPERATION_ID_MAX:
+                service = self._services.owner_of(message.id)
+            if service and (needs := self._jobs.run(service.job, service.needs, message)):
+                keys |= dict.fromkeys(needs.records)
+                hints |= dict.fromkeys(needs.hints)
+                tombstones |= dict.fromkeys(needs.tombstones)
         return PrefetchKeys([*keys], [*hints], [*tombstones])
 
     def _plan_operations(

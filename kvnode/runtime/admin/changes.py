@@ -117,7 +117,7 @@ class ChangeCalls:
                 pending.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
-        self._node.proposer.submit(Proposal(request.id, changes, ends_at, done, request.epoch))
+        self._node.propose(Proposal(request.id, changes, ends_at, done, request.epoch))
         self._wake()
         return await pending
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.tree_rebuild import REBUILD_ID
 from kvnode.core.background_messages import (
+    BackgroundRequests,
     KeysRequest,
     KeysResponse,
     PartitionRoot,
@@ -11,12 +11,12 @@ from kvnode.core.background_messages import (
     TakeOver,
 )
 from kvnode.core.batch import Family
-from kvnode.core.jobs.failures import JobName
-from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
+from kvnode.core.node import Turn
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.versions.record import encode
+from tests.support.services import tick
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import (
     KEY,
@@ -36,37 +36,36 @@ PEER = 2
 
 
 class Jobs:
-    """The background jobs of a node that has no store."""
+    """The background services of a node that has no store."""
 
     def __init__(self) -> None:
-        node = Life(actor=9).node
-        self.supervisor, self.replica, self.background = node.jobs, node.replica, node.background
-        self.trees = node.replica.trees
+        self.life = Life(actor=9)
+        node = self.life.node
+        self.replica, self.background, self.trees = (
+            node.replica,
+            node.background,
+            node.replica.trees,
+        )
 
-    def scanned(self, scan_id, pairs) -> Outbox:
-        out = Outbox()
-        self.supervisor.on_scanned(Scanned(scan_id, pairs), Tick(NOW, WALL_MS, out))
-        return out
+    def requested(self, *requests) -> Turn:
+        return self.life.turn(BackgroundRequests(PEER, requests))
 
-    def requested(self, *requests) -> Outbox:
-        out = Outbox()
-        for request in requests:
-            self.supervisor.on_request(PEER, request, Tick(NOW, WALL_MS, out))
-        return out
+    def rebuild_scans(self, out: Outbox) -> list[Scan]:
+        owner_of = self.background.registry.owner_of
+        return [scan for scan in out.scans if owner_of(scan.id) is self.background.rebuilder]
 
 
 def due(each: Jobs, now: Instant = NOW) -> Outbox:
+    """Run all services, as if other nodes had confirmed the clock."""
     out = Outbox()
     each.replica.begin({}, frozenset(), WALL_MS)
-    names = [name for name in JobName if name not in (JobName.SCRUBBING, JobName.REBALANCING)]
-    conditions = Conditions(is_busy=False, is_time_sure=True)
-    each.supervisor.on_time(names, Tick(now, WALL_MS, out), conditions)
+    each.background.supervisor.on_time(tick(now, out))
     each.replica.end()
     return out
 
 
-def scans_of(out: Outbox, kind: int) -> list[Scan]:
-    return [scan for scan in out.scans if scan.id >> 60 == kind >> 60]
+def roots_requests(out: Outbox) -> list[RootsRequest]:
+    return [each for each in out.held_peers.get(PEER, ()) if isinstance(each, RootsRequest)]
 
 
 def test_node_without_peers_scans_only_conflicts_and_tombstones() -> None:
@@ -82,22 +81,21 @@ def test_node_without_peers_scans_only_conflicts_and_tombstones() -> None:
 
 def test_exchange_starts_shortly_after_a_peer_connects_and_stops_when_it_is_down() -> None:
     each = Jobs()
-    each.supervisor.on_up(PEER, Tick(NOW, WALL_MS, Outbox()))
-    assert due(each).held_peers == {}
+    each.background.supervisor.on_up(PEER, tick(NOW))
+    assert roots_requests(due(each)) == []
     later = at(2_000_000)
-    (message,) = due(each, later).held_peers[PEER]
-    assert isinstance(message, RootsRequest)
-    each.supervisor.on_down(PEER, Tick(later, WALL_MS, Outbox()))
-    assert due(each, at(60_000_000)).held_peers == {}
+    assert len(roots_requests(due(each, later))) == 1
+    each.background.supervisor.on_down(PEER, tick(later))
+    assert roots_requests(due(each, at(60_000_000))) == []
 
 
 def test_scan_result_is_routed_to_the_responder_that_requested_it() -> None:
     each = Jobs()
     partition = each.trees.partition_of(KEY)
-    out = each.requested(KeysRequest(5, partition, b"", b"", 8))
-    (scan,) = out.scans
+    out = each.requested(KeysRequest(5, partition, b"", b"", 8)).out
+    (scan,) = [scan for scan in out.scans if scan.family is Family.RECORDS]
     data = encode(KEY, record(version("a1")))
-    out = each.scanned(scan.id, [(KEY, data)])
+    out = each.life.turn(Scanned(scan.id, [(KEY, data)])).out
     (told,) = out.peers[PEER]
     assert isinstance(told, KeysResponse)
     assert told.keys == (KEY,)
@@ -112,9 +110,8 @@ def test_peer_node_clock_is_merged_only_if_there_is_disk_space() -> None:
     line = PartitionRoot(partition, 0, 1, is_proven=True)
     stored = []
     for each.replica.has_reserve in (False, True):
-        each.replica.begin({}, frozenset(), WALL_MS)
-        each.requested(RootsRequest(5, (line,)), over)
-        stored.append([family for family, _, _ in each.replica.end().changes])
+        turn = each.requested(RootsRequest(5, (line,)), over)
+        stored.append([family for family, _, _ in turn.batch.changes])
     assert Family.FLOORS not in stored[0]
     assert Family.FLOORS in stored[1]
 
@@ -128,12 +125,11 @@ def test_unknown_trees_are_rebuilt_one_at_a_time_and_tombstones_are_indexed() ->
     dead = encode(KEY, record(tombstone("a1")))
     put = []
     for number in range(2):
-        (scan,) = scans_of(due(each, at(number * 10_000)), REBUILD_ID)
+        (scan,) = each.rebuild_scans(due(each, at(number * 10_000)))
         # The previous scan is still in flight.
-        assert scans_of(due(each, at(number * 10_000 + 9_000)), REBUILD_ID) == []
-        each.replica.begin({}, frozenset(), WALL_MS)
-        each.scanned(scan.id, answer_scan(scan, {KEY: dead}))
-        put += [family for family, _, _ in each.replica.end().changes]
+        assert each.rebuild_scans(due(each, at(number * 10_000 + 9_000))) == []
+        turn = each.life.turn(Scanned(scan.id, answer_scan(scan, {KEY: dead})))
+        put += [family for family, _, _ in turn.batch.changes]
     assert trees.unknown == ()
     assert trees.root(place, 1) != 0
     assert trees.root(other, 1) == 0
@@ -144,11 +140,11 @@ def test_rebuild_of_an_unreadable_range_is_retried_after_a_minute() -> None:
     each = Jobs()
     place = each.trees.partition_of(KEY)
     each.trees.doubt(place)
-    (scan,) = scans_of(due(each), REBUILD_ID)
-    each.scanned(scan.id, None)
+    (scan,) = each.rebuild_scans(due(each))
+    each.life.turn(Scanned(scan.id, None))
     assert not each.trees.is_known(place)
-    assert scans_of(due(each, at(30_000_000)), REBUILD_ID) == []
-    assert len(scans_of(due(each, at(60_000_000)), REBUILD_ID)) == 1
+    assert each.rebuild_scans(due(each, at(30_000_000))) == []
+    assert len(each.rebuild_scans(due(each, at(60_000_000)))) == 1
 
 
 def test_background_status_reports_roots_and_unproven_partitions() -> None:

@@ -12,7 +12,7 @@ from kvnode.core.backlog import Backlog, Portion
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientOps, Event, Instant, PeerUp, Scanned, SessionId
-from kvnode.core.node import PrefetchKeys
+from kvnode.core.turns.prefetch import PrefetchKeys
 from tests.unit.core.builders import get, put
 
 NOW = Instant(1_000)

@@ -21,6 +21,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.storage.port import scan_all
 from tests.support.memory_engine import MemoryEngine
+from tests.support.services import registry, tick
 from tests.unit.core.builders import (
     NOW,
     WALL_MS,
@@ -60,7 +61,7 @@ class Store:
         log.load(len(self.names(Family.CONFLICTS)), scan_all(self.engine, Family.CONFLICT_LOG))
         clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(1, 9, at, clock, floors, trees=trees, conflicts=log)
-        self.cleanup = KeyspaceCleanup(self.replica)
+        self.cleanup = KeyspaceCleanup(registry(), self.replica)
 
     def hold(self, name: StorageKey, state: Record) -> None:
         self.replica.begin({name: None}, frozenset(), WALL_MS)
@@ -75,8 +76,8 @@ class Store:
         out = Outbox()
         self.replica.begin({}, frozenset(), WALL_MS)
         for event in events:
-            self.cleanup.on_scanned(event, self.now)
-        self.cleanup.on_time(self.now, out, is_busy=self.is_busy)
+            self.cleanup.on_scanned(event, tick(self.now))
+        self.cleanup.on_time(tick(self.now, out, is_busy=self.is_busy))
         self.engine.write(self.replica.end())
         self.scans += len(out.scans)
         read = self.engine.scan

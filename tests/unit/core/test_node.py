@@ -15,10 +15,8 @@ from kvnode.core.background_messages import (
     RootsResponse,
 )
 from kvnode.core.batch import Family
-from kvnode.core.constants import SERVED_US, UPKEEP_US
-from kvnode.core.handoff.delivery import HANDOFF_ID
+from kvnode.core.constants import SERVED_US
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.integrity.scrub import is_scrub
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ClientOps,
@@ -51,6 +49,7 @@ from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
+from tests.support.services import TAG
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,
@@ -92,12 +91,12 @@ class Life:
         self.unreadable: set[StorageKey] = set()
 
     def turn(self, *events: Event, now: Instant = NOW) -> Turn:
-        keys = self.node.plan(events).records
+        keys, hints, _ = self.node.plan(events)
         records = {key: self.store.get(key) for key in keys if key not in self.unreadable}
         turn = self.node.apply(
             events,
             records,
-            hints={},
+            hints=dict.fromkeys(hints),
             tombstones={},
             unreadable=self.unreadable & set(keys),
             now=now,
@@ -241,10 +240,10 @@ def test_background_jobs_pause_on_a_full_disk_and_recheck_every_second() -> None
     life = Life()
     life.node.replica.has_reserve = False
     turn = life.turn(PeerUp(2), clock(2, 0))  # Reaping waits for peers to confirm the clock.
-    assert [scan.id for scan in turn.out.scans if not is_scrub(scan.id)] == []
+    assert turn.out.scans == []
     assert life.node.next_wake() == at(SECOND_US)
     life.node.replica.has_reserve = True
-    assert [scan for scan in life.turn(now=at(SECOND_US)).out.scans if not is_scrub(scan.id)]
+    assert life.turn(now=at(SECOND_US)).out.scans
 
 
 def test_the_same_events_give_the_same_turn() -> None:
@@ -375,10 +374,10 @@ def test_all_components_know_which_keyspaces_are_dropped() -> None:
     for known, is_gone in ((made, False), (dropped, True), (again, True)):
         life.turn(TopologyChanged(known))
         key = cart(made)
-        assert life.node.handoff.is_dropped(key) is is_gone
+        assert life.node.fallback.is_dropped(key) is is_gone
         assert life.node.replica.is_dropped(key) is is_gone
         assert life.node.replica.trees.is_shown(key, 1) is not is_gone
-    assert not life.node.handoff.is_dropped(cart(again))
+    assert not life.node.fallback.is_dropped(cart(again))
 
 
 # ---- events handled without a turn ---------------------------------------------------------------
@@ -409,7 +408,7 @@ def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
     held = encode(KEY, record(version("b1")))
     refused = PeerReplies(2, [ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))])
     told = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
-    for event in (ack(2, number, held), refused, told, ack(2, HANDOFF_ID | 1)):
+    for event in (ack(2, number, held), refused, told, ack(2, TAG | 1)):
         assert life.node.apply_acks(event, NOW, WALL_MS) is None
     assert life.node.coordinator.in_flight == 1
 
@@ -435,7 +434,7 @@ def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
     life = Life()
     life.turn(PeerUp(2))
     life.node.background.schedule.kick(NOW)
-    turn = life.turn(writes("a1"), now=Instant(NOW + UPKEEP_US))
+    turn = life.turn(writes("a1"))
     partition = life.node.replica.trees.partition_of(KEY)
     (ask,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
     (line,) = [line for line in ask.lines if line.partition == partition]
@@ -467,7 +466,7 @@ def test_node_counts_as_serving_for_one_second_after_a_client_request(event: Eve
 
 def test_background_traffic_does_not_count_as_serving() -> None:
     life = Life()
-    handed = replica_write(record(version("b1")), "b1")._replace(id=HANDOFF_ID | 1)
+    handed = replica_write(record(version("b1")), "b1")._replace(id=TAG | 1)
     life.turn(PeerUp(2), PeerRequests(2, writes=[handed]), SyncedUpTo(1))
     assert not life.node.is_serving(NOW)
 

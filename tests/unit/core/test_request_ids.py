@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator, make_tag
 
-KIND, OTHER = 0b1010 << 60, 0b1100 << 60
-NUMBER = (1 << 60) - 1
+KIND, OTHER = make_tag(0b1010, 1), make_tag(0b0111, 0xF0)
+NUMBER = (1 << 64) - 1 - TAG_MASK
 
 
-def test_top_bits_of_an_id_identify_the_job() -> None:
-    questions = RequestIdAllocator((1 << 64) - 1)
-    assert questions.next(KIND) & ~NUMBER == KIND
-    assert questions.next(OTHER) & ~NUMBER == OTHER
+def test_id_keeps_its_tag_for_any_actor() -> None:
+    ids = RequestIdAllocator((1 << 64) - 1)
+    assert ids.next(KIND) & ~NUMBER == KIND
+    assert ids.next(OTHER) & ~NUMBER == OTHER
 
 
 def test_requests_of_different_jobs_never_share_a_number() -> None:
-    questions = RequestIdAllocator(7)
-    assert len({questions.next(kind) & NUMBER for kind in (KIND, OTHER, KIND)}) == 3
+    ids = RequestIdAllocator(7)
+    assert len({ids.next(kind) & NUMBER for kind in (KIND, OTHER, KIND)}) == 3
 
 
 def test_ids_of_different_incarnations_are_far_apart() -> None:

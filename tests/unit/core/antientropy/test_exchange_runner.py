@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID, ExchangeRunner
+from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.antientropy.responder import ExchangeStart, PeerClocks
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, HashTrees
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
+from tests.support.services import TAG, new_ids, tick
 from tests.support.sides import Side, Sides, three_owners
 
 
@@ -39,7 +39,13 @@ class Ended:
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
         self.runs = ExchangeRunner(
-            holdings, side.repairer, Limits(), self._on_end, RequestIdAllocator(0)
+            holdings,
+            side.repairer,
+            Limits(),
+            new_ids(),
+            store=lambda *_: True,
+            on_end=self._on_end,
+            on_capacity=lambda _: None,
         )
         for number in range(32):
             view = shared(topology, 1, 2, Partition(number))
@@ -74,7 +80,6 @@ def test_eight_exchanges_run_concurrently_and_the_rest_are_queued() -> None:
     ended = Ended()
     requests = ended.time(0)
     assert len(requests) == 8
-    assert all(ask.id >> 60 == EXCHANGE_ID >> 60 for ask in requests)
     assert ended.runs.in_flight == 32
     assert ended.time(1) == []
 
@@ -97,7 +102,6 @@ def in_doubt() -> Ended:
     ended.side.proving.doubt(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
         ended.runs._queue[name] = begun._replace(doubt=1, may_copy=True)
-    ended.runs.copies.store = lambda *_: True
     return ended
 
 
@@ -198,7 +202,7 @@ def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
     def twice(source: int, target: int, message: PeerMessage) -> bool:
         if type(message).__name__.endswith("Response"):
             out = Outbox()
-            sides[target].schedule.on_response(9, message, sides.now, out)  # type: ignore[arg-type]
+            sides[target].schedule.on_response(9, message, tick(sides.now, out))
             assert out.peers == out.held_peers == {}
             answers.append((source, target, message))
         return False
@@ -208,7 +212,7 @@ def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
     sides.run(5)
     for source, target, message in answers:
         out = Outbox()
-        sides[target].schedule.on_response(source, message, sides.now, out)  # type: ignore[arg-type]
+        sides[target].schedule.on_response(source, message, tick(sides.now, out))
         assert out.peers == out.held_peers == {}
     assert answers
 
@@ -274,9 +278,9 @@ def test_unexpected_responses_and_scan_results_are_ignored() -> None:
     ended = Ended()
     requests = ended.time(0)
     out = Outbox()
-    ended.runs.on_response(2, HashesResponse(EXCHANGE_ID | 999, True, ()), Instant(1), out)
+    ended.runs.on_response(2, HashesResponse(TAG | 999, True, ()), Instant(1), out)
     ended.runs.on_response(3, HashesResponse(requests[0].id, True, (1, 2, 3)), Instant(1), out)
-    ended.runs.on_scanned(EXCHANGE_ID | 999, [], Instant(1), out)
+    ended.runs.on_scanned(TAG | 999, [], Instant(1), out)
     # The exchange is waiting for the peer, not for a scan.
     ended.runs.on_scanned(requests[0].id, [], Instant(1), out)
     assert (ended.complete, out.peers, out.scans) == ({}, {}, [])

@@ -62,7 +62,7 @@ def move(sides: Sides) -> None:
 def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> None:
     """Otherwise a leaving member could be removed while it has data that no replica has."""
     sides = cluster()
-    former = FormerReplica(sides[D].holdings)
+    former = FormerReplica(sides[D].holdings, lambda _: None)
     assert former.keeps_any
     assert former.keeps_for(A)
     former.look(sides.now)
@@ -74,7 +74,7 @@ def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> Non
 
 def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
     sides = cluster()
-    former, told = FormerReplica(sides[A].holdings), []
+    former, told = FormerReplica(sides[A].holdings, lambda _: None), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
         sides.follow(topology)
         former.look(sides.now)

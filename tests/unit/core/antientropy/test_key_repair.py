@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
+from kvnode.core.antientropy.key_repair import KeyRepairer
 from kvnode.core.messages import (
     Instant,
     Outbox,
@@ -16,8 +16,8 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
+from tests.support.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, at
 
 ME, PEER = 1, 2
@@ -29,7 +29,7 @@ class Told:
     """Drives a KeyRepairer and records its messages and results."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
-        self.repairer = KeyRepairer(ME, RequestIdAllocator(0), window=window, per_s=per_s)
+        self.repairer = KeyRepairer(ME, new_ids(), window=window, per_s=per_s)
         self.done: list[bool] = []
         self.now = NOW
         self.repairer.on_time(NOW, Outbox())
@@ -47,7 +47,7 @@ class Told:
         self, sender: int, record: Encoded, status: Status = Status.DONE, number: int = 1
     ) -> list[tuple[int, PeerMessage]]:
         out = Outbox()
-        reply = ReplicaReadReply(MEND_ID | number, status, record, covers=False)
+        reply = ReplicaReadReply(TAG | number, status, record, covers=False)
         self.repairer.on_read_reply(sender, reply, self.now, out)
         return sent(out)
 
@@ -55,7 +55,7 @@ class Told:
         self, sender: int, record: Encoded = NOTHING, status: Status = Status.DONE
     ) -> list[tuple[int, PeerMessage]]:
         out = Outbox()
-        reply = ReplicaWriteReply(MEND_ID | 1, status, record)
+        reply = ReplicaWriteReply(TAG | 1, status, record)
         self.repairer.on_write_reply(sender, reply, self.now, out)
         return sent(out)
 

@@ -7,6 +7,7 @@ from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.messages import Outbox
+from tests.support.services import tick
 from tests.support.sides import BITS, Sides, three_owners
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
@@ -61,7 +62,7 @@ def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> No
     side.peer_levels.record(2, FeatureLevel.V0_2)
     answers, out = side.answers, Outbox()
     for ask in listing(16) * 2:
-        answers.on_request(2, ask, out)
+        answers.on_request(2, ask, tick(out=out))
     assert len(out.scans) == 30
     assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(KeysResponse, False)] * 2
     assert len(answers.alarms) == 1

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.tree_rebuild import SLICE, TreeRebuilder
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import Instant, Outbox, Scan, Scanned
+from kvnode.core.messages import Outbox, Scan, Scanned
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
+from tests.support.services import registry, tick
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS, record, topology, version
 
@@ -28,15 +29,15 @@ class Desk:
     def __init__(self) -> None:
         self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         self.replica.begin({}, frozenset(), WALL_MS)
-        self.each = TreeRebuilder(self.replica)
+        self.each = TreeRebuilder(registry(), self.replica)
 
     def due(self, now: int, *, is_busy: bool = False) -> list[Scan]:
         out = Outbox()
-        self.each.on_time(Instant(now), out, is_busy=is_busy)
+        self.each.on_time(tick(now, out, is_busy=is_busy))
         return out.scans
 
-    def read(self, scan: Scan, now: int) -> None:
-        self.each.on_scanned(Scanned(scan.id, answer_scan(scan, HELD)), Instant(now))
+    def read(self, scan: Scan, now: int, *, is_busy: bool = False) -> None:
+        self.each.on_scanned(Scanned(scan.id, answer_scan(scan, HELD)), tick(now, is_busy=is_busy))
 
 
 def test_chunk_digests_are_built_slice_by_slice_until_no_work_remains() -> None:
@@ -76,7 +77,7 @@ def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
     desk = Desk()
     desk.replica.trees.sums.told(ROOM)
     [scan] = desk.due(NOW, is_busy=True)
-    desk.read(scan, NOW + 4_000)
+    desk.read(scan, NOW + 4_000, is_busy=True)
     assert desk.each.next_wake() == NOW + 16_000
 
 
@@ -85,7 +86,7 @@ def test_digests_of_an_unreadable_collection_are_retried_later_on_request() -> N
     sums = desk.replica.trees.sums
     sums.told(ROOM)
     [scan] = desk.due(NOW)
-    desk.each.on_scanned(Scanned(scan.id, None), Instant(NOW))
+    desk.each.on_scanned(Scanned(scan.id, None), tick(NOW))
     assert desk.each.next_wake() is None
     assert sums.told(ROOM) is None
     assert desk.each.next_wake() == NOW + 60_000_000

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState, RepairState
 from kvnode.core.keys import Partition
 from kvnode.core.settings import Limits
+from tests.support.services import tick
 from tests.support.sides import Sides, keys_of, three_owners
 from tests.unit.core.builders import WALL_MS, record, version
 
@@ -203,7 +204,7 @@ def test_repair_completes_despite_a_replica_change() -> None:
     sides.run(7_200)  # several rounds, so the count of completed exchanges is above 1
     repair = repair_of(sides)
     start(repair, sides)
-    sides[1].schedule.follow({P, Q}, sides.now)
+    sides[1].schedule.on_topology({P, Q}, tick(sides.now))
     sides.run(3)
     look(repair, sides)
     assert state_of(repair) is RepairState.DONE

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy.responder import ANSWER_ID
 from kvnode.core.background_messages import (
     ExchangeRequest,
     ExchangeResponse,
@@ -20,9 +19,10 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition
-from kvnode.core.messages import Outbox, Scan
+from kvnode.core.messages import Outbox, Scan, Scanned
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS, LEAVES, fingerprint
 from kvnode.core.ring.topology import Keyspace
+from tests.support.services import TAG, tick
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.builders import dot, record, version
 
@@ -38,7 +38,7 @@ def asked(
     side: Side, ask: ExchangeRequest, asker: int = ASKER
 ) -> tuple[list[ExchangeResponse], Outbox]:
     out = Outbox()
-    side.answers.on_request(asker, ask, out)
+    side.answers.on_request(asker, ask, tick(out=out))
     messages = [*out.peers.get(asker, ()), *out.held_peers.get(asker, ())]
     assert all(isinstance(each, RootsResponse | HashesResponse | KeysResponse) for each in messages)
     return messages, out
@@ -164,10 +164,10 @@ def test_request_for_invalid_groups_is_refused(groups: tuple[int, ...]) -> None:
 def listed(side: Side, ask: KeysRequest) -> tuple[Scan, KeysResponse]:
     _, out = asked(side, ask)
     (scan,) = out.scans
-    assert scan.id >> 60 == ANSWER_ID >> 60
+    assert side.registry.owner_of(scan.id) is side.answers
     assert scan.family is Family.RECORDS
     out = Outbox()
-    side.answers.on_scanned(scan.id, side.scan(scan), out)
+    side.answers.on_scanned(Scanned(scan.id, side.scan(scan)), tick(out=out))
     (told,) = out.peers[ASKER]
     assert isinstance(told, KeysResponse)
     return scan, told
@@ -189,7 +189,7 @@ def test_streamed_records_are_sent_as_stored_and_only_once_durable() -> None:
     keys = sorted(side.records)
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4, wants_records=True))
     later = Outbox()
-    side.answers.on_scanned(out.scans[0].id, side.scan(out.scans[0]), later)
+    side.answers.on_scanned(Scanned(out.scans[0].id, side.scan(out.scans[0])), tick(out=later))
     (told,) = later.held_peers[ASKER]
     records = tuple(side.records[key] for key in keys[:4])
     assert told == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
@@ -212,7 +212,7 @@ def test_unreadable_range_is_reported_as_unknown() -> None:
     side = filled()
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4))
     later = Outbox()
-    side.answers.on_scanned(out.scans[0].id, None, later)
+    side.answers.on_scanned(Scanned(out.scans[0].id, None), tick(out=later))
     (told,) = later.peers[ASKER]
     assert isinstance(told, KeysResponse)
     assert not told.is_known
@@ -286,7 +286,7 @@ def test_key_listing_omits_keys_that_the_requester_does_not_replicate() -> None:
 
 def test_unrequested_scan_result_is_ignored() -> None:
     side, out = filled(), Outbox()
-    side.answers.on_scanned(ANSWER_ID | 99, [], out)
+    side.answers.on_scanned(Scanned(TAG | 99, []), tick(out=out))
     assert out.peers == {}
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.schedule import SWEEP_ID, ExchangeSchedule
+from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.streaming import SOURCE_US
 from kvnode.core.background_messages import (
     KeysRequest,
@@ -19,10 +19,10 @@ from kvnode.core.background_messages import (
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, Outbox
 from kvnode.core.replica.hash_trees import HashTrees
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
+from tests.support.services import registry, tick
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.antientropy.test_former_replica import FILLING, A, B, C, D, cluster
 from tests.unit.core.builders import dot, record, version
@@ -86,9 +86,9 @@ def test_round_request_ids_have_their_own_prefix() -> None:
     sides = linked(2)
     out = Outbox()
     sides[1].schedule.kick(sides.now)
-    sides[1].schedule.on_time(sides.now, out)
+    sides[1].schedule.on_time(tick(sides.now, out))
     (message,) = out.held_peers[2]
-    assert message.id >> 60 == SWEEP_ID >> 60
+    assert sides[1].registry.owner_of(message.id) is sides[1].schedule
 
 
 # ---- unproven replicas ---------------------------------------------------------------------------
@@ -157,9 +157,9 @@ def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
     sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
     sides.run(2.5)
     assert sides[1].schedule.exchanges.in_flight > 0
-    sides[1].schedule.follow({OTHER}, sides.now)
+    sides[1].schedule.on_topology({OTHER}, tick(sides.now))
     assert sides[1].schedule.exchanges.in_flight > 0, "of another partition"
-    sides[1].schedule.follow({P}, sides.now)
+    sides[1].schedule.on_topology({P}, tick(sides.now))
     assert sides[1].schedule.exchanges.in_flight == 0
     sides.run(12)
     assert sides[1].records == sides[2].records == sides[3].records
@@ -194,12 +194,20 @@ class Asking:
         trees = HashTrees(6, {"default": 3})
         holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
-            holdings, self.side.repairer, Limits(), lambda *_: None, RequestIdAllocator(0)
+            registry(),
+            holdings,
+            Limits(),
+            on_peer_floors=lambda *_: None,
+            changed_after=lambda since: self.changed.get(since, frozenset()),
+            hints_for=lambda _: self.hints,
+            store=self.side.copy,
+            give_up=self.side.give_up,
         )
         self.now = Instant(0)
         self.hints = 0
-        self.schedule.hints_for = lambda _: self.hints
-        self.schedule.on_up(2, self.now)
+        self.changed: dict[int, frozenset[Partition]] = {}
+        """The partitions whose owners have changed after each epoch."""
+        self.schedule.on_up(2, tick(self.now))
         self.schedule.kick(self.now)
 
     def asks_at_next_wake(self) -> list[RootsRequest]:
@@ -210,12 +218,14 @@ class Asking:
 
     def requests(self) -> list[RootsRequest]:
         out = Outbox()
-        self.schedule.on_time(self.now, out)
+        self.schedule.on_time(tick(self.now, out))
         return [each for each in out.held_peers.get(2, []) if isinstance(each, RootsRequest)]
 
     def tell(self, ask: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
         out = Outbox()
-        self.schedule.on_response(2, RootsResponse(ask.id, answers, epoch=epoch), self.now, out)
+        self.schedule.on_response(
+            2, RootsResponse(ask.id, answers, epoch=epoch), tick(self.now, out)
+        )
         return out
 
 
@@ -233,7 +243,7 @@ def test_comparison_made_under_a_different_topology_does_not_complete(
     asking = Asking()
     (ask,) = asking.requests()
     asking.topology = replace(asking.topology, epoch=2)
-    asking.schedule.changed_after = lambda since: frozenset({P} if since < 2 else ())
+    asking.changed = {1: frozenset({P})}
     asking.tell(ask, answer(), epoch=epoch)
     assert asking.schedule.progress.line(2, P).completed == completed
 
@@ -299,8 +309,8 @@ def returned(*, hints: int) -> Asking:
     """Return node 1, which has hints for node 2, just after node 2 has reconnected."""
     asking = Asking()
     asking.hints = hints
-    asking.schedule.on_down(2)
-    asking.schedule.on_up(2, asking.now)
+    asking.schedule.on_down(2, tick(asking.now))
+    asking.schedule.on_up(2, tick(asking.now))
     assert asking.requests() == []
     return asking
 

@@ -17,6 +17,7 @@ from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import MemberState
 from kvnode.core.settings import Limits
 from tests.support.movers import born, settled
+from tests.support.services import registry, tick
 from tests.support.settlers import Owner
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS
@@ -45,7 +46,7 @@ class Members:
             node.begin()
             node.replica.conflicts._recent.clear()  # simulates a log too long for the cache
         self.parts = {
-            number: LogHandoff(node.replica, lambda other: other not in self.down)
+            number: LogHandoff(registry(number), node.replica, lambda other: other not in self.down)
             for number, node in self.nodes.items()
         }
 
@@ -57,7 +58,7 @@ class Members:
         end, part = self.now + for_us, self.parts[LEAVES]
         while (due := part.next_wake()) is not None and due <= end:
             self.now = max(self.now, due)
-            self.turn(LEAVES, lambda out: part.on_time(self.now, out))
+            self.turn(LEAVES, lambda out: part.on_time(tick(self.now, out)))
 
     def turn(self, number, act):
         node, part = self.nodes[number], self.parts[number]
@@ -67,7 +68,7 @@ class Members:
         )
         for scan in out.scans:
             event = Scanned(scan.id, answer_scan(scan, dict(node.family(scan.family))))
-            self.turn(number, lambda out, event=event: part.on_scanned(event, self.now, out))
+            self.turn(number, lambda out, event=event: part.on_scanned(event, tick(self.now, out)))
         for target, messages in (*out.peers.items(), *out.held_peers.items()):
             for message in messages if target not in self.silent else ():
                 self.deliver(number, target, message)
@@ -75,9 +76,9 @@ class Members:
     def deliver(self, source, target, message):
         part = self.parts[target]
         if isinstance(message, KeepLosers):
-            self.turn(target, lambda out: part.on_request(source, message, out))
+            self.turn(target, lambda out: part.on_request(source, message, tick(out=out)))
         else:
-            part.on_response(source, message, self.now)
+            part.on_response(source, message, tick(self.now))
 
 
 def test_each_log_entry_goes_only_to_the_replicas_of_its_key() -> None:
@@ -136,7 +137,7 @@ def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -
     assert not Members({LEAVES: ENTRIES}, DRAINED).keeps_any
     members = Members({LEAVES: ENTRIES})
     members.nodes[LEAVES].replica.follow(DRAINED)
-    members.parts[LEAVES].follow()
+    members.parts[LEAVES].on_topology(frozenset(), tick())
     assert members.parts[LEAVES].next_wake() is None
 
 
@@ -144,6 +145,6 @@ def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
     members, told = Members({}), []
     members.deliver = lambda source, target, message: told.append(message)
     ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))
-    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, ask, out))
+    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, ask, tick(out=out)))
     assert told == [LoggedResponse(7, is_done=False)]
     assert members.nodes[LEAVES].log() == []

@@ -17,6 +17,7 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import encode
+from tests.support.services import tick
 from tests.support.settlers import Owner, Settlers
 from tests.unit.core.builders import (
     DEFAULT,
@@ -48,7 +49,9 @@ class Owned(Settlers):
 
     def ask(self, ask: Any, *, wall_ms: int = WALL_MS) -> Any:
         out = self.owner.turn(
-            lambda o: self.owner.pruner.on_request(ASKER, ask, wall_ms, o), wall_ms, ask.key
+            lambda o: self.owner.pruner.on_request(ASKER, ask, tick(out=o, wall_ms=wall_ms)),
+            wall_ms,
+            ask.key,
         )
         assert out.peers == {}, "an answer waits for the log"
         [answer] = out.held_peers[ASKER]
@@ -201,7 +204,7 @@ def test_state_response_goes_only_to_the_requester() -> None:
     owned = Owned()
     ask = StateRequest(5, KEY, 1, b"")
     out = owned.owner.turn(
-        lambda o: owned.owner.pruner.on_request(3, ask, WALL_MS, o), WALL_MS, KEY
+        lambda o: owned.owner.pruner.on_request(3, ask, tick(out=o, wall_ms=WALL_MS)), WALL_MS, KEY
     )
     assert isinstance(out, Outbox)
     assert list(out.held_peers) == [3]

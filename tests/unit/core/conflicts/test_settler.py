@@ -17,11 +17,12 @@ from kvnode.core.background_messages import (
 from kvnode.core.batch import Family
 from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.messages import Outbox, ReplicaWrite
+from kvnode.core.messages import Outbox, ReplicaWrite, Scanned
 from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.merge import sync
+from tests.support.services import tick
 from tests.support.settlers import A_WALK_US, Frame, Settlers
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, version
 
@@ -277,7 +278,7 @@ def test_purge_does_not_count_entries_that_were_removed_concurrently() -> None:
     settlers.now = type(settlers.now)(settlers.now + 120 * SECOND_US)  # a purge is due
     out = settler.turn(
         lambda out: settler.settling.on_time(
-            settlers.now, settlers.wall_ms, out, is_busy=False, is_allowed=True
+            tick(settlers.now, out, settlers.wall_ms, is_busy=False)
         ),
         settlers.wall_ms,
     )
@@ -285,7 +286,7 @@ def test_purge_does_not_count_entries_that_were_removed_concurrently() -> None:
     ((name, data),) = settler.family(Family.CONFLICT_LOG)
     settler.turn(lambda _: log.remove(settler.replica.batch, name, data), settlers.wall_ms)
     settler.turn(
-        lambda _: settler.settling.on_scanned(scan.id, [(name, data)], settlers.now),
+        lambda _: settler.settling.on_scanned(Scanned(scan.id, [(name, data)]), tick(settlers.now)),
         settlers.wall_ms,
     )
     assert (log.entries, log.bytes) == (0, 0)
@@ -420,7 +421,7 @@ def test_losing_a_replica_aborts_its_settlements() -> None:
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
-    settlers.settler.settling.on_down(SECOND)
+    settlers.settler.settling.on_down(SECOND, tick())
     settlers.release()
     assert not asked(settlers, Prune)
 
@@ -436,11 +437,11 @@ def test_responses_from_non_replicas_or_for_other_conflicts_are_ignored() -> Non
         (SECOND, LoggedResponse(number + 1, True)),
     ):
         for _ in range(3):
-            settling.on_response(sender, tell, settlers.now, settlers.wall_ms, Outbox())
+            settling.on_response(sender, tell, tick(settlers.now, wall_ms=settlers.wall_ms))
     out = Outbox()
     for _ in range(3):  # the same replica three times
         settling.on_response(
-            SECOND, LoggedResponse(number, True), settlers.now, settlers.wall_ms, out
+            SECOND, LoggedResponse(number, True), tick(settlers.now, out, settlers.wall_ms)
         )
     assert out.peers == {}
 

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.batch import WriteBatch
-from kvnode.core.handoff.delivery import Handoff, is_handoff
+from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints, hint_key
-from kvnode.core.keys import encode_key
+from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -26,14 +26,15 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Scan,
+    Scanned,
     Status,
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
+from tests.support.services import registry, tick
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, context, record, version
 
@@ -61,9 +62,9 @@ class Keeper:
         self.hints = Hints(bytes_max=1 << 20)
         self.owners: Sequence[NodeNumber] = (1, 2, 3)
         self.limits = replace(Limits(), **limits)
-        self.handoff = Handoff(
-            self.hints, self.limits, lambda key: self.owners, RequestIdAllocator(0), number=ME
-        )
+        self.dropped = self.moving = False
+        self.registry = registry()
+        self.handoff = Handoff(self.registry, self.hints, self.limits, self, number=ME, alarms=[])
         self.now = NOW
         self.wall_ms = WALL_MS
         self.is_busy = False
@@ -71,15 +72,24 @@ class Keeper:
         self.writes: list[tuple[NodeNumber, ReplicaWrite]] = []
         self.reads: list[tuple[NodeNumber, ReplicaRead]] = []
         for node in up:
-            self.handoff.on_up(node)
+            self.handoff.on_up(node, tick())
         self.age_ms = age_ms
+
+    def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
+        return self.owners
+
+    def is_dropped(self, key: StorageKey) -> bool:
+        return self.dropped
+
+    def is_moving(self, key: StorageKey) -> bool:
+        return self.moving
 
     def turn(self, act: Act = nothing) -> None:
         """Run one turn: handle the event, then run the timers."""
         batch, out = WriteBatch(), Outbox()
         self.hints.begin(self.store, frozenset(), batch, self.wall_ms)
         act(self.handoff, out)
-        self.handoff.on_time(self.now, self.wall_ms, out, is_busy=self.is_busy)
+        self.handoff.on_time(tick(self.now, out, self.wall_ms, is_busy=self.is_busy))
         for _, name, value in batch.changes:
             if value is None:
                 self.store.pop(name, None)
@@ -115,7 +125,9 @@ class Keeper:
         if isinstance(pairs, str):
             pairs = answer_scan(scan, self.store)
         self.turn(
-            lambda handoff, out: handoff.on_scanned(scan.id, pairs, self.now, self.wall_ms, out)
+            lambda handoff, out: handoff.on_scanned(
+                Scanned(scan.id, pairs), tick(self.now, out, self.wall_ms)
+            )
         )
 
     def wait(self, us: int = SOON_US) -> None:
@@ -129,14 +141,14 @@ class Keeper:
         raise AssertionError("one scan after another, and no end")
 
     def up(self, node: NodeNumber) -> None:
-        self.turn(lambda handoff, out: handoff.on_up(node))
+        self.turn(lambda handoff, out: handoff.on_up(node, tick()))
 
     def down(self, node: NodeNumber) -> None:
-        self.turn(lambda handoff, out: handoff.on_down(node))
+        self.turn(lambda handoff, out: handoff.on_down(node, tick()))
 
     def hear(self, node: NodeNumber, request: int, status: Status = Status.DONE) -> None:
         reply = ReplicaWriteReply(request, status, Encoded(b""))
-        self.turn(lambda handoff, out: handoff.on_write_reply(node, reply))
+        self.turn(lambda handoff, out: handoff.on_write_reply(node, reply, tick()))
 
     def hear_read(
         self,
@@ -148,7 +160,7 @@ class Keeper:
     ) -> None:
         data = data if held is None else encode(KEY, held)
         reply = ReplicaReadReply(request, status, Encoded(data), False)
-        self.turn(lambda handoff, out: handoff.on_read_reply(node, reply))
+        self.turn(lambda handoff, out: handoff.on_read_reply(node, reply, tick()))
 
     def take_writes(self) -> list[tuple[NodeNumber, ReplicaWrite]]:
         taken, self.writes = self.writes, []
@@ -188,9 +200,7 @@ def test_hint_for_a_reachable_replica_is_sent_as_a_handoff_write() -> None:
 
 def test_handoff_request_ids_are_distinct_from_client_operation_ids() -> None:
     _, write = delivering()
-    assert is_handoff(write.id)
     assert write.id > OPERATION_ID_MAX
-    assert not is_handoff(OPERATION_ID_MAX)
 
 
 def test_hints_for_a_down_replica_are_not_scanned() -> None:
@@ -234,9 +244,9 @@ def test_hint_scan_stays_in_its_replicas_range_and_resumes_where_it_stopped() ->
 def test_hint_of_a_dropped_keyspace_is_sent_to_any_reachable_replica() -> None:
     """The hint uses disk space, and its target replica may be down for a long time."""
     keeper = Keeper(up=(1, 3))
-    keeper.handoff.is_dropped = lambda key: True
+    keeper.dropped = True
     keeper.keep()
-    keeper.turn(lambda handoff, out: handoff.on_topology())
+    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
     keeper.wait()
     [(node, write)] = keeper.take_writes()
     assert node == 1
@@ -307,7 +317,9 @@ def test_unrequested_scan_result_is_ignored() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
     pairs = list(keeper.store.items())
-    keeper.turn(lambda handoff, out: handoff.on_scanned(77, pairs, keeper.now, WALL_MS, out))
+    keeper.turn(
+        lambda handoff, out: handoff.on_scanned(Scanned(77, pairs), tick(keeper.now, out, WALL_MS))
+    )
     assert keeper.writes == []
 
 
@@ -394,7 +406,7 @@ def test_topology_change_redirects_hints_of_a_down_node_to_the_current_replicas(
     keeper.wait()
     assert keeper.take_writes() == []
     keeper.owners = (1, 3, 4)
-    keeper.turn(lambda handoff, out: handoff.on_topology())
+    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
     keeper.wait()
     assert [node for node, _ in keeper.take_writes()] == [1, 3, 4]
 
@@ -407,7 +419,7 @@ def test_hints_for_a_former_replica_wait_until_all_current_replicas_are_reachabl
     keeper.keep()
     keeper.owners = (1, 3, 4)
     if not is_restarted:
-        keeper.turn(lambda handoff, out: handoff.on_topology())
+        keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
     for _ in range(3):
         keeper.wait()
     assert keeper.take_writes() == []
@@ -420,7 +432,7 @@ def test_fallback_that_becomes_a_replica_delivers_the_hint_to_itself_too() -> No
     keeper = Keeper(up=(1, 3))
     keeper.keep()
     keeper.owners = (1, 3, ME)
-    keeper.turn(lambda handoff, out: handoff.on_topology())
+    keeper.turn(lambda handoff, out: handoff.on_topology(frozenset(), tick()))
     keeper.wait()
     assert [node for node, _ in keeper.take_writes()] == [1, 3, ME]
 
@@ -447,7 +459,7 @@ def test_duplicate_acknowledgement_does_not_count_for_another_target() -> None:
 def test_acknowledgement_is_discarded_when_its_sender_goes_down() -> None:
     keeper, writes = rerouted()
     keeper.hear(1, writes[1].id)
-    keeper.turn(lambda handoff, out: handoff.on_down(1))
+    keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
     for node in (3, 4):
         keeper.hear(node, writes[node].id)
     assert keeper.store
@@ -669,7 +681,7 @@ def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.hear_read(1, request, STATE)
-    keeper.turn(lambda handoff, out: handoff.on_down(1))
+    keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
     keeper.hear_read(3, request, STATE)
     assert keeper.store
 
@@ -677,7 +689,7 @@ def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -
 def test_expired_hint_is_not_dropped_while_its_partition_is_moving() -> None:
     """Any w of the current and pending replicas may be fewer than w of the new replicas."""
     keeper = Keeper(up=(1, 3), age_ms=4 * HOUR_MS)
-    keeper.handoff.is_moving = lambda key: True
+    keeper.moving = True
     keeper.keep()
     keeper.wait(SECOND_US)
     assert (keeper.reads, len(keeper.store)) == ([], 1)

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.integrity.damaged import Integrity
-from kvnode.core.integrity.scrub import FIRST_US, SCRUB_ID
+from kvnode.core.integrity.scrub import FIRST_US
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     Instant,
@@ -17,6 +17,7 @@ from kvnode.core.messages import (
     ReplicaRead,
     ReplicaReadReply,
     Scan,
+    Scanned,
     Status,
 )
 from kvnode.core.replica.node_clock import NodeClock
@@ -26,6 +27,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
+from tests.support.services import TAG, registry, tick
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -50,7 +52,7 @@ class Rig:
     def __init__(self, data: bytes | None = SPOILT, **limits: Any) -> None:
         self.disk: dict[StorageKey, bytes | None] = {KEY: data}
         self.replica = Replica(1, 77, topology(3), HybridClock(max_skew_ms=60_000), NodeClock())
-        self.integrity = Integrity(self.replica, Limits(**limits))
+        self.integrity = Integrity(registry(), self.replica, Limits(**limits))
         self.now = NOW
         self.scans: list[Scan] = []
         self.batch: list[tuple[Family, bytes, bytes | None]] = []
@@ -60,10 +62,10 @@ class Rig:
         self.now = Instant(self.now + later_us)
         self.replica.begin(self.disk, frozenset(), WALL_MS)
         out = Outbox()
-        self.integrity.begin(self.now, out)
+        self.tick = tick(self.now, out)
         for event in events:
             event()
-        self.integrity.end()
+        self.integrity.on_time(self.tick)
         self.scans += out.scans
         self.batch = self.replica.end().changes
         for family, key, value in self.batch:
@@ -76,11 +78,13 @@ class Rig:
         return self.replica.on_read(asked, self.now).status
 
     def scanned(self, *pairs: tuple[bytes, bytes]) -> None:
-        self.integrity.on_scanned(self.scans[-1].id, list(pairs))
+        self.integrity.on_scanned(Scanned(self.scans[-1].id, list(pairs)), self.tick)
 
     def reply(self, node: int, number: int, state: Record) -> None:
         data = Encoded(b"") if state == EMPTY else encode(KEY, state)
-        self.integrity.on_read_reply(node, ReplicaReadReply(number, Status.DONE, data, False))
+        self.integrity.on_read_reply(
+            node, ReplicaReadReply(number, Status.DONE, data, False), self.tick
+        )
 
     def recover(self, state: Record = OTHERS, held: bytes | None = None) -> None:
         """Detect the damage with a read, and deliver the responses of both other replicas."""
@@ -88,7 +92,9 @@ class Rig:
         assert [(node, type(each)) for node, each in sent] == [(2, ReplicaRead), (3, ReplicaRead)]
         assert {each.key for _, each in sent if isinstance(each, ReplicaRead)} == {KEY}
         ids = [each.id for _, each in sent if isinstance(each, ReplicaRead)]
-        assert self.integrity.key_of(ids[0]) == KEY
+        assert self.integrity.needs(ReplicaReadReply(ids[0], Status.DONE, b"", False)).records == [
+            KEY
+        ]
         if held is not None:
             self.disk[KEY] = held
         self.turn(lambda: self.reply(2, ids[0], state))
@@ -177,9 +183,9 @@ def test_scan_results_of_other_jobs_are_ignored() -> None:
     rig = Rig()
     rig.turn()
     rig.turn(later_us=FIRST_US)
-    rig.turn(lambda: rig.integrity.on_scanned(SCRUB_ID >> 1, [(KEY, SPOILT)]))
+    rig.turn(lambda: rig.integrity.on_scanned(Scanned(TAG | 99, [(KEY, SPOILT)]), rig.tick))
     assert rig.integrity.scrub.verified == 0
-    assert rig.integrity.key_of(SCRUB_ID | 1) is None
+    assert rig.integrity.needs(Scanned(TAG | 99, [])).records == ()
 
 
 def test_former_replica_recovers_a_damaged_record_from_the_current_replicas() -> None:

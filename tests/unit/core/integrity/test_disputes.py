@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import DISPUTED_KEYS_MAX
-from kvnode.core.integrity.disputes import DISPUTE_ID, Disputes, is_dispute
+from kvnode.core.integrity.disputes import Disputes
 from kvnode.core.integrity.inquiry import REST_US
 from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
 from kvnode.core.keys import StorageKey, encode_key
@@ -20,10 +20,10 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.payloads import majority_payloads, with_payloads
 from kvnode.core.versions.record import Encoded, decode, encode
+from tests.support.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, context, dot, record, version
 
 RIGHT, WRONG, THIRD = version("a1", b"right"), version("a1", b"wrong"), version("a1", b"third")
@@ -34,7 +34,7 @@ class Rig:
     """Node 1's disputes over keys that nodes 1, 2 and 3 replicate."""
 
     def __init__(self, owners: tuple[NodeNumber, ...] = (1, 2, 3)) -> None:
-        self.disputes = Disputes(lambda _: owners, RequestIdAllocator(0))
+        self.disputes = Disputes(lambda _: owners, new_ids())
         self.now = NOW
 
     def notice(self, key: StorageKey = KEY) -> None:
@@ -57,7 +57,7 @@ class Rig:
         """Deliver a replica's response, and return the record sent to each overruled replica."""
         data = Encoded(b"") if state == EMPTY else encode(KEY, state)
         out = Outbox()
-        reply = ReplicaReadReply(DISPUTE_ID | number, status, data, False)
+        reply = ReplicaReadReply(TAG | number, status, data, False)
         self.disputes.on_read_reply(node, reply, self.now, out)
         overruled = {}
         for node, message in _sent(out):
@@ -102,7 +102,7 @@ def test_dispute_reads_every_replica_once_including_the_local_one() -> None:
     rig.notice()
     sent = rig.time()
     assert [node for node, _ in sent] == [1, 2, 3]
-    assert all(isinstance(each, ReplicaRead) and is_dispute(each.id) for _, each in sent)
+    assert all(isinstance(each, ReplicaRead) for _, each in sent)
     rig.notice()
     assert rig.time() == []
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US, Inquiries, Inquiry
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.request_ids import RequestIdAllocator
+from tests.support.services import TAG, new_ids
 from tests.unit.core.builders import NOW
 
-FIRST_ID = 1 << 60
 WINDOW, MOST = 2, 5
 KEYS = [encode_key("default", b"%d" % number) for number in range(MOST + 2)]
 
@@ -20,7 +19,7 @@ class Rig:
         self.begun: list[Inquiry] = []
         self.foreign: set[StorageKey] = set()
         self.inquiries: Inquiries[Inquiry] = Inquiries(
-            FIRST_ID, RequestIdAllocator(0), self.begin, window=WINDOW, waiting_most=MOST
+            new_ids(), self.begin, window=WINDOW, waiting_most=MOST
         )
         self.now = NOW
 
@@ -45,7 +44,7 @@ def test_key_is_not_added_again_while_queued_or_in_flight() -> None:
     rig = Rig()
     assert rig.add(KEYS[0], KEYS[0]) == [True, False]
     (asked,) = rig.time()
-    assert asked == Inquiry(KEYS[0], FIRST_ID | 1, Instant(NOW + TIMEOUT_US), 1)
+    assert asked == Inquiry(KEYS[0], TAG | 1, Instant(NOW + TIMEOUT_US), 1)
     assert rig.inquiries.get(asked.id) is asked
     assert rig.add(KEYS[0]) == [False]
     rig.inquiries.close(asked)

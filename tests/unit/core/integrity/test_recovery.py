@@ -7,13 +7,13 @@ import pytest
 from kvnode.core.constants import DAMAGED_KEYS_MAX
 from kvnode.core.integrity.inquiry import REST_US
 from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
-from kvnode.core.integrity.recovery import RECOVERY_ID, RecordRecovery, RecoveryRule, is_recovery
+from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import Encoded, encode
+from tests.support.services import TAG, new_ids
 from tests.unit.core.builders import KEY, NOW, at, names, record, tombstone, version
 
 OLD, NEW = record(version("a1")), record(version("a2"), votes=((2, "a2"),))
@@ -30,7 +30,7 @@ class Rig:
         self.recovery = RecordRecovery(
             lambda _: self.rule,
             lambda key, state: self.put.append((key, state)),
-            RequestIdAllocator(0),
+            new_ids(),
         )
         self.now = NOW
 
@@ -51,7 +51,7 @@ class Rig:
         self, node: NodeNumber, state: Record, status: Status = Status.DONE, number: int = 1
     ) -> None:
         data = Encoded(b"") if state == EMPTY else encode(KEY, state)
-        reply = ReplicaReadReply(RECOVERY_ID | number, status, data, covers=False)
+        reply = ReplicaReadReply(TAG | number, status, data, covers=False)
         self.recovery.on_read_reply(node, reply, self.now)
 
 
@@ -177,7 +177,7 @@ def test_damaged_foreign_and_duplicate_responses_do_not_count() -> None:
     rig.time()
     spoilt = Encoded(encode(KEY, NEW)[:-1] + b"?")
     rig.recovery.on_read_reply(
-        3, ReplicaReadReply(RECOVERY_ID | 1, Status.DONE, spoilt, covers=False), rig.now
+        3, ReplicaReadReply(TAG | 1, Status.DONE, spoilt, covers=False), rig.now
     )
     rig.answer(2, NEW)
     rig.answer(2, NEW)
@@ -209,6 +209,5 @@ def test_key_of_maps_a_recovery_request_id_to_its_key() -> None:
     rig = Rig()
     rig.damage()
     ((_, read), _) = rig.time()
-    assert is_recovery(read.id)
     assert rig.recovery.key_of(read.id) == KEY
     assert rig.recovery.key_of(read.id + 1) is None

@@ -8,15 +8,14 @@ from kvnode.core.batch import Family
 from kvnode.core.integrity.scrub import (
     FIRST_US,
     PASS_US,
-    SCRUB_ID,
     SLICE_BYTES,
     SLICE_KEYS_MAX,
     Scrub,
-    is_scrub,
 )
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import encode
+from tests.support.services import new_ids
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, record, version
 
@@ -32,7 +31,7 @@ class Walk:
         """The time, the request and the bytes returned of each scan."""
         self.records = dict(sorted(_record(number, size) for number in range(count)))
         self.now = NOW
-        self.scrub = Scrub(lambda key, _: self.found.append(key), bytes_per_s=per_s)
+        self.scrub = Scrub(lambda key, _: self.found.append(key), new_ids(), bytes_per_s=per_s)
         self.scrub.on_time(NOW, Outbox())
 
     def ask(self) -> Scan | None:
@@ -97,8 +96,6 @@ def test_scrub_starts_after_a_delay_with_the_records_family() -> None:
     assert walk.now == NOW + FIRST_US
     assert scan is not None
     assert (scan.family, scan.start, scan.end) == (Family.RECORDS, b"", None)
-    assert is_scrub(scan.id)
-    assert not is_scrub(SCRUB_ID >> 1)
 
 
 @pytest.mark.parametrize("size", [0, 1_000, 100_000])
@@ -193,7 +190,7 @@ def test_progress_is_the_fraction_of_the_hash_space_scanned() -> None:
 
 
 def test_zero_rate_disables_the_scrub() -> None:
-    scrub = Scrub(lambda *_: None, bytes_per_s=0)
+    scrub = Scrub(lambda *_: None, new_ids(), bytes_per_s=0)
     out = Outbox()
     scrub.on_time(Instant(NOW + PASS_US), out)
     assert (out.scans, scrub.next_wake()) == ([], None)

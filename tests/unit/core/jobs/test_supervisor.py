@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.antientropy.key_repair import MEND_ID
 from kvnode.core.antientropy.responder import ExchangeResponder
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.background_messages import (
@@ -18,8 +17,7 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
-from kvnode.core.handoff.delivery import HANDOFF_ID, Handoff
-from kvnode.core.integrity.recovery import RECOVERY_ID
+from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.jobs.failures import JobFailed, JobFailure, JobName
 from kvnode.core.messages import (
     PeerDown,
@@ -32,7 +30,7 @@ from kvnode.core.messages import (
     Status,
     TopologyChanged,
 )
-from kvnode.core.reaping.reaper import REAP_ID, Reaper
+from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.member_status import MemberStatus
@@ -43,9 +41,16 @@ from tests.unit.core.test_node import Life
 PEER = 2
 RESUMES_AT = at(10 * SECOND_US)
 NEXT_TOPOLOGY = replace(topology(3), epoch=topology(3).epoch + 1)
-REPAIR = replica_write(record(version("a1")), id=MEND_ID | 1)
-HINT = REPAIR._replace(id=HANDOFF_ID | 1)
-RECOVERY_READ = ReplicaRead(RECOVERY_ID | 1, KEY, at(SECOND_US), b"")
+
+
+def id_of(service: str) -> int:
+    """Return an id of one of a node's services. Services have the same tags on every node."""
+    return getattr(Life().node.background, service)._new_id()
+
+
+REPAIR = replica_write(record(version("a1")), id=id_of("schedule"))
+HINT = REPAIR._replace(id=id_of("handoff"))
+RECOVERY_READ = ReplicaRead(id_of("integrity"), KEY, at(SECOND_US), b"")
 HINT_STORED = ReplicaWriteReply(HINT.id, Status.DONE, b"")
 
 # The job, a method in which it has a bug, and an event that calls this method.
@@ -53,9 +58,9 @@ BUGS = [
     *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
     (JobName.ANTI_ENTROPY, ExchangeSchedule, "on_up", PeerUp(PEER)),
     (JobName.SETTLING, Settler, "on_down", PeerDown(PEER)),
-    (JobName.REBALANCING, Rebalancer, "follow", TopologyChanged(NEXT_TOPOLOGY)),
-    (JobName.REAPING, Reaper, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
-    (JobName.REAPING, Reaper, "on_scanned", Scanned(REAP_ID | 1, [])),
+    (JobName.REBALANCING, Rebalancer, "on_topology", TopologyChanged(NEXT_TOPOLOGY)),
+    (JobName.REAPING, Reaper, "needs", Scanned(id_of("reaper"), [(b"name", b"")])),
+    (JobName.REAPING, Reaper, "on_scanned", Scanned(id_of("reaper"), [])),
     (
         JobName.ANTI_ENTROPY,
         ExchangeResponder,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.handoff.delivery import is_handoff
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ErrorCode,
@@ -70,7 +69,6 @@ def test_ids_wrap_around_below_background_ids_and_skip_zero() -> None:
     ops = operations(first_id=OPERATION_ID_MAX - 1)
     taken = [ops.take_id(), ops.take_id()]
     assert taken == [OPERATION_ID_MAX, 1]
-    assert not any(map(is_handoff, taken))
 
 
 def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.responder import PeerClocks
-from kvnode.core.background import Background
+from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.keys import Partition
 from kvnode.core.reaping.reap_proof import ReapBlocker
+from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
+from tests.support.services import registry
 from tests.unit.core.builders import KEY, context, dot, record, tombstone, topology
 
 ME, B, C = 1, 2, 3
@@ -27,7 +28,7 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
     replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), floors)
     partition = replica.trees.partition_of(KEY)
     floors.add(partition, dot("b1"))
-    witnesses = Background(replica, LIMITS, lambda node: True).reaper
+    witnesses = Reaper(registry(), replica, Holdings.of(replica), LIMITS)
     for node, report in ((B, b), (C, c)):
         view = shared(TOPOLOGY, ME, node, partition)
         assert view is not None

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.responder import PeerClocks
-from kvnode.core.background import Background
+from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import RootComparison, RootResult, RootsRequest, RootsResponse
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import REST_TIMES
+from kvnode.core.jobs.service import Registry
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, Outbox, Scanned
-from kvnode.core.reaping.reaper import ReapBlocker
+from kvnode.core.reaping.reaper import ReapBlocker, Reaper
 from kvnode.core.replica.node_clock import MissingDots, NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_at, memory_of
@@ -24,6 +24,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.support.memory_engine import MemoryEngine
+from tests.support.services import tick
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -49,8 +50,8 @@ class Grave:
     def __init__(self, held: Record = DEAD) -> None:
         self.floors = NodeClock()
         self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.floors)
-        self.background = Background(self.replica, LIMITS, lambda node: True)
-        self.reaping = self.background.reaper
+        services = Registry(self.replica.questions)
+        self.reaping = Reaper(services, self.replica, Holdings.of(self.replica), LIMITS)
         self.partition = self.replica.trees.partition_of(KEY)
         self.engine = MemoryEngine()
         self.hold(KEY, held)
@@ -113,7 +114,7 @@ class Grave:
     def asked_for(self) -> list[Scanned]:
         out = Outbox()
         self.replica.begin({}, frozenset(), self.wall_ms)
-        self.reaping.on_time(self.now, self.wall_ms, out, is_busy=self.is_busy)
+        self.reaping.on_time(tick(self.now, out, self.wall_ms, is_busy=self.is_busy))
         for member, messages in out.peers.items():
             for message in messages:
                 assert isinstance(message, RootsRequest)
@@ -121,7 +122,7 @@ class Grave:
                 if member in self.keeps:
                     nothing = not self.keeps[member]
                     self.reaping.on_response(
-                        member, RootsResponse(message.id, self.answers, nothing)
+                        member, RootsResponse(message.id, self.answers, nothing), tick()
                     )
         read = self.engine.scan
         return [
@@ -131,13 +132,13 @@ class Grave:
 
     def take(self, *events: Scanned) -> None:
         for event in events:
-            wanted = self.reaping.wanted(event)
+            wanted = self.reaping.needs(event).records
             self.fetched += len(wanted)
             found: dict[StorageKey, Any] = dict(
                 zip(wanted, self.engine.multi_get(Family.RECORDS, wanted), strict=True)
             )
             self.replica.begin(found, frozenset(), self.wall_ms)
-            self.reaping.on_scanned(event, self.now)
+            self.reaping.on_scanned(event, tick(self.now))
             self.engine.write(self.replica.end())
 
     def remember(self, question: int) -> None:
@@ -221,13 +222,13 @@ def test_latest_report_of_a_replica_replaces_earlier_ones() -> None:
 
 def test_replica_change_discards_the_partitions_reports() -> None:
     node = ripe()
-    node.reaping.follow({node.partition})
+    node.reaping.on_topology({node.partition}, tick())
     assert node.walk()
 
 
 def test_reports_stay_valid_while_other_partitions_move() -> None:
     node = ripe()
-    node.reaping.follow({Partition(node.partition ^ 1)})
+    node.reaping.on_topology({Partition(node.partition ^ 1)}, tick())
     assert not node.walk()
 
 
@@ -317,7 +318,7 @@ def test_response_to_an_earlier_request_does_not_count() -> None:
     early = node.asked[0]
     node.walk_again()
     for member in (B, C):
-        node.reaping.on_response(member, RootsResponse(early.id, (), keeps_nothing=True))
+        node.reaping.on_response(member, RootsResponse(early.id, (), keeps_nothing=True), tick())
     node.walk_again()
     assert node.entries == [KEY]
 
@@ -385,7 +386,7 @@ def test_late_tombstone_with_an_earlier_due_time_is_still_found() -> None:
 
 def test_nothing_is_reaped_until_peers_confirm_the_local_clock() -> None:
     node, out = ripe(), Outbox()
-    node.reaping.on_time(NOW, WALL_MS, out, is_allowed=False)
+    node.reaping.on_time(tick(out=out, is_time_sure=False))
     assert out.peers == {}
     wakes_at = node.reaping.next_wake()
     assert wakes_at is not None

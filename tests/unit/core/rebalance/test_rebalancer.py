@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.messages import Instant, Outbox
+from kvnode.core.messages import Outbox
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.ring.changes import changed
@@ -12,6 +12,7 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import Topology
 from tests.support.council import founded
+from tests.support.services import registry, tick
 
 GROWING = changed(founded(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 
@@ -19,7 +20,8 @@ GROWING = changed(founded(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 class Members:
     """A fake proposer that records the proposed topologies."""
 
-    def __init__(self) -> None:
+    def __init__(self, topology: Topology) -> None:
+        self.topology = topology
         self.proposed: list[Topology] = []
         self.voter = Acceptor()
         self.on_life = lambda _node, _life: None
@@ -29,19 +31,26 @@ class Members:
 def mover(
     topology: Topology, number: int = 1, is_proven: Callable[[int], bool] = lambda _: True
 ) -> tuple[Rebalancer, Members]:
-    members = Members()
-    moving = Rebalancer(number, topology, members, is_proven=is_proven, keeps=lambda: False)  # type: ignore[arg-type]
+    members = Members(topology)
+    moving = Rebalancer(
+        registry(),
+        number,
+        lambda: members.topology,
+        members,
+        is_proven=is_proven,
+        keeps=lambda: False,
+    )
     moving.room = lambda: DiskUsage(7, 10**12)
     for peer in range(1, len(topology.members) + 1):
         if peer != number:
-            moving.on_up(peer)
+            moving.on_up(peer, tick())
     return moving, members
 
 
 def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
     """Advance time, and return the reports for the first peer, which wait for the WAL sync."""
     out = Outbox()
-    moving.on_time(Instant(1_000 * ms), out)
+    moving.on_time(tick(1_000 * ms, out))
     assert not out.peers
     return next(iter(out.held_peers.values()), [])  # type: ignore[return-value]
 
@@ -74,7 +83,8 @@ def test_only_the_first_member_proposes_the_due_step() -> None:
 
 
 def test_status_of_a_removed_member_is_forgotten() -> None:
-    moving, _ = mover(GROWING)
+    moving, members = mover(GROWING)
     moving.on_status(4, MemberStatus(2))
-    moving.follow(founded(3))
+    members.topology = founded(3)
+    moving.on_topology(frozenset(), tick())
     assert 4 not in moving.view.standings

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
+from kvnode.core.features import PeerLevels
 from kvnode.core.node import Node
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.paxos.proposer import Proposer
@@ -28,7 +29,7 @@ class Members(Proposer):
     """A fake proposer that decides every proposal immediately with a given outcome."""
 
     def __init__(self, outcome: ProposalOutcome) -> None:
-        super().__init__(1, 1, topology())
+        super().__init__(1, 1, topology(), PeerLevels(1))
         self.outcome = outcome
         self.wishes: list[Proposal] = []
 

@@ -20,6 +20,7 @@ from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
 from tests.support.memory_engine import MemoryEngine
+from tests.support.services import tick
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
 from tests.unit.runtime.admin.test_convergence import Aborted, ask, keep
 from tests.unit.runtime.builders import node, validator
@@ -106,13 +107,13 @@ def test_convergence_reports_pending_hints_unproven_partitions_and_unknown_trees
 def test_convergence_starts_anti_entropy_only_with_kick() -> None:
     desk = Desk()
     schedule = desk.node.background.schedule
-    schedule.on_up(2, now_us())
+    schedule.on_up(2, tick(now_us()))
     desk.convergence()
     assert desk.wakes == 0
     desk.convergence(kick=True)
     assert desk.wakes == 1
     out = Outbox()
-    schedule.on_time(now_us(), out)
+    schedule.on_time(tick(now_us(), out))
     assert 2 in out.held_peers  # the exchange starts now, ahead of its schedule
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
-from kvnode.core.node import PrefetchKeys
+from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.disk.cold_reads import ColdReads
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import get

@@ -12,8 +12,8 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
-from kvnode.core.node import PrefetchKeys
 from kvnode.core.replica.fast_path.encoded import apply_at_coordinator, apply_at_replica
+from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, is_large
 from kvnode.storage.port import StorageFenced

@@ -1,0 +1,164 @@
+"""The interface of a background service, and the registry that connects services to their node.
+
+A service is a component that works on its own initiative, such as hinted handoff or the reaper. It
+subclasses `Service`, overrides the handlers that it needs, and is created in
+kvnode.core.background. Several services can belong to one *job*, which is the unit that operators
+see and that is paused after a failure (kvnode.core.jobs.supervisor).
+
+The registry numbers the services, and puts a service's number into each id that the service takes
+from `_new_id`. The response to a request, or the result of a scan, is routed by that number. The
+registry thus stores nothing per request, and an unanswered request leaves nothing behind in it. The
+service itself remembers its outstanding ids, times them out, and ignores any other id.
+
+The registry also holds the one timer of all services. The node calls `on_time` at the end of a turn
+in which that timer is due or in which any service has handled an event. Other turns call nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Set
+from functools import partial
+from typing import Any, ClassVar, NamedTuple
+
+from kvnode.core.background_messages import BackgroundRequest, BackgroundResponse
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.messages import (
+    Instant,
+    NodeNumber,
+    Outbox,
+    ReplicaReadReply,
+    ReplicaWriteReply,
+    Scanned,
+)
+from kvnode.core.request_ids import TAG_MASK, RequestIdAllocator, label_of, make_tag
+
+_LABELS = {
+    JobName.SETTLING: 0b0111,
+    JobName.HANDOFF: 0b1000,
+    JobName.ANTI_ENTROPY: 0b1010,
+    JobName.SCRUBBING: 0b1101,
+}
+"""The labels that tell a peer which job has sent a replica read or write, so that the peer can
+attribute a failure to that job. They are part of the wire format, and are not used for routing. A
+job without a label counts as anti-entropy.
+"""
+_JOBS = {label: job for job, label in _LABELS.items()} | {0b1111: JobName.SCRUBBING}
+"""The job for each label. Releases up to 0.2.0 use the additional label for disputes."""
+_IMMEDIATELY = Instant(0)
+
+NewId = Callable[[], int]
+"""Returns an id for a request or a scan, whose result is then delivered to the same service."""
+Message = BackgroundRequest | BackgroundResponse | ReplicaReadReply | Scanned
+
+
+def job_of_request(request_id: int) -> JobName:
+    """Return the job that sent a background read or write, on this node or on a peer."""
+    return _JOBS.get(label_of(request_id), JobName.ANTI_ENTROPY)
+
+
+class Tick(NamedTuple):
+    """What a service needs to know about the current turn."""
+
+    now: Instant
+    wall_ms: int
+    out: Outbox
+    is_busy: bool = False
+    """The node is serving clients, so services throttle themselves."""
+    is_time_sure: bool = True
+    """A majority of the members confirm this node's clock. Irreversible work that depends on the
+    time of day, such as reaping, waits until they do."""
+    has_disk_space: bool = True
+
+
+class Needs(NamedTuple):
+    """The stored data that must be fetched before a service handles a message."""
+
+    records: Sequence[StorageKey] = ()
+    hints: Sequence[bytes] = ()
+    tombstones: Sequence[StorageKey] = ()
+
+
+class Service:
+    """A background service. Every handler does nothing unless it is overridden."""
+
+    __slots__ = ("_new_id", "_registry")
+
+    job: ClassVar[JobName]
+    serves: ClassVar[tuple[type, ...]] = ()
+    """The types of the peers' requests that `on_request` handles."""
+    needs_disk_space: ClassVar[bool] = True
+    """Whether `on_time` must wait while the disk is full. A batch that finds the disk full would
+    block every later turn, including those that only serve reads."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._new_id = registry.add(self)
+
+    def on_time(self, tick: Tick) -> None:
+        """Do the work that is due. The node may call this before any is."""
+
+    def next_wake(self) -> Instant | None:
+        """Return when `on_time` must be called next, or None if only an event can add work."""
+        return None
+
+    def on_up(self, peer: NodeNumber, tick: Tick) -> None:
+        """Handle a peer that has become reachable."""
+
+    def on_down(self, peer: NodeNumber, tick: Tick) -> None:
+        """Handle a peer that has become unreachable."""
+
+    def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
+        """Handle a new topology, in which the `changed` partitions have different replicas."""
+
+    def needs(self, message: Message) -> Needs:
+        """Return the data that the handler of a message will read. This must change nothing."""
+        return Needs()
+
+    def on_scanned(self, event: Scanned, tick: Tick) -> None:
+        """Handle the result of one of the service's scans."""
+
+    def on_request(self, sender: NodeNumber, request: Any, tick: Tick) -> None:
+        """Handle a peer's request, which has one of the types in `serves`."""
+
+    def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
+        """Handle a peer's response. It may be late, a duplicate, or of an unexpected type."""
+
+    def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
+        """Handle a replica's reply to a read that the service sent."""
+
+    def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
+        """Handle a replica's reply to a write that the service sent."""
+
+
+class Registry:
+    """A node's background services, the routes to them, and their timer."""
+
+    __slots__ = ("_by_tag", "_ids", "by_request_type", "due_at", "services")
+
+    def __init__(self, ids: RequestIdAllocator) -> None:
+        self._ids = ids
+        self._by_tag: dict[int, Service] = {}
+        self.by_request_type: dict[type, Service] = {}
+        self.services: list[Service] = []
+        """The services in the order of their creation, which is the order in which they run."""
+        self.due_at = _IMMEDIATELY
+        """When the services' `on_time` must be called next."""
+
+    def add(self, service: Service) -> NewId:
+        """Register a service, and return the source of its ids."""
+        self.services.append(service)
+        label = _LABELS.get(service.job, _LABELS[JobName.ANTI_ENTROPY])
+        # Numbers start at 1. The number 0 is left to the scans that serve clients.
+        tag = make_tag(label, len(self.services))
+        self._by_tag[tag] = service
+        self.by_request_type.update(dict.fromkeys(service.serves, service))
+        return partial(self._ids.next, tag)
+
+    def owner_of(self, request_id: int) -> Service | None:
+        """Return the service that an id belongs to, if any."""
+        return self._by_tag.get(request_id & TAG_MASK)
+
+    def wake(self, at: Instant = _IMMEDIATELY) -> None:
+        """Make the services' timer due no later than `at`, or by default in the next turn."""
+        self.due_at = min(self.due_at, at)
