@@ -254,8 +254,6 @@ class ChunkedStore(RocksStore):
 
     def known_large(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` whose values are known to be chunked."""
-        if not self.has_chunks:
-            return []
         return [key for key in keys if key in self._recent or key in self._recent_before]
 
     def scan_readable(

@@ -15,6 +15,7 @@ flush depends on `sys.setswitchinterval`, which this module leaves to the proces
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -26,6 +27,11 @@ from kvnode.storage.port import Position
 _START = Position(0)
 _TIDY_S = 5.0
 """The interval in seconds between the engine's housekeeping calls (`tidy`) while it is idle."""
+_TIDY_GAP_S = 0.01
+"""The shortest interval in seconds between two housekeeping calls after flushes.
+
+Housekeeping makes a system call, and then competes for the GIL while the node sends its responses.
+"""
 
 
 class Flushes(Protocol):
@@ -65,6 +71,7 @@ class Committer:
         self._wanted_later = _START
         self._durable = _START
         self._later_due: float | None = None
+        self._tidied_at = -math.inf
         self._is_idle = False
         self._is_closing = False
         # Wakes the thread. The items carry no information, and an extra wake-up is harmless.
@@ -110,36 +117,34 @@ class Committer:
                 # Reset the deadline, so that periodic requests made during the flush get a new one.
                 self._later_due = None
                 self._notify(self._durable)
-                self._engine.tidy()
+                if (now := time.monotonic()) - self._tidied_at >= _TIDY_GAP_S:
+                    self._tidied_at = now
+                    self._engine.tidy()
         except BaseException as error:  # noqa: BLE001 - a dead storage thread must stop the node
             self._on_failure(error)
 
     def _wait_for_work(self) -> bool:
         """Return True as soon as a flush is due, False when closed with nothing left to flush."""
-        while not self._is_due():
-            if self._is_closing:
+        while True:
+            # Read this first, so that every request made before `close` is seen below.
+            is_closing, wanted_later = self._is_closing, self._wanted_later
+            if self._wanted > self._durable:
+                return True
+            timeout_s = _TIDY_S
+            if wanted_later > self._durable:
+                if self._later_due is None:
+                    self._later_due = time.monotonic() + self._periodic_s
+                timeout_s = self._later_due - time.monotonic()
+                if is_closing or timeout_s <= 0:
+                    return True
+            elif is_closing:
                 return False
             self._is_idle = True
-            # Check again, because a request made before `_is_idle` was set sent no wake-up.
-            if not self._is_due() and not self._is_closing:
-                self._sleep()
+            try:
+                # Check again, because a request made before `_is_idle` was set sent no wake-up.
+                if self._wanted <= self._durable and self._wanted_later == wanted_later:
+                    self._bell.get(timeout=timeout_s)
+            except Empty:
+                if self._later_due is None:  # otherwise the periodic flush is due
+                    self._engine.tidy()
             self._is_idle = False
-        return True
-
-    def _is_due(self) -> bool:
-        if self._wanted > self._durable:
-            return True
-        if self._wanted_later <= self._durable:
-            self._later_due = None
-            return False
-        if self._later_due is None:
-            self._later_due = time.monotonic() + self._periodic_s
-        return self._is_closing or time.monotonic() >= self._later_due
-
-    def _sleep(self) -> None:
-        due = self._later_due
-        try:
-            self._bell.get(timeout=_TIDY_S if due is None else max(0.0, due - time.monotonic()))
-        except Empty:
-            if due is None:  # otherwise the periodic flush is due
-                self._engine.tidy()

@@ -134,7 +134,7 @@ class RocksEngine(RocksReader):
         self._free = _free_bytes(path)
         self._journal = sync_journal
         self._tidied_at = time.monotonic()
-        self._looks = 0
+        self._cold_calls = 0
         self._is_resident = False
         self._is_start = is_start
         self._ahead = ReadAhead()
@@ -150,23 +150,26 @@ class RocksEngine(RocksReader):
         """Whether free disk space was below the configured minimum (watermark) at the last
         check.
         """
-        return self._is_below(self._watermark)
+        return self._free < self._watermark and self._measure_free() < self._watermark
 
     @property
     def is_exhausted(self) -> bool:
         """Whether free disk space was below half the configured minimum, so that all writes
         fail.
         """
-        return self._is_below(self._watermark // 2)
+        reserve = self._watermark // 2
+        return self._free < reserve and self._measure_free() < reserve
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that may need a disk read; see `Engine.cold`."""
         store = self._open_store()
         check_keys(keys)
-        if self._looks % _CHECK_CACHE_EVERY == 0:
+        if self._cold_calls % _CHECK_CACHE_EVERY == 0:
             self._is_resident = store.is_resident()
-        self._looks += 1
-        return store.known_large(keys) if self._is_resident else store.cold(family, keys)
+        self._cold_calls += 1
+        if not self._is_resident:
+            return store.cold(family, keys)
+        return store.known_large(keys) if store.has_chunks else []
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         """Load `keys` into the block cache or the read-ahead buffer; see `Engine.warm`."""
@@ -327,12 +330,10 @@ class RocksEngine(RocksReader):
     def _get_record(self, key: bytes) -> Found:
         return self._open_store().get(Family.RECORDS, [key])[0]
 
-    def _is_below(self, bound: int) -> bool:
-        if self._free >= bound:
-            return False
-        # Check again, because nothing else notices freed space while writes are rejected.
+    def _measure_free(self) -> int:
+        """Measure the free space again. Nothing else notices freed space while writes fail."""
         self._free = _free_bytes(self._path)
-        return self._free < bound
+        return self._free
 
 
 def _has_no_records(store: ChunkedStore) -> bool:

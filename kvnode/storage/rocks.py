@@ -174,7 +174,7 @@ class RocksStore:
 
     __slots__ = (
         "_ahead", "_cache", "_compactor", "_db", "_families", "_handles", "_options",
-        "_write_options",
+        "_write_options", "has_chunks",
     )  # fmt: skip
 
     def __init__(
@@ -217,6 +217,8 @@ class RocksStore:
             )
         self._families = [self._db.get_column_family(name) for name in columns]
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
+        self.has_chunks = _CHUNKS in columns
+        """Whether the store has the `CHUNKS` column family."""
         self._compactor = Compactor(path)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
@@ -230,17 +232,13 @@ class RocksStore:
         """
         return [*Family, CHUNKS] if self.has_chunks else [*Family]
 
-    @property
-    def has_chunks(self) -> bool:
-        """Whether the store has the `CHUNKS` column family."""
-        return len(self._families) > len(Family)
-
     def add_chunks(self) -> None:
         """Create the `CHUNKS` column family. This takes about 80 ms, once per store."""
         with _translated():
             self._db.create_column_family(_CHUNKS, self._options)
             self._families.append(self._db.get_column_family(_CHUNKS))
             self._handles.append(self._db.get_column_family_handle(_CHUNKS))
+        self.has_chunks = True
 
     def get(self, family: Family, keys: list[bytes]) -> list[Found]:
         """Return the values of `keys`. One unreadable key makes the whole call raise."""
@@ -403,7 +401,7 @@ class RocksStore:
         """Close the store and release its lock, even if RocksDB reports an error."""
         database = self._db
         # A remaining column family object would keep the directory locked.
-        self._families, self._handles = [], []
+        self._families, self._handles, self.has_chunks = [], [], False
         del self._db
         try:
             with _translated():

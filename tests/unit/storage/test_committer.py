@@ -220,3 +220,19 @@ def test_a_closed_committer_leaves_no_thread(engine: GatedEngine, reports: Repor
         thread: Thread = committer._thread
         assert thread.is_alive()
     assert not thread.is_alive()
+
+
+def test_tidy_is_skipped_after_flushes_that_follow_each_other_closely(
+    reports: Reports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, tidied = MemoryEngine(), []
+    # The committer's clock advances by 4 ms with each flush.
+    clock = SimpleNamespace(monotonic=lambda: 0.004 * engine.durable)
+    monkeypatch.setattr(committer_module, "time", clock)
+    monkeypatch.setattr(committer_module, "_TIDY_S", 3_600.0)
+    engine.tidy = lambda: tidied.append(engine.durable)  # type: ignore[method-assign]
+    with _running(engine, reports) as committer:
+        for number in range(1, 8):
+            committer.request(put(engine, (b"a", b"1")))
+            assert reports.next_position() == number
+    assert tidied == [1, 4, 7]

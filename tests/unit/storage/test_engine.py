@@ -189,7 +189,7 @@ def test_cold_check_is_skipped_when_the_store_fits_in_the_cache(
         everything = [key(number) for number in range(COUNT)]
         assert len(engine.cold(Family.RECORDS, everything)) == COUNT
         engine.warm(Family.RECORDS, everything)
-        while engine._looks % 64:
+        while engine._cold_calls % 64:
             assert engine.cold(Family.RECORDS, everything[:1]) == []
         monkeypatch.setattr(RocksStore, "cold", pytest.fail)
         assert engine.cold(Family.RECORDS, everything) == []
