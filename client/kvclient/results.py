@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvclient._base.clock import ms_of_hlc
+from kvproto.timestamps import ms_of_hlc
 
 
 class Confidence(StrEnum):

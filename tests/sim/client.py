@@ -17,7 +17,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvclient._base.clock import hlc_of_ms
 from kvclient._base.key_names import Name
 from kvclient._routing import kinds
 from kvclient._routing.engine import Engine
@@ -40,6 +39,7 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, covers_all, join
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
+from kvproto.timestamps import hlc_of_ms
 from tests.sim.calls import Adding, Getting, Putting
 from tests.sim.checks import Read, Write
 from tests.sim.client_stream import Stream

@@ -21,8 +21,8 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvclient.bounds import BOUNDS, Bounds
+from kvproto.timestamps import LOGICAL_BITS
 
-LOGICAL_BITS = 16
 _A_SECOND = 1000 << LOGICAL_BITS
 
 
@@ -37,18 +37,6 @@ def slept_s() -> float:
     does not count.
     """
     return time.clock_gettime(_AWAKE_OR_NOT) - time.monotonic()
-
-
-def hlc_of_ms(ms: int) -> int:
-    """Convert a Unix time in milliseconds to the lowest hybrid logical clock (HLC) value in that
-    millisecond.
-    """
-    return ms << LOGICAL_BITS
-
-
-def ms_of_hlc(hlc: int) -> int:
-    """Convert a hybrid logical clock (HLC) value to a Unix time in milliseconds."""
-    return hlc >> LOGICAL_BITS
 
 
 def middle_of(times: Iterable[int]) -> int:

@@ -41,6 +41,7 @@ from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Overloaded, Unavailable
 from kvclient.results import Metrics
+from kvproto.timestamps import should_restamp
 
 _SWEEP_GAP_S = 0.005
 _SUSPECTED = ConnectionState.SUSPECTED  # cached, because looking up an enum member is slow
@@ -238,13 +239,9 @@ class Engine:
 
     def _must_restamp(self, operation: Operation) -> bool:
         """Return whether an acknowledged put has to be redone with a new timestamp."""
-        # A put is repeated with a higher timestamp at most once. That timestamp is above every
-        # write acknowledged before the put began, and on a contended key there would always be a
-        # still newer version. A put that was retried or hedged is never repeated, because the newer
-        # version may be an overwrite or a delete of the put's own first attempt.
         is_first = operation.tries == 1 and not operation.may_have_applied
-        is_explicit = operation.flags & PUT_EXPLICIT
-        if operation.newer and is_first and not is_explicit:
+        is_explicit = operation.flags & PUT_EXPLICIT != 0
+        if should_restamp(operation.newer, is_explicit=is_explicit, is_first_attempt=is_first):
             return True
         if operation.latest and not is_explicit and self._is_disowned(operation):
             operation.newer = operation.latest

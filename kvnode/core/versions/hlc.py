@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import NewType
 
+from kvproto.timestamps import LOGICAL_BITS as LOGICAL_BITS
+
 Timestamp = NewType("Timestamp", int)
 """A hybrid logical timestamp: (milliseconds since 1970 << 16) | logical counter."""
-
-LOGICAL_BITS = 16
 
 
 def timestamp(wall_ms: int, logical: int = 0) -> Timestamp:

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._base.clock import HybridClock, hlc_of_ms, middle_of, ms_of_hlc
+from kvclient._base.clock import HybridClock, middle_of
 from kvclient.bounds import BOUNDS
+from kvproto.timestamps import hlc_of_ms, ms_of_hlc
 
 WALL_MS = 1_800_000_000_000
 FAR_MS = 300_000
