@@ -9,7 +9,7 @@ import pytest
 import kvclient
 from kvproto import kv_pb2
 from kvproto.kv_pb2_grpc import KVStub
-from tests.support.nodes import Nodes, until
+from tests.support.nodes import Nodes, until, wait_for_topology
 
 KEYS = [f"2026-12-23T10:{number:03}" for number in range(300)]
 
@@ -74,6 +74,7 @@ def test_non_replica_forwards_writes_to_a_collection(trio: Nodes) -> None:
     """With n = 1, most keys are not stored on the node that receives the request."""
     with trio.client() as db, trio.channel("n1") as channel:
         db.create_keyspace("single", n=1, r=1, w=1)
+        wait_for_topology(db)
         kv = KVStub(channel)
         for number in range(20):
             entry = kv_pb2.Entry(collection=b"%d" % number, key=b"k")

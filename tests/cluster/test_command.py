@@ -7,8 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
+from tests.support import tripwire
 from tests.support.nodes import free_base, until
 from tests.support.scale import soak_bound
 
@@ -25,10 +25,12 @@ COMMAND = [sys.executable, "-m", "kvnode.cli.main"]
 BIG = os.urandom(3_000_000)
 
 
-def call(*words: object, stdin: bytes | None = None) -> subprocess.CompletedProcess[bytes]:
+def call(
+    *words: object, stdin: bytes | None = None, program: Sequence[str] = COMMAND
+) -> subprocess.CompletedProcess[bytes]:
     """Run the command as a process of its own, with pipes."""
     return subprocess.run(
-        [*COMMAND, *map(str, words)],
+        [*program, *map(str, words)],
         input=stdin,
         stdin=subprocess.DEVNULL if stdin is None else None,
         capture_output=True,
@@ -49,8 +51,10 @@ class Cluster:
         self.data = data
         self.local = LocalCluster.open(data)
 
-    def run(self, *words: object, stdin: bytes | None = None) -> tuple[int, bytes, str]:
-        return told(call(*words, "--data", self.data, stdin=stdin))
+    def run(
+        self, *words: object, stdin: bytes | None = None, program: Sequence[str] = COMMAND
+    ) -> tuple[int, bytes, str]:
+        return told(call(*words, "--data", self.data, stdin=stdin, program=program))
 
     def states(self) -> dict[str, str]:
         shown = json.loads(self.run("status", "--json")[1])
@@ -178,10 +182,10 @@ def test_load_survives_a_node_failure_and_verify_reports_changed_files(
         (tmp_path / f"d{i % 7}").mkdir(exist_ok=True)
         (tmp_path / f"d{i % 7}" / f"{i}").write_bytes(os.urandom(i * 20))
     (tmp_path / "big").write_bytes(BIG)
-    killer = threading.Thread(target=cluster.local.signal, args=("n2", signal.SIGKILL))
-    killer.start()
-    status, out, said = cluster.run("load", tmp_path, "--jobs", 8, "--prefix", "p/")
-    killer.join()
+    killing = tripwire.program(after=50, signal=signal.SIGKILL, pid=cluster.local.pids()["n2"])
+    status, out, said = cluster.run(
+        "load", tmp_path, "--jobs", 8, "--prefix", "p/", program=killing
+    )
     assert (status, said) == (0, "")
     assert out.startswith(b"loaded 301 files, 3.9 MB in ")
     assert out.endswith(b": 0 failed\n")
@@ -204,22 +208,14 @@ def test_load_survives_a_node_failure_and_verify_reports_changed_files(
 def test_interrupted_load_prints_one_line_and_harms_no_node(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    for i in range(5_000):
+    for i in range(1_000):
         (tmp_path / f"{i:04}").touch()
     pids = cluster.local.pids()
-    words = ["load", tmp_path, "--jobs", 1, "--prefix", "cut/", "--data", cluster.data]
-    with subprocess.Popen(
-        [*COMMAND, *map(str, words)],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-    ) as child:
-        while cluster.run("get", "cut/0000")[0]:
-            assert child.poll() is None
-        child.send_signal(signal.SIGINT)
-        out, said = child.communicate(timeout=30)
-    assert (child.returncode, out, said.count(b"\n")) == (130, b"", 1)
-    assert said.startswith(b"kvnode: interrupted: at least ")
+    interrupting = tripwire.program(after=10, signal=signal.SIGINT)
+    words = ("load", tmp_path, "--jobs", 1, "--prefix", "cut/")
+    status, out, errors = cluster.run(*words, program=interrupting)
+    assert (status, out, errors.count("\n")) == (130, b"", 1)
+    assert errors.startswith("kvnode: interrupted: at least 10 of 1,000 files were stored")
     assert cluster.run("get", "cut/0000")[0] == 0
     assert cluster.local.pids() == pids
 

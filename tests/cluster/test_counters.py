@@ -32,19 +32,24 @@ def test_each_increment_counts_once_while_nodes_are_killed(survivors: Nodes) -> 
 
 async def counting(nodes: Nodes) -> int:
     """Increment from several clients while a node is killed, and return the total added."""
+    done = 0
 
-    async def work(db: kvclient.AsyncClient) -> int:
+    async def work(db: kvclient.AsyncClient) -> None:
+        nonlocal done
         for _ in range(_EACH):
             number = await db.incr("visits")
             assert 0 < number <= _WORKERS * _EACH
-        return _EACH
+            done += 1
+            if done == _WORKERS * _EACH // 4:
+                nodes.kill("n2")  # The other workers' increments are in flight.
+
+    async def read(db: kvclient.AsyncClient) -> None:
+        while done < _WORKERS * _EACH // 4:
+            assert 0 <= await db.get_count("visits") <= _WORKERS * _EACH
 
     async with (
         kvclient.AsyncClient(nodes.seeds, timeout=20) as one,
         kvclient.AsyncClient(nodes.seeds, timeout=20) as other,
     ):
-        tasks = [asyncio.create_task(work((one, other)[at % 2])) for at in range(_WORKERS)]
-        while await one.get_count("visits") < _WORKERS * _EACH // 4:
-            pass
-        await asyncio.to_thread(nodes.kill, "n2")
-        return sum(await asyncio.gather(*tasks))
+        await asyncio.gather(read(one), *(work((one, other)[at % 2]) for at in range(_WORKERS)))
+    return done

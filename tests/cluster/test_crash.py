@@ -155,7 +155,7 @@ def fill_and_kill(nodes: Nodes, victim: str) -> dict[str, bytes]:
     pairs = list(written.items())
     with nodes.client() as client:
         for start in range(0, len(pairs), 10):  # Spread the keys over many log records.
-            client.put_many(dict(pairs[start : start + 10]))
+            client.put_many(dict(pairs[start : start + 10]), w=3)
     nodes.kill(victim)
     return written
 

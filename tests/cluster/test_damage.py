@@ -47,8 +47,9 @@ def value_of(key: str) -> bytes:
 
 
 def fill(nodes: Nodes) -> None:
+    """Store the keys on all their replicas, because the tests stop one and then read it alone."""
     with nodes.client() as client:
-        client.put_many({key: value_of(key) for key in _KEYS})
+        client.put_many({key: value_of(key) for key in _KEYS}, w=3)
 
 
 def stopped(nodes: Nodes) -> Path:

@@ -21,7 +21,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
-from tests.support.nodes import environment, finished, until
+from tests.support.nodes import environment, finished, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -207,6 +207,7 @@ def test_a_user_who_may_read_one_keyspace_can_back_it_up(drill, tmp_path, monkey
         db.create_keyspace("own")
         db.keyspace("own").put("k", b"v")
         db.create_user("owner", password="o", rights=[Right("read", "own")])
+        wait_for_topology(db)
     monkeypatch.setenv("KVNODE_PASSWORD", "o")
 
     assert "--keyspace" in run(cluster, "backup", tmp_path, "--user", "owner", status=1)
@@ -216,6 +217,7 @@ def test_a_user_who_may_read_one_keyspace_can_back_it_up(drill, tmp_path, monkey
 def test_a_restore_names_the_settings_that_it_leaves_different(drill):
     with drill.cluster.client(timeout=60) as db:
         db.create_keyspace("kept", n=2, r=1, w=2)
+        wait_for_topology(db)
         chosen = ("--snapshot", "latest", "--keyspace", "default", "--into", "kept")
 
         output = run(drill.cluster, "restore", drill.folder, *chosen, "--keep-settings")

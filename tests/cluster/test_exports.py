@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import Nodes
+from tests.support.nodes import Nodes, wait_for_topology
 
 TABLE = "Customers;;\r\n\r\nKey;Value;Expires\r\nuser:1;Ada;\r\nuser:2;'007;2100-01-01T00:00Z\r\n"
 
@@ -57,6 +57,7 @@ def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, nam
         assert ("key\tvalue" in file.read_text("utf-8")) == name.endswith(".tsv")
         client.drop_keyspace(name[5:])
         client.create_keyspace(name[5:], ttl=500)
+        wait_for_topology(client)
         status, told = trio.run("import", "--keyspace", name[5:], str(file))
         assert status == 0, told
 
@@ -85,6 +86,7 @@ def test_large_values_keep_their_expiry_in_a_keyspace_with_a_default_ttl(trio, t
     file.write_text(f"key,value,expires\na,{value},never\nb,{value},4102444800123\nc,{value},\n")
     with trio.client() as client:
         client.create_keyspace("large", ttl=500)
+        wait_for_topology(client)
 
         status, output = trio.run("import", str(file), "--keyspace", "large")
 

@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvnode.runtime.settings import config
-from tests.support.nodes import Nodes, until
+from tests.support.nodes import Nodes, until, wait_for_topology
 
 KEYS = [f"k{number}" for number in range(300)]
 
@@ -48,6 +48,7 @@ def test_recreated_keyspace_has_no_data_from_the_dropped_one(trio: Nodes) -> Non
         token = db.session.export()
         db.drop_keyspace("twice")
         db.create_keyspace("twice", sloppy=False)
+        wait_for_topology(db)
         assert twice.get_many(KEYS) == [None] * len(KEYS)
         # Sessions and contexts from the dropped keyspace still work in the new one.
         with kvclient.Client(trio.seeds, session=token, timeout=10) as resumed:
@@ -147,7 +148,8 @@ def test_replication_factor_can_be_raised_and_lowered_under_load(
             assert (status, "pass --yes" in said) == (2, True)
             assert "512 of 768 partition replicas to move" in said
             assert nodes.run("keyspace", "alter", "carts", "--n", "3", "--yes")[0] == 0
-            assert (db.topology.keyspaces["carts"].n, db.topology.keyspaces["carts"].r) == (3, 2)
+            until(lambda: db.topology.keyspaces["carts"].n == 3, what="the client seeing the new n")
+            assert db.topology.keyspaces["carts"].r == 2
             assert carts.get_many(KEYS, r=3) == expected
             db.alter_keyspace("carts", n=2)
             until(lambda: db.transfers().is_over, within_s=60, what="giving up copies")

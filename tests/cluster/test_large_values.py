@@ -12,7 +12,7 @@ from kvnode.core.batch import Family
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage import chunks
 from kvnode.storage.engine import open_read_only
-from tests.cluster.test_hints import keys_of, pending
+from tests.cluster.test_hints import are_alone, keys_of, pending
 from tests.cluster.test_members import grown
 from tests.support.nodes import Nodes, until
 
@@ -38,6 +38,8 @@ def test_large_hints_and_rebalanced_values_are_stored_in_chunks(
     with grown(nodes), nodes.client("n1") as db:
         keys = keys_of(db, "n4", count=16)
         nodes.kill("n4")
+        # A put that two other replicas acknowledge before the failure is detected gets no hint.
+        until(lambda: are_alone(db, "n1", "n2", "n3"), what="noticing that n4 is dead")
         for key in keys:
             db.put(key, value)
         until(lambda: pending(db, "n4") == len(keys), what="hints")

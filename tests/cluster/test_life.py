@@ -88,6 +88,8 @@ def test_a_node_stopped_under_load_loses_nothing_and_fails_nothing(
     nodes = survivors
     with nodes.client() as client, Writers(client) as writers:
         writers.wait_for(300)
+        # A put names only the two fastest replicas, and this node may seldom be one of them.
+        until(lambda: len(acked_by(name, writers.acked)) > 100, what=f"acknowledgements by {name}")
         pid = nodes.pid(name)
         nodes.stop(name)
         with writers.resting():

@@ -19,6 +19,7 @@ LATER_MS = 4_102_444_800_123
 def test_explicit_expiries_override_the_default_ttl(survivors):
     with survivors.client() as db:
         db.create_keyspace("explicit", ttl=600, n=1, r=1, w=1)
+        wait_for_epoch(survivors, db)
         space = db.keyspace("explicit")
         space.put_many([("a", b"v", math.inf), ("b", b"v", kvclient.ExpiresAt(LATER_MS))])
         with survivors.channel("n1") as channel:  # Most of these are forwarded to their replica.
@@ -33,6 +34,7 @@ def test_explicit_expiries_override_the_default_ttl(survivors):
 def test_a_client_does_not_apply_a_default_ttl_that_was_removed(survivors):
     with survivors.client() as admin:
         admin.create_keyspace("altered", ttl=600)
+        wait_for_epoch(survivors, admin)
         with survivors.client() as idle:
             assert idle.keyspace("altered").get("k") is None
             admin.alter_keyspace("altered", ttl=0)
@@ -46,6 +48,7 @@ def test_a_touched_large_value_outlives_the_default_ttl(survivors, tmp_path):
     (tmp_path / "big").write_bytes(value)
     with survivors.client() as db:
         db.create_keyspace("files", ttl=600)
+        wait_for_epoch(survivors, db)
         files = db.keyspace("files")
         assert survivors.run("load", str(tmp_path), "--keyspace", "files")[0] == 0
         assert 0 < files.ttl("big") <= 600

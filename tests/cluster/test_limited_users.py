@@ -12,7 +12,7 @@ import kvclient
 from kvclient import Right
 from kvclient.testing import Cluster
 from tests.cluster.test_disaster_drill import run
-from tests.support.nodes import until
+from tests.support.nodes import wait_for_topology
 
 pytestmark = pytest.mark.slow
 
@@ -32,8 +32,7 @@ def secured():
             db.keyspace("carts").collection("secrets").put("k", b"s")
             for user, rights in RIGHTS.items():
                 db.create_user(user, password=user, rights=rights)
-            epoch = db.topology.epoch
-            until(lambda: all(each and each.epoch >= epoch for each in db.status().values()))
+            wait_for_topology(db)
         cluster.kill("n2")
         yield cluster
 

@@ -155,6 +155,13 @@ def test_requests_bypass_a_paused_node_long_before_it_is_marked_down(
     with asking(patient, "n1", "n2") as asker:
         halted = time.time()
         patient.pause("n3")
+
+        def is_noticed() -> bool:
+            asker.ask(1)  # A node suspects a peer only if it has sent requests to it.
+            logs = (changes(patient, name, halted) for name in ("n1", "n2"))
+            return all(any(change.peer == "n3" for change in log) for log in logs)
+
+        until(is_noticed, what="suspecting n3")
     soak_bound("slowest operation, in seconds", max(asker.took_s), at_most=1.5)
     for name in ("n1", "n2"):
         ours = [change for change in changes(patient, name, halted) if change.peer == "n3"]

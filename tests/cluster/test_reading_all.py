@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -28,6 +28,7 @@ import pytest
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.segments import keys_of
+from tests.support import tripwire
 from tests.support.figures import tell
 from tests.support.nodes import environment, until
 from tests.support.pressure import Pressure, Tally, worked_s
@@ -101,9 +102,10 @@ def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
     usual = asyncio.run(load_on(cluster, lasting(1, soak_s=30)))
     began = time.monotonic()
     with ThreadPoolExecutor(2) as pool:
-        done = pool.submit(finish, command(cluster, words, out))
-        failing = pool.submit(fail, cluster, out, done)
-        meanwhile = asyncio.run(load_on(cluster, until_done=done))
+        process, is_loaded = command(cluster, words, out), threading.Event()
+        done = pool.submit(finish, process)
+        failing = pool.submit(fail, cluster, process, is_loaded)
+        meanwhile = asyncio.run(load_on(cluster, until_done=done, on_begin=is_loaded.set))
         took_s = time.monotonic() - began
     failing.result().join()
     memory = {name: peak_mib(cluster.pid(name)) for name in cluster.running}
@@ -139,6 +141,8 @@ def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
 def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[bytes]:
     """Start a command that writes all keys to a file or a directory.
 
+    The command suspends itself after its first key, and `fail` resumes it.
+
     It runs in its own session. Linux shares CPU time between sessions, so the command then does not
     starve the clients that measure latency.
     """
@@ -146,7 +150,7 @@ def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[b
     into = [str(out)] if words == ["backup"] else []
     with (out.with_name("log") if into else out).open("wb") as told:
         return subprocess.Popen(
-            [sys.executable, "-m", "kvnode.cli.main", *words, *into, *where],
+            [*tripwire.program(after=1, signal=signal.SIGSTOP), *words, *into, *where],
             stdin=subprocess.DEVNULL,
             stdout=told,
             env=environment(),
@@ -166,20 +170,28 @@ def finish(process: subprocess.Popen[bytes]) -> int:
     return most
 
 
-def fail(cluster: Cluster, out: Path, done: Future[int]) -> threading.Timer:
-    """Once output has begun, kill one node and pause another. Return the timer that resumes it."""
-    until(lambda: done.done() or has_begun(out), within_s=_WITHIN_S, what="the first keys")
-    cluster.kill("n5")
-    cluster.pause("n4")
+def fail(
+    cluster: Cluster, process: subprocess.Popen[bytes], is_loaded: threading.Event
+) -> threading.Timer:
+    """Kill one node and pause another while the command is suspended and the clients are working.
+
+    Then resume the command, and return the timer that resumes the paused node.
+    """
+    try:
+        until(lambda: is_suspended(process), within_s=_WITHIN_S, what="the first key")
+        assert is_loaded.wait(_WITHIN_S)
+        cluster.kill("n5")
+        cluster.pause("n4")
+    finally:
+        process.send_signal(signal.SIGCONT)
     timer = threading.Timer(scaled(1, soak=3), cluster.resume, ("n4",))
     timer.start()
     return timer
 
 
-def has_begun(out: Path) -> bool:
-    if out.is_dir():
-        return not is_soak() or any(out.glob("data/*/*"))
-    return out.is_file() and out.stat().st_size > 0
+def is_suspended(process: subprocess.Popen[bytes]) -> bool:
+    assert process.poll() is None, "the command failed before its first key"
+    return "\nState:\tT" in Path(f"/proc/{process.pid}/status").read_text()
 
 
 def await_calm(cluster: Cluster) -> None:
@@ -195,7 +207,10 @@ def await_calm(cluster: Cluster) -> None:
 
 
 async def load_on(
-    cluster: Cluster, seconds: float = 0, until_done: Future[int] | None = None
+    cluster: Cluster,
+    seconds: float = 0,
+    until_done: Future[int] | None = None,
+    on_begin: Callable[[], None] = lambda: None,
 ) -> list[Tally]:
     """Apply a light load for `seconds` or until `until_done`, and return a tally per window.
 
@@ -207,7 +222,10 @@ async def load_on(
         pressure = Pressure(client)
         await pressure.prepare()
         end = time.monotonic() + seconds
-        while time.monotonic() < end if until_done is None else not until_done.done():
+        on_begin()
+        while not tallies or (
+            time.monotonic() < end if until_done is None else not until_done.done()
+        ):
             load = [await pressure.open(scaled(100, soak=300), 0.5) for _ in range(steps)]
             tallies.append(joined(load))
     return tallies
@@ -229,5 +247,8 @@ def typical_p99(tallies: list[Tally]) -> float:
 
 def peak_mib(pid: int) -> int:
     """Return a process's peak resident memory in MiB, or 0 if it has exited."""
-    text = Path(f"/proc/{pid}/status").read_text()
+    try:
+        text = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
     return int((re.findall(r"VmHWM:\s+(\d+)", text) or [0])[0]) // 1024

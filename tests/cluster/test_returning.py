@@ -58,8 +58,7 @@ def test_all_hints_are_delivered_under_load_within_the_rate_limit() -> None:
         with ThreadPoolExecutor(len(others) + 1) as pool:
             began = time.monotonic()
             sampled = [pool.submit(watch, cluster, name) for name in others]
-            cluster.start("n5")
-            during = asyncio.run(load_until_delivered(cluster))
+            during = asyncio.run(restart_under_load(cluster))
             took_s = time.monotonic() - began
             samples = [future.result() for future in sampled]
         delivered, dropped = hints(cluster, "delivered"), hints(cluster, "dropped")
@@ -125,15 +124,22 @@ async def load_on(cluster: Cluster, seconds: float) -> Tally:
         return await pressure.open(scaled(100, soak=500), seconds)
 
 
-async def load_until_delivered(cluster: Cluster) -> Tally:
-    """Put a light load on a cluster until no hint is left."""
+async def restart_under_load(cluster: Cluster) -> Tally:
+    """Start n5, and put a light load on the cluster from then until no hint is left.
+
+    The load does not wait for n5 to be ready, because all hints can be delivered by then.
+    """
     tally = Tally()
     async with cluster.async_client(timeout=_TIMEOUT_S) as client:
         pressure = Pressure(client)
-        while await asyncio.to_thread(hints, cluster, "pending"):
+        starting = asyncio.create_task(asyncio.to_thread(cluster.start, "n5"))
+        while not tally.total or await asyncio.to_thread(hints, cluster, "pending"):
+            if starting.done():
+                starting.result()  # The hints would stay forever if n5 has failed to start.
             more = await pressure.open(scaled(100, soak=500), 0.5)
             tally.outcomes.update(more.outcomes)
             tally.took_s.setdefault("ok", []).extend(more.took_s.get("ok", []))
+        await starting
     return tally
 
 

@@ -17,7 +17,7 @@ from kvclient.testing import Cluster
 from kvproto import kv_pb2 as pb
 from kvproto.parts import Card
 from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, client_of, large_value
-from tests.support.nodes import until
+from tests.support.nodes import wait_for_topology
 from tests.support.releases import RELEASES, TODAY, unpack
 
 pytestmark = pytest.mark.slow
@@ -40,8 +40,7 @@ def secured() -> Iterator[Cluster]:
         db.create_keyspace("vault")
         for name, rights in USERS.items():
             db.create_user(name, password=PASSWORD, rights=rights)
-        epoch = db.topology.epoch
-        until(lambda: all(each and each.epoch == epoch for each in db.status().values()))
+        wait_for_topology(db)
         yield cluster
 
 
@@ -262,6 +261,7 @@ def test_plans_and_kicks_need_a_right(secured):
 def test_a_retry_succeeds_after_its_change_has_removed_the_callers_right(secured):
     with secured.client(timeout=30) as db:
         db.create_user("leaver", password=PASSWORD, rights=["admin"])
+        wait_for_topology(db)
     request = change_request(pb.Change(alter_user=pb.UserSettings(name="leaver", judges=True)))
     with Caller(secured, "leaver") as leaver:
         first, retry = (leaver.call(CLUSTER + "ChangeTopology", request) for _ in range(2))

@@ -31,7 +31,7 @@ from kvproto import page_pb2, peer_pb2
 from kvproto.parts import Card, is_card_key, is_part_key
 from tests.support import seeds
 from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
-from tests.support.nodes import until
+from tests.support.nodes import wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -471,12 +471,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
         db.create_keyspace("other")
         db.create_user("root", password=PASSWORD, rights=["admin"])
         db.create_user("user", password=PASSWORD)
-
-        def wait_for_all_nodes() -> None:
-            epoch = db.topology.epoch
-            until(lambda: all(each and each.epoch >= epoch for each in db.status().values()))
-
-        wait_for_all_nodes()
+        wait_for_topology(db)
         with Caller(secured, "root") as root:
             world, changes = World(root), 0
             for keyspace in KEYSPACES:  # These surround the other keys, so that pages end at them.
@@ -488,7 +483,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                     Right(role, space or None, prefix) for role, space, prefix in model.rights
                 ]
                 db.alter_user("user", rights=rights)
-                wait_for_all_nodes()
+                wait_for_topology(db)
                 records, settings = world.records(), world.settings(model)
 
                 with Caller(secured, "user", rng.choice(secured.ids)) as caller:

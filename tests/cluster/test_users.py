@@ -21,7 +21,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
 from kvproto.tls import TLS
-from tests.support.nodes import until
+from tests.support.nodes import until, wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -44,6 +44,7 @@ def secured() -> Iterator[Cluster]:
             ],
         )
         db.create_user("idle", password="i")
+        wait_for_topology(db)
         yield cluster
 
 
@@ -56,8 +57,11 @@ def client(cluster: Cluster, user: str, password: str) -> kvclient.Client:
 
 
 def command(cluster: Cluster, *words: str, said: str = "") -> tuple[int, str]:
+    """Run a command, and wait until all nodes have applied any change that it made."""
     line = [*cluster._command, *words, "--data", str(cluster.directory)]
     done = subprocess.run(line, input=said, capture_output=True, text=True, timeout=60, check=False)
+    with kvclient.Client(cluster.seeds, tls=TLS.of(certs(cluster))) as admin:
+        wait_for_topology(admin)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -211,9 +215,11 @@ def test_changing_users_under_load_does_not_affect_open_connections(secured):
             for number in range(scaled(4, soak=20)):
                 name = f"passing{number}"
                 admin.create_user(name, password=name, rights=["write"])
+                wait_for_topology(admin)
                 with client(secured, name, name) as other:
                     other.put("other", b"v")
                     admin.alter_user(name, rights=["read"])
+                    wait_for_topology(admin)
                     with pytest.raises(kvclient.PermissionDenied):
                         other.put("other", b"w")
                 # This affects only new connections.
@@ -225,15 +231,18 @@ def test_changing_users_under_load_does_not_affect_open_connections(secured):
             for worker in workers:
                 worker.join()
             admin.alter_user("shop", password="s")
+            wait_for_topology(admin)
     assert failed == []
 
 
 def test_client_authenticates_again_after_its_user_is_removed_and_recreated(secured):
     with secured.client() as admin:
         admin.create_user("bob", password="b", rights=["read"])
+        wait_for_topology(admin)
         with client(secured, "bob", "b") as db:
             assert db.get("user:1") == b"ada"
             admin.remove_user("bob")
+            wait_for_topology(admin)
             with pytest.raises(kvclient.Unauthenticated):
                 db.get("user:1")
             admin.create_user("bob", password="b", rights=["read"])
@@ -251,9 +260,12 @@ def test_client_authenticates_again_after_its_user_is_removed_and_recreated(secu
 def test_a_client_that_changes_its_own_password_succeeds_and_keeps_working(secured, monkeypatch):
     with secured.client(timeout=60) as admin:
         admin.create_user("mia", password="p1", rights=["admin"])
+        wait_for_topology(admin)
     shared = TLS.of(certs(secured), "mia", "p1")
     with kvclient.Client(secured.seeds, tls=shared, timeout=60) as db:
         db.alter_user("mia", password="p2")
+        with secured.client(timeout=60) as admin:
+            wait_for_topology(admin)
         assert "mia" in {user.name for user in db.users()}  # This opens a new connection.
     assert shared.authorization == TLS.of(certs(secured), "mia", "p1").authorization
     monkeypatch.setenv("KVNODE_PASSWORD", "p2")
@@ -266,11 +278,11 @@ def test_a_client_that_changes_its_own_password_succeeds_and_keeps_working(secur
 def test_a_user_who_is_removed_right_after_connecting_gets_unauthenticated(secured):
     with secured.client(timeout=60) as admin:
         admin.create_user("quin", password="q", rights=["read", "write"])
+        wait_for_topology(admin)
         with secured.client(user="quin", password="q", timeout=30) as db:
             db.get("user:1")
             admin.remove_user("quin")
-            epoch = admin.topology.epoch
-            until(lambda: all(each and each.epoch >= epoch for each in admin.status().values()))
+            wait_for_topology(admin)
             for number in range(10):
                 with pytest.raises(kvclient.Unauthenticated, match="failed for 'quin'"):
                     db.get(f"user:{number}")
@@ -282,6 +294,7 @@ def test_commands_report_what_they_did_for_a_user_who_may_only_write(secured, mo
     with secured.client(timeout=60) as admin:
         admin.put("touched", b"v")
         admin.create_keyspace("cartz")
+        wait_for_topology(admin)
     assert "rights for cartz are kept" in command(secured, "keyspace", "drop", "cartz", "--yes")[1]
     monkeypatch.setenv("KVNODE_PASSWORD", "w")
     assert command(secured, "touch", "touched", "--ttl", "500", "--user", "will") == (0, "500\n")

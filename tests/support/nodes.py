@@ -60,6 +60,20 @@ def until(question: Callable[[], _Answer], *, within_s: float = 60.0, what: str 
     return answer
 
 
+def wait_for_topology(db: kvclient.Client) -> None:
+    """Wait until all members, which must be running, have the newest topology that any of them has.
+
+    A change of keyspaces or users returns as soon as one node has applied it. Until the others
+    have too, another client or a command can still meet the old state.
+    """
+
+    def is_everywhere() -> bool:
+        epochs = {status.epoch if status else 0 for status in db.status().values()}
+        return len(epochs) == 1 and min(epochs) >= db.topology.epoch
+
+    until(is_everywhere, what="all nodes applying the newest topology")
+
+
 def free_base(count: int) -> int:
     """Return the first of `count` adjacent free ports, reserved for the next 100 calls."""
     _KEPT.append(Ports(count))

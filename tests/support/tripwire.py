@@ -5,8 +5,8 @@ with it: on a fast machine the command has finished by then. Here the command's 
 sends the signal, so the signal arrives in the middle of the work at any speed, while the command's
 other requests are in flight.
 
-It works for the commands that show progress: load, verify, import, export, save, count, backup and
-restore. A command that ends before it reaches the given number fails, even if its work succeeded.
+It works for load, verify, import, export, save, keys, count, backup and restore. A command that
+ends before it reaches the given number fails, even if its work succeeded.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import sys
 
+from kvnode.cli.data.listing import _Output
 from kvnode.cli.main import main
 from kvnode.cli.progress import Lines
 
@@ -32,16 +33,23 @@ def program(*, after: int, signal: int, pid: int | None = None) -> tuple[str, ..
 
 def run(after: str, signal: str, target: str, *words: str) -> int:
     """Run the command `words` with the arguments of `program`, and return its exit status."""
-    remaining, file_done = int(after), Lines.file_done
+    remaining, file_done, add_key = int(after), Lines.file_done, _Output.add
 
-    def count_down(lines: Lines, count: int = 1) -> None:
+    def count_down(count: int) -> None:
         nonlocal remaining
-        file_done(lines, count)
         before, remaining = remaining, remaining - count
         if remaining <= 0 < before:
             os.kill(os.getpid() if target == "self" else int(target), int(signal))
 
-    Lines.file_done = count_down
+    def counting_file_done(lines: Lines, count: int = 1) -> None:
+        file_done(lines, count)
+        count_down(count)
+
+    def counting_add_key(output: _Output, name: bytes) -> None:
+        add_key(output, name)
+        count_down(1)
+
+    Lines.file_done, _Output.add = counting_file_done, counting_add_key
     sys.argv = ["kvnode", *words]
     status = main()
     if remaining > 0:
