@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 
 import pytest
@@ -48,8 +49,12 @@ def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
             answer = connection.getresponse()
             assert (answer.status, OUT in answer.read().decode()) == (503, True)
             assert OUT in node.log.read_text()
+        with ThreadPoolExecutor(len(ADDED)) as pool:  # Each client retries until its timeout.
+            addresses = [local.nodes[name].address for name in ADDED]
+            clients = [pool.submit(kvclient.Client, each, timeout=2.0) for each in addresses]
+        for connecting in clients:
             with pytest.raises(kvclient.Unavailable, match="is not a member"):
-                kvclient.Client(node.address, timeout=2.0)
+                connecting.result()
         _, out = nodes.run("status")
         states = {line.split("\t")[0]: line.split("\t")[3] for line in out.splitlines()[1:]}
         assert states == dict.fromkeys(nodes.ids, "up") | dict.fromkeys(ADDED, "refusing")

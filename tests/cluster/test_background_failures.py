@@ -12,11 +12,21 @@ from threading import Event
 import grpc
 import pytest
 
+from kvnode.core.jobs import failures
 from kvnode.core.jobs.failures import JobName
+from tests.support import lowered_node
 from tests.support.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
 from tests.support.nodes import finished, until
 
 DATA = {f"key{number}": b"value %d" % number for number in range(500)}
+
+
+@pytest.fixture
+def short_pauses(monkeypatch):
+    """Make the pauses of failed jobs a fifth as long, for tests that wait until they are over."""
+    names = ("FIRST_PAUSE_US", "STAGGER_US")
+    lowered = {f"{failures.__name__}.{name}": getattr(failures, name) // 5 for name in names}
+    monkeypatch.setenv(lowered_node.VARIABLE, json.dumps(lowered))
 
 
 @pytest.fixture
@@ -138,14 +148,17 @@ def test_a_failed_job_is_named_in_the_log_the_metrics_the_status_and_the_web_ui(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends_it(nodes):
+def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends_it(
+    short_pauses, nodes
+):
     with writing(nodes):
         plant(nodes, JobName.HANDOFF)
         for name in nodes.ids:
             until(lambda name=name: len(logged_pauses(nodes, name, JobName.HANDOFF)) >= 2)
         remove(nodes, JobName.HANDOFF)
     pauses = [logged_pauses(nodes, name, JobName.HANDOFF)[:2] for name in nodes.ids]
-    assert pauses == [[10, 40], [20, 50], [30, 60]]
+    assert pauses == [[2, 8], [4, 10], [6, 12]]
+    wait_for_failure(nodes, JobName.HANDOFF)  # No node is in the middle of a restart any more.
 
     nodes.stop("n1")
     nodes.start("n1")
@@ -155,7 +168,7 @@ def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("bug", [INVALID_SCAN, BAD_REPAIR])
-def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(nodes, bug):
+def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_pauses, nodes, bug):
     missed = {f"missed{number}": b"x" for number in range(50)}
     nodes.kill("n3")
     with nodes.client() as db:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 
 import pytest
 
 from kvnode.cli.main import main
+from kvnode.core.antientropy import schedule
 from kvnode.core.keys import encode_key, partition_of_key
+from tests.support import lowered_node
 from tests.support.load import missing_on
 from tests.support.nodes import Nodes, until
 
@@ -16,6 +19,8 @@ pytestmark = pytest.mark.slow
 Cluster = Callable[..., Nodes]
 
 _NO_HINTS = "\n[limits]\nhint_bytes = 0\nexchange_grace_ms = 100\n"
+_NO_AUTOMATIC_REPAIR = {f"{schedule.__name__}._SETTLE_US": 1_000 * schedule._SETTLE_US}
+"""Constants with which nodes wait half an hour before they compare data with a restarted peer."""
 _BRISK = "\n[limits]\nexchange_interval_ms = 200\nexchange_grace_ms = 50\nmax_skew_ms = 1000\n"
 
 
@@ -36,15 +41,15 @@ def run(capfd: pytest.CaptureFixture[str]) -> Run:
 
 
 def test_repair_command_delivers_missed_writes_for_which_no_hint_exists(
-    cluster: Cluster, run: Run
+    cluster: Cluster, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nodes = cluster(3, settings=_NO_HINTS)
+    monkeypatch.setenv(lowered_node.VARIABLE, json.dumps(_NO_AUTOMATIC_REPAIR))
+    nodes = cluster(3, settings=_NO_HINTS, program=lowered_node.PROGRAM)
     writes = {b"k%d" % number: b"v%d" % number for number in range(100)}
     with nodes.client() as db:
         nodes.kill("n2")
         db.put_many(writes)
         nodes.start("n2")
-        # No exchange starts automatically in the first two seconds after the restart.
         status, told, _ = run(nodes, "repair")
     assert status == 0
     partitions = {partition_of_key(encode_key("default", key), 8) for key in writes}

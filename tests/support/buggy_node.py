@@ -4,6 +4,8 @@
 
 A bug is active while a file with its name exists in the directory that `bugs_of` returns. All nodes
 of a cluster share that directory, so a bug strikes all of them at once.
+
+The node also replaces constants as tests/support/lowered_node.py does, but only after its imports.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
+from tests.support.lowered_node import replace_constants
 
 PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
 
@@ -98,6 +101,7 @@ def _plant_in_anti_entropy(bugs: Path) -> None:
 if __name__ == "__main__":
     arguments = sys.argv[1:]
     directory = bugs_of(Path(arguments[arguments.index("--config") + 1]).parent)
+    replace_constants()
     _plant_in_timers(directory)
     _plant_in_anti_entropy(directory)
     sys.exit(main(["serve", *arguments]))

@@ -3,10 +3,10 @@
 A cluster test starts about ten processes, nodes and commands, and each one would spend most of its
 startup CPU time on the same imports.
 
-The `kvnode` command, in any spelling, and the faulty nodes of tests/support/journaled.py are
-forked, provided that they have no terminal and that the environment variables which Python itself
-reads match the server's. Other processes start normally. So do all processes in a soak, and on
-systems other than Linux, which lack subreapers.
+The `kvnode` command, in any spelling, and its wrappers in `_WRAPPERS` are forked, provided that
+they have no terminal and that the environment variables which Python itself reads match the
+server's. Other processes start normally. So do all processes in a soak, and on systems other than
+Linux, which lack subreapers.
 
 Invariants:
 - A forked process is a child of the test process, and has the requested streams, environment,
@@ -25,6 +25,7 @@ import importlib
 import inspect
 import json
 import os
+import runpy
 import socket
 import subprocess
 import sys
@@ -37,10 +38,11 @@ from typing import Any
 from kvclient.testing.process import command_found
 from tests.support.scale import is_soak
 
+_WRAPPERS = ("tests.support.buggy_node", "tests.support.journaled", "tests.support.tripwire")
 _COMMANDS = {
     (sys.executable, "-m", "kvnode.cli.main"): "kvnode",
     command_found(): "kvnode",
-    (sys.executable, "-m", "tests.support.journaled"): "journaled",
+    **{(sys.executable, "-m", module): module for module in _WRAPPERS},
 }
 _IMPORTED = (
     "kvclient",
@@ -52,7 +54,6 @@ _IMPORTED = (
     "kvnode.runtime.admin.readiness",
     "kvnode.runtime.lifecycle.serve",
     "kvnode.runtime.lifecycle.server",
-    "tests.support.journaled",
     "uvloop",
 )
 _READ_BY_PYTHON = ("PYTHON", "LANG", "LC_", "LD_")
@@ -215,8 +216,8 @@ def _imported() -> None:
 
 
 def _run(name: str, *words: str) -> int:
-    if name == "journaled":
-        return int(importlib.import_module("tests.support.journaled").serve(*words))
+    if name in _WRAPPERS:
+        runpy.run_module(name, run_name="__main__")  # It exits by itself.
     if words[:1] == ("serve",):
         importlib.import_module("kvnode.runtime.lifecycle.signals").SIGNALS.heed()
     return int(importlib.import_module("kvnode.cli.main").main(words))

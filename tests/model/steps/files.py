@@ -23,8 +23,9 @@ from tests.model.steps.keyspaces import CreateKeyspace, DropKeyspace
 
 _FILE_PREFIX = "file/"
 _YEAR_2100_S = 4_102_444_800
-_LOADED_TTL_S = 12
-"""Long enough for a busy machine to load a file and touch it."""
+_LOADED_TTL_S = 4
+"""Long enough to load a file and touch it. If a busy machine needs longer, the value expires first,
+which the model accepts."""
 _FILE_SIZES = (0, 100, 200_000, 524_288, 524_289, 700_000, 5_000_000)
 
 
