@@ -56,7 +56,7 @@ def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
     return 1
 
 
-def for_a_turn(events: list[Event]) -> tuple[list[Event], list[Event]]:
+def split_for_turn(events: list[Event]) -> tuple[list[Event], list[Event]]:
     """Split queued events into the next batch to handle, with at least one event, and the rest."""
     size = 0
     for count, event in enumerate(events[:-1], 1):

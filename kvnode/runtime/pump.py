@@ -1,19 +1,20 @@
-"""The pump: feeds events to the core, turn by turn, and carries out what it decides.
+"""The node's main loop (the pump): it feeds events to the core and executes the core's decisions.
 
-One turn: the events since the last one (no more than keep the loop for a moment), one multi-get,
-one decision, one write batch, one outbox per destination. What must be durable first waits for its
-position in the log; the storage thread flushes for all that wait. Dumb on purpose: every decision
-is the core's.
+The pump works in turns. A turn takes the queued events, fetches the records that they need, calls
+the core once, writes one batch, and sends the resulting messages. Messages that promise durability
+are held until the write-ahead log has been synced past the batch. The pump makes no decisions of
+its own, and it gets time and timers from a `Clock`, so the simulator runs this same code.
 
-Laws: turns run one after another in the order of their events; nothing of a turn is sent before
-its batch is written, nothing held before it is durable; nobody waits for another's record to come
-from the disk; a batch that finds the store stalled or the disk's reserve used up waits, and all
-turns behind it, and after `failover_ms` nobody is left to wait with it; any other storage failure
-stops the node, and so does a record whose block is bad: once, abstaining, its turn goes on
-(kvnode.runtime.lifecycle.serve has the store rebuilt).
-Tests: tests/unit/runtime/test_pump.py, test_pump_storage.py. Source:
-docs/internals/architecture.md.
-Left out: when turns run (kvnode.runtime.turns).
+Invariants:
+- Turns run one at a time, and handle events in the order of their arrival.
+- A turn sends nothing before its batch is written, and no held message before the batch is durable.
+- An operation never waits for another operation's record to be read from disk.
+- If the store is stalled or the disk is full, the batch is retried and all later turns wait. After
+  `failover_ms` the node turns clients and peers away, so that they use other nodes.
+- Any other storage error stops the node. So does a corrupt block, but the turn that found it still
+  completes and abstains for the affected keys (kvnode.runtime.lifecycle.serve rebuilds the store).
+
+kvnode.runtime.turns decides when a turn runs. See docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
+from concurrent.futures import Executor
+from functools import cached_property, partial
 from typing import Protocol, TypeVar
 
 from kvnode.core.backlog import Backlog
@@ -46,10 +48,11 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node, Turn
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.turns.precompute import precompute
+from kvnode.runtime.clock import Clock, LoopClock
 from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads
-from kvnode.runtime.events import as_events, for_a_turn
+from kvnode.runtime.events import as_events, split_for_turn
 from kvnode.runtime.tracing import Tracing
 from kvnode.runtime.turns.scheduler import Scheduler
 from kvnode.storage.port import (
@@ -65,90 +68,113 @@ from kvnode.storage.port import (
 Key = TypeVar("Key", bound=bytes)
 
 _LATE_US = 5_000_000
-"""As long as clients wait for an answer, unless they say otherwise."""
+"""Work that has waited this long is reported as late. It equals the clients' default timeout."""
 _STALL_RETRY_S = 0.002
 _FULL_RETRY_S = 0.05
 BLOCKED = "this node cannot store writes at the moment"
 
 
 class MessageSender(Protocol):
-    """Carries messages away."""
+    """Delivers the pump's output to peers and clients."""
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send to another node; what cannot be sent is dropped."""
+        """Send messages to another node. They are dropped if it is unreachable."""
 
     def to_client(self, session: SessionId, results: list[Result]) -> None:
-        """Answer a client; if it is gone the answers are dropped."""
+        """Send results to a client. They are dropped if it has disconnected."""
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
-        """Give a client the page of a listing; likewise."""
+        """Send a scan page to a client. It is dropped if the client has disconnected."""
 
 
 class Pump:
-    """Drives one node's core."""
+    """Runs the turns of one node.
+
+    Args:
+        node: The core.
+        engine: The store.
+        sender: Delivers messages to peers and clients.
+        request_sync: Requests a log sync up to a position, as soon as possible. The caller reports
+            completed syncs to `on_synced`.
+        request_later: Requests a log sync up to a position, within `periodic_sync_ms`.
+        on_alarm: Called with the text of each problem that needs an operator's attention.
+        clock: The source of time and timers. Defaults to the running asyncio loop.
+        reader_threads: Runs disk reads outside the main loop. Defaults to a new thread pool.
+    """
 
     def __init__(
         self,
         node: Node,
         engine: Engine,
-        post: MessageSender,
+        sender: MessageSender,
         *,
         request_sync: Callable[[Position], None],
         request_later: Callable[[Position], None],
         on_alarm: Callable[[str], None],
+        clock: Clock | None = None,
+        reader_threads: Executor | None = None,
     ) -> None:
         self._node = node
+        self._number = node.number
         self._engine = engine
-        self._post = post
+        self._sender = sender
         self._request_sync = request_sync
         self._request_later = request_later
         self._on_alarm = on_alarm
-        self._loop = asyncio.get_running_loop()
+        self.clock: Clock = clock or LoopClock()
+        self.scheduler = Scheduler(self.clock, self._run, node.next_wake)
         self._inbox: list[Event] = []
-        self._room = asyncio.Event()
-        """Set by whatever turn leaves room in the inbox."""
-        self.scheduler = Scheduler(self._run, node.next_wake)
-        self._is_closed = False
+        self._next_turn: asyncio.Event | None = None
+        """Set by the next turn. It exists only while a caller of `has_room` is waiting."""
+        self._is_stopped = False
         self._stalled: Turn | None = None
-        self._stalled_at = Instant(0)
-        """Since when no batch has found room; 0: they do."""
+        """A turn whose batch the store has rejected. No other turn may run before it is written."""
+        self._stalled_since: Instant | None = None
         self.is_blocked = False
-        """Whether that has been so for `failover_ms`: no turn runs, and nobody is to wait here."""
+        """Whether the store has rejected writes for `failover_ms`. Requests must go elsewhere."""
         self.on_blocked: Callable[[], None] = _ignore
-        """Hears that it has become so."""
-        self.cold_reads = ColdReads(engine, node.plan, submit=self._hear_again, on_crash=self.fail)
-        self.cold_reads.foresee = partial(precompute, node.replica)
+        """Called when `is_blocked` becomes true."""
+        self.cold_reads = ColdReads(
+            engine, node.plan, self.clock, reader_threads, submit=self._resubmit, on_crash=self.fail
+        )
+        self.cold_reads.precompute = partial(precompute, node.replica)
         self._backlog = Backlog(node.plan, self._fetch)
+        self._backlog_since: Instant | None = None
+        """When the oldest event in the backlog was queued, as of the last turn."""
         self._unreadable: set[bytes] = set()
-        """Keys of which this turn's reads failed."""
+        """The keys that could not be read in this turn."""
         self._scans: deque[Scan] = deque()
         self._held: deque[tuple[Position, Instant, Outbox]] = deque()
-        """What waits for a position in the log, and since when."""
+        """Outboxes that wait for a sync, each with the log position it needs and its start time."""
+        self._held_since: Instant | None = None
         self._unsynced: deque[tuple[Position, int]] = deque()
-        self._waits_since = self._held_since = Instant(0)
-        """When the first began to wait for a turn, and for the log; 0: nothing does."""
-        self.failed: asyncio.Future[None] = self._loop.create_future()
+        """The log position and turn number of each batch that is not durable yet."""
         self.tracing = Tracing(node.coordinator.asked_by)
         self._synced_turn = self.turns = self.events = 0
         self.on_wanted: Callable[[list[StorageKey]], None] = _ignore
-        """Hears which records a turn wants."""
+        """Called with the keys of the records that a turn needs."""
         self.on_decided: Callable[[bytes], None] = _ignore
-        """Hears which topology was agreed on, to put it in force."""
+        """Called to apply a topology that the members have agreed on."""
         self.on_restored: Callable[[int, bool], None] = _ignore
-        """Hears which `ConflictsRestored` is durable, and whether there was room."""
+        """Called with the id of a `ConflictsRestored` once it is durable, and whether it fit."""
+
+    @cached_property
+    def failed(self) -> asyncio.Future[None]:
+        """A future that raises the exception which stopped the node."""
+        return asyncio.get_running_loop().create_future()
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits for a turn or for the log."""
+        """Whether nothing is waiting for a turn, a disk read or a log sync."""
         is_waiting = self._held or self._backlog or self.cold_reads.readers.waiting
         return not self._inbox and not is_waiting and self._stalled is None
 
     @property
     def why_late(self) -> str:
-        """Why what was asked is not carried out in time; empty: it is. Any thread may ask."""
-        now = now_us()
+        """The reason why requests are not served in time, or "". Any thread may read this."""
+        now = self.clock.now_us()
         for since, why in (
-            (self._waits_since, "operations have been queued"),
+            (self._backlog_since, "operations have been queued"),
             (self.cold_reads.readers.since, "a disk read has been pending"),
             (self._held_since, "a disk sync has been pending"),
         ):
@@ -157,28 +183,24 @@ class Pump:
         return ""
 
     def submit(self, event: Event) -> None:
-        """Hear an event: at once, if it needs no turn and nothing waits before it."""
-        if type(event) is not PeerReplies or not self._hear_at_once(event):
-            self._inbox.append(event)
-            self.wake()
+        """Queue an event for the next turn.
 
-    def _hear_at_once(self, event: PeerReplies) -> bool:
-        if self._inbox or self.scheduler.is_scheduled or self._stalled is not None or self._is_over:
-            return False
-        try:
-            if (out := self._node.apply_acks(event, now_us(), wall_ms())) is None:
-                return False
-            self._send(out)
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
-            self.fail(exc)
-        return True
-
-    async def has_room(self) -> None:
-        """Return once no more waits for a turn, or for the disk, than may: whoever brings what
-        other nodes ask waits for it."""
-        while self.is_crowded:
-            self._room.clear()
-            await self._room.wait()
+        Write acknowledgements need no records, so the core may handle them at once, without a turn,
+        if no earlier event is waiting.
+        """
+        if type(event) is PeerReplies and not (
+            self._inbox or self.scheduler.is_scheduled or self._stalled or self._is_stopped
+        ):
+            try:
+                now = self.clock.now_us()
+                if (out := self._node.apply_acks(event, now, self.clock.wall_ms())) is not None:
+                    self._send(out, now)
+                    return
+            except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+                self.fail(exc)
+                return
+        self._inbox.append(event)
+        self.scheduler.wake()
 
     @property
     def is_crowded(self) -> bool:
@@ -186,83 +208,94 @@ class Pump:
         waiting = self.cold_reads.readers.waiting + len(self._backlog)
         return len(self._inbox) > INBOX_EVENTS_MAX or waiting > COLD_KEYS_MAX
 
+    async def has_room(self) -> None:
+        """Wait until the queues are within their limits. This applies backpressure to peers."""
+        while self.is_crowded:
+            self._next_turn = self._next_turn or asyncio.Event()
+            await self._next_turn.wait()
+
     def wake(self) -> None:
-        """Have a turn run soon: an operator asked for what no event tells of."""
+        """Schedule a turn without an event, for example to process an operator's request."""
         self.scheduler.wake()
 
     def fail(self, exc: BaseException) -> None:
-        """Something that must not break has broken: end the node, loudly."""
+        """Stop the node because of an error. Only the first error is reported."""
+        self._is_stopped = True
+        self._report_failure(exc)
+
+    def _report_failure(self, exc: BaseException) -> None:
         if not self.failed.done():
             self.failed.set_exception(exc)
 
     def close(self) -> None:
-        """Run no turn any more: the store is about to be closed."""
-        self._is_closed = True
+        """Stop running turns. Call this before closing the store."""
+        self._is_stopped = True
         self.cold_reads.readers.close()
         self.scheduler.disarm()
 
     def on_synced(self, position: Position) -> None:
-        """The log is durable up to `position`: let go of what waited for it."""
-        turn = 0
+        """Release the messages that were waiting for the log to be durable up to `position`."""
         while self._unsynced and self._unsynced[0][0] <= position:
-            turn = self._unsynced.popleft()[1]
-        if turn:
-            # No turn of its own: the next one begins with it, whatever that is for.
-            self._synced_turn = turn
+            # This starts no turn. The next turn reports it to the core as its first event.
+            self._synced_turn = self._unsynced.popleft()[1]
         while self._held and self._held[0][0] <= position:
-            self._let_go(self._held.popleft()[2])
-        self._held_since = self._held[0][1] if self._held else Instant(0)
+            self._release(self._held.popleft()[2])
+        self._held_since = self._held[0][1] if self._held else None
 
-    def _run(self) -> None:
-        """Run one turn; an exception in it is a bug, and ends or restarts the node."""
-        if self._stalled is not None or self._is_over:
+    # ---- one turn ------------------------------------------------------------------------
+
+    def _run(self, now: Instant) -> None:
+        """Run one turn. An exception in it stops or restarts the node."""
+        if self._stalled or self._is_stopped:
             return
         try:
-            self._turn()
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+            turn = self._decide(now)
+            has_more = bool(self._inbox) or self._backlog_since is not None
+            self._execute(turn, now)
+            if has_more:  # Schedule this last, so that the turn's frames leave before the next one.
+                self.scheduler.wake_without_gap()
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self.fail(exc)
 
-    @property
-    def _is_over(self) -> bool:
-        return self._is_closed or self.failed.done()
-
-    def _turn(self) -> None:
-        fresh, self._inbox = for_a_turn(self._inbox)
-        self._room.set()
-        is_full = bool(self._inbox)
+    def _decide(self, now: Instant) -> Turn:
+        """Take events from the queues, fetch their records, and apply them to the core."""
+        node, wall_ms = self._node, self.clock.wall_ms()
+        events = self._inbox
+        events, self._inbox = split_for_turn(events) if len(events) > 1 else (events, [])
+        if self._next_turn is not None:
+            self._next_turn.set()
+            self._next_turn = None
         if self._synced_turn:
-            fresh.insert(0, SyncedUpTo(self._synced_turn))
+            events.insert(0, SyncedUpTo(self._synced_turn))
             self._synced_turn = 0
-        # In every turn: a busy node uses up the reserve within a few of them.
-        engine = self._engine
-        self._node.replica.note_room(is_full=engine.is_full, is_exhausted=engine.is_exhausted)
-        needs = self._node.plan(fresh)
+        # Check in every turn, because a busy node uses up the disk's reserve within a few turns.
+        if (is_full := self._engine.is_full) or node.replica.refuses is not None:
+            node.replica.note_room(is_full=is_full, is_exhausted=self._engine.is_exhausted)
+        needs = node.plan(events)
         if needs.records or needs.hints:
             self.on_wanted(needs.records)
-            if (fewer := self.cold_reads.without_cold(fresh, needs.records)) is not fresh:
-                fresh, needs = fewer, self._node.plan(fewer)
+            if (ready := self.cold_reads.without_cold(events, needs.records)) is not events:
+                events, needs = ready, node.plan(ready)
         self._unreadable.clear()
-        portion = self._backlog.take(fresh, needs, now_us())
-        self._waits_since = self._backlog.since or Instant(0)
-        turn = self._node.apply(
+        portion = self._backlog.take(events, needs, now)
+        self._backlog_since = self._backlog.since
+        turn = node.apply(
             portion.events,
             portion.records,
             hints=portion.hints,
             tombstones=portion.tombstones,
             unreadable=self._unreadable,
-            now=now_us(),
-            wall_ms=wall_ms(),
+            now=now,
+            wall_ms=wall_ms,
         )
         self.turns += 1
         self.events += len(portion.events)
-        self._carry_out(turn)
-        if is_full or self._backlog:
-            self.scheduler.hurry()
+        return turn
 
-    def _hear_again(self, events: list[Event]) -> None:
-        """What these need has come from the disk."""
-        self._backlog.put(events, now_us())
-        self.wake()
+    def _resubmit(self, events: list[Event]) -> None:
+        """Queue deferred events whose records have been read from disk."""
+        self._backlog.put(events, self.clock.now_us())
+        self.scheduler.wake()
 
     def _fetch(self, family: Family, keys: Sequence[Key]) -> dict[Key, bytes | None]:
         records: dict[Key, bytes | None] = {}
@@ -277,28 +310,31 @@ class Pump:
                 records[key] = found
         return records
 
-    def _carry_out(self, turn: Turn) -> None:
+    def _execute(self, turn: Turn, now: Instant) -> None:
+        """Write a turn's batch, send its messages, and run the scans that it requested."""
+        out = turn.out
         if turn.batch:
             try:
                 position = self._engine.write(turn.batch)
             except (StorageStalled, StorageFull) as exc:
-                self._wait_for_room(turn, exc)
+                self._stall(turn, exc)
                 return
-            self._stalled_at, self.is_blocked = Instant(0), False
+            self._stalled_since, self.is_blocked = None, False
             self._unsynced.append((position, turn.number))
-            if not turn.out.is_holding:
-                self._request_later(position)  # only what somebody waits for is hurried
-        self._send(turn.out)
+            if not out.is_holding:
+                self._request_later(position)  # No message is waiting for this sync.
+        self._send(out, now)
         for alarm in self._node.take_alarms():
             self._on_alarm(alarm)
         if (decided := self._node.proposer.take_decided()) is not None:
             self.on_decided(decided)
-        self._scans.extend(turn.out.scans)
-        self._scan_on()
+        if out.scans or self._scans:
+            self._scans.extend(out.scans)
+            self._run_scans()
         self.scheduler.rearm()
 
-    def _scan_on(self) -> None:
-        """Read slices for the next turn; after that one others, if these are long."""
+    def _run_scans(self) -> None:
+        """Run queued scans until `SCAN_BYTES` have been read. The rest wait for the next turn."""
         size = 0
         while self._scans and size < SCAN_BYTES:
             scan = self._scans.popleft()
@@ -323,71 +359,71 @@ class Pump:
             size += sum([len(value) for _, value in pairs])
             self.submit(Scanned(scan.id, pairs))
 
-    def _wait_for_room(self, turn: Turn, why: StorageStalled | StorageFull) -> None:
-        """Nothing was applied. No other turn may run before this one is written."""
-        now = now_us()
+    def _stall(self, turn: Turn, why: StorageStalled | StorageFull) -> None:
+        """Schedule a retry of a turn whose batch the store has rejected."""
+        now = self.clock.now_us()
         self._stalled = turn
-        self._stalled_at = self._stalled_at or now
-        is_long = now - self._stalled_at >= 1_000 * self._node.limits.failover_ms
+        if self._stalled_since is None:
+            self._stalled_since = now
+        is_long = now - self._stalled_since >= 1_000 * self._node.limits.failover_ms
         if is_long and not self.is_blocked:
             self.is_blocked = True
             self._on_alarm(f"{BLOCKED}, so requests bypass it: {why}")
             self.on_blocked()
         retry_s = _FULL_RETRY_S if isinstance(why, StorageFull) else _STALL_RETRY_S
-        self._loop.call_later(retry_s, self._retry)
+        self.clock.call_later(retry_s, self._retry)
 
     def _retry(self) -> None:
         turn, self._stalled = self._stalled, None
-        if turn is None or self._is_over:
+        if turn is None or self._is_stopped:
             return
         try:
-            self._carry_out(turn)
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+            self._execute(turn, self.clock.now_us())
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self.fail(exc)
-        self._run()
+        if not self._stalled:
+            self.scheduler.wake_without_gap()  # Turns that were due during the stall were skipped.
 
-    def _send(self, out: Outbox) -> None:
+    # ---- sending -------------------------------------------------------------------------
+
+    def _send(self, out: Outbox, now: Instant) -> None:
+        """Send the messages that may leave now, and hold the others until the log is synced."""
         for session, results in out.clients.items():
-            self._post.to_client(session, results)
+            self._sender.to_client(session, results)
         for session, page in out.pages:
-            self._post.to_lister(session, page)
+            self._sender.to_lister(session, page)
         if out.peers:
             self._deliver(out.peers)
-        if out.is_holding:
-            if self._engine.durable >= self._engine.written:
-                self._let_go(out)
-            else:
-                self._held.append((self._engine.written, now_us(), out))
-                self._held_since = self._held[0][1]
-                self._hurry(out)
-
-    def _hurry(self, out: Outbox) -> None:
-        """Have the log synced: after what leaves at once, which others sync at the same time."""
+        if not out.is_holding:
+            return
+        written = self._engine.written
+        if self._engine.durable >= written:
+            self._release(out)
+            return
+        self._held.append((written, now, out))
+        self._held_since = self._held[0][1]
         if out.peers:
-            self._loop.call_soon(self._request_sync, self._engine.written)
+            # Let the requests leave first, so that the peers sync at the same time as this node.
+            self.clock.call_soon(partial(self._request_sync, written))
         else:
-            self._request_sync(self._engine.written)
+            self._request_sync(written)
 
-    def _let_go(self, out: Outbox) -> None:
-        """What a turn had held is durable."""
+    def _release(self, out: Outbox) -> None:
+        """Send the held messages of a turn whose batch is durable."""
         for session, results in out.held_clients.items():
-            self._post.to_client(session, results)
+            self._sender.to_client(session, results)
         self._deliver(out.held_peers)
         for restored in out.held_restored:
             self.on_restored(*restored)
 
     def _deliver(self, boxes: dict[NodeNumber, list[PeerMessage]]) -> None:
-        own = self._node.number
         for node, messages in boxes.items():
-            if node == own:
-                self._loop_back(messages)
+            if node != self._number:
+                self._sender.to_peer(node, messages)
             else:
-                self._post.to_peer(node, messages)
-
-    def _loop_back(self, messages: list[PeerMessage]) -> None:
-        for event in as_events(self._node.number, messages):
-            self.submit(event)
+                for event in as_events(node, messages):
+                    self.submit(event)
 
 
 def _ignore(*_: object) -> None:
-    """Take no note."""
+    """Do nothing. This is the default for the pump's callbacks."""

@@ -19,18 +19,29 @@ from tests.sim.cluster import Cluster
 DAY_MS = 86_400_000
 
 
-class RealClock:
-    """The clocks of kvnode.runtime.clock and the timers of an event loop."""
+class Node:
+    """Reads the time and sets timers through a `Clock`, as the runtime does."""
 
-    now_us = staticmethod(clock.now_us)
-    wall_ms = staticmethod(clock.wall_ms)
+    def __init__(self, source: clock.Clock) -> None:
+        self.now_us, self.wall_ms = source.now_us, source.wall_ms
+        self.call_soon = source.call_soon
+        self._source = source
+
+    def later(self, delay_us: int, act: Callable[[], None]) -> clock.Timer:
+        return self._source.call_later(delay_us / 1e6, act)
+
+
+class RealClock(Node):
+    """The system's clocks and the timers of an event loop."""
+
     set_wall_offset = staticmethod(clock.set_wall_offset)
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        async def create() -> clock.Clock:
+            return clock.LoopClock()
 
-    def later(self, delay_us: int, act: Callable[[], None]) -> None:
-        self._loop.call_later(delay_us / 1e6, act)
+        self._loop = asyncio.new_event_loop()
+        super().__init__(self._loop.run_until_complete(create()))
 
     def run(self, for_us: int) -> None:
         self._loop.run_until_complete(asyncio.sleep(for_us / 1e6))
@@ -40,21 +51,14 @@ class RealClock:
         self._loop.close()
 
 
-class SimulatedClock:
+class SimulatedClock(Node):
     """The clocks and timers of one simulated node."""
 
     def __init__(self) -> None:
-        self._world = Cluster(0, nodes=3)
-        self._host = self._world.hosts[1]
-        self.set_wall_offset = self._host.set_clock
-        self.later = self._host.later
-        self.run = self._world.run
-
-    def now_us(self) -> int:
-        return self._world.now_us
-
-    def wall_ms(self) -> int:
-        return self._host.wall_ms
+        world = Cluster(0, nodes=3)
+        super().__init__(world.hosts[1].pump.clock)
+        self.set_wall_offset = world.hosts[1].set_clock
+        self.run = world.run
 
     def close(self) -> None:
         """Do nothing: the simulator holds no resources."""
@@ -109,6 +113,23 @@ def test_a_timer_never_fires_early_or_within_the_call_that_sets_it(node: Clock) 
     node.run(11_000)
     assert list(fired) == [0, 2_000, 10_000]
     assert all(at + 1 >= before + delay_us for delay_us, at in fired.items())  # 1 is for rounding
+
+
+def test_a_cancelled_timer_does_not_fire(node: Clock) -> None:
+    fired: list[str] = []
+    node.later(1_000, lambda: fired.append("cancelled")).cancel()
+    node.later(1_000, lambda: fired.append("kept"))
+    node.run(3_000)
+    assert fired == ["kept"]
+
+
+def test_call_soon_runs_callbacks_later_and_in_order(node: Clock) -> None:
+    fired: list[int] = []
+    for number in range(3):
+        node.call_soon(lambda number=number: fired.append(number))
+    assert not fired
+    node.run(1_000)
+    assert fired == [0, 1, 2]
 
 
 def test_a_negative_delay_does_not_turn_the_clock_back(node: Clock) -> None:

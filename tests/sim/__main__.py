@@ -1,11 +1,13 @@
-"""Run simulated clusters: `python -m tests.sim --seed 7`, `--seeds 1-200`, `--minutes 10`,
-`--hours 50`: as many as it takes until that much virtual time has passed in them.
+"""Runs simulated clusters from the command line.
 
-What it decides: which plans are run and what is printed about each: a line, and the story of what
-went wrong. The last line of a single run is `trace` and the digest of all that happened.
-Exits 0 if every run was sound, 1 if one was not, 2 if it was called wrongly, 130 if interrupted.
-Its tests are tests/sim/test_command.py. Needs nothing but the installed package. Left out: running
-many (tests/sim/many.py).
+`python -m tests.sim --seed 7` runs one plan, and `--seeds 1-200` runs a range of plans. `--minutes
+10` keeps running plans for that much real time, and `--hours 50` for that much simulated time.
+
+The command prints one line for each plan, and the event log of each violation. A single run ends
+with the line `trace DIGEST`, which is the same whenever the same plan runs on the same code.
+
+The exit status is 0 if no invariant was broken, 1 if one was, 2 after a usage error, and 130 after
+an interrupt.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A whole cluster in one thread: the real core and codecs, with simulated disks and virtual time.
 
-This module orders all events, driven by one seed. tests/sim/host.py and tests/sim/links.py do for
-the nodes what the runtime does in production.
+This module orders all events, driven by one seed. Each node (tests/sim/host.py) runs the real pump
+on the virtual clock.
 
 Invariants:
 - The same seed and the same calls produce the same trace, in any process.

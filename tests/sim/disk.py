@@ -23,7 +23,7 @@ Compactions and the log's actual bytes are not simulated; entry lengths are enou
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
@@ -83,8 +83,9 @@ class Disk(FakeEngine):
         self.on_synced: Callable[[], None] = lambda: None
         """Called after every flush, regardless of what requested it."""
         self.fails_next_sync = False
-        self.is_full = False
-        """Free space is below the watermark: puts are refused by the node."""
+        self.is_cold: Callable[[], bool] | None = None
+        """Decides for each read whether its record misses the cache. None means that none does."""
+        self._is_below_watermark = False
         self.is_exhausted = False
         """The reserve is used up, too, and writes raise `StorageFull`."""
         self.is_stalled = False
@@ -109,6 +110,20 @@ class Disk(FakeEngine):
         """The index of the first corrupted entry in `_log`, if any."""
 
     # ---- the storage port ----------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        """Whether free space is below the watermark, so that the node refuses puts."""
+        return self._is_below_watermark or self.is_exhausted
+
+    @is_full.setter
+    def is_full(self, is_full: bool) -> None:
+        self._is_below_watermark = is_full
+
+    def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the keys whose records miss the cache; see the port."""
+        super().cold(family, keys)
+        return [] if self.is_cold is None else [key for key in keys if self.is_cold()]
 
     def scan_readable(
         self, family: Family, start: bytes, end: bytes | None, limit: int

@@ -1,21 +1,26 @@
 """One simulated node: its process, its clock, and a disk that survives restarts.
 
 This module starts incarnations with the real startup code (kvnode.runtime.lifecycle.startup), and
-ends them as faults dictate. tests/sim/driver.py runs them in between.
+ends them as faults dictate. In between they run on the real pump (tests/sim/runtime.py).
 
 Invariants:
 - An incarnation leaves its disk as a real process or machine would that died in the same way.
 - A node that finds damage restarts and rebuilds its store.
+- A paused process does nothing. When it resumes, it runs the queued callbacks in order.
+- Callbacks that an ended incarnation had scheduled never run.
 """
 
 from __future__ import annotations
 
+import random
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant, NodeNumber
+from kvnode.core.messages import Event, Instant, NodeNumber
+from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.hash_trees import LEAVES, fingerprint
 from kvnode.core.replica.proofs import note_doubt
@@ -27,16 +32,17 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
 from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.disk import Disk, Image
-from tests.sim.driver import BIRTH_MS as BIRTH_MS
-from tests.sim.driver import Driver
 from tests.sim.links import Links
 from tests.sim.network import Slot
+from tests.sim.runtime import CheckedPump
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
+BIRTH_MS = 1_700_000_000_000
+"""True time at the start of a simulation, in ms since 1970."""
 CLUSTER_KEY = b"simulated cluster key, 32 bytes."
 _RESTART_US = 500_000
 """The time that a node needs to restart and rebuild its store after it has found damage."""
@@ -46,8 +52,12 @@ _REMOVED_US, _REMOVED_LOOK_US = 30_000_000, 50_000
 """The longest that a removed node keeps running, and how often it checks whether it may exit."""
 
 
-class Host(Driver):
-    """One node. Its disk and clock survive restarts."""
+class Host:
+    """One node. Its disk and clock survive restarts.
+
+    `life`, `identity`, `pump` and `links` belong to the current incarnation, and are None while the
+    node is down.
+    """
 
     def __init__(
         self,
@@ -62,7 +72,21 @@ class Host(Driver):
         `slot` is the machine's network slot, if it is not the member's own machine. `filed` is the
         topology in its cluster.toml, if nodes were added to that file.
         """
-        super().__init__(world, number, slot or number)
+        self.number = number
+        self.slot = slot or number
+        self.disk = Disk()
+        self.disk.on_synced = self._on_synced
+        self.ahead_ms = 0
+        """How far its physical clock is ahead of true time."""
+        self.life: Node | None = None
+        self.pump: CheckedPump | None = None
+        self.links: Links | None = None
+        self.restored: list[tuple[int, bool]] = []
+        """The responses to restoring conflicts from a backup: (id, whether there was space)."""
+        self._world = world
+        self._lives = 0
+        self._frozen: list[tuple[Callable[..., None], tuple[object, ...]]] | None = None
+        """The callbacks that wait until a paused process is resumed."""
         self._filed = filed or world.topology
         self.identity: NodeIdentity | None = None
         self.wire: Wire | None = None
@@ -75,6 +99,92 @@ class Host(Driver):
     def engine(self) -> Disk:
         """The disk, as an engine."""
         return self.disk
+
+    @property
+    def wall_ms(self) -> int:
+        """The node's wall clock, in ms since 1970."""
+        return BIRTH_MS + self._world.now_us // 1_000 + self.ahead_ms
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether its process was stopped (SIGSTOP), and not continued yet."""
+        return self._frozen is not None
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a turn's batch is waiting to be written, so that the store lags behind memory."""
+        return self.pump is not None and self.pump.is_stalled
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether writes have stalled for so long that the node closes and refuses all streams."""
+        return self.pump is not None and self.pump.is_blocked
+
+    @property
+    def known_before(self) -> Topology | None:
+        """The topology before the turn that is responding now, or None for the current one."""
+        return None if self.pump is None else self.pump.known_before
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this is the member's own machine. The checker ignores copied nodes."""
+        return self._world.hosts.get(self.number) is self
+
+    def crash_chance(self) -> random.Random:
+        """Return a separate random stream for a power loss at this instant."""
+        return self._world.chance(f"crash {self.slot} {self._world.now_us}")
+
+    def _tell(self, what: str, *facts: object) -> None:
+        """Add an event to this machine's event log."""
+        self._world.tell_of((self.number,), what, self.slot, *facts)
+
+    def _on_synced(self) -> None:
+        # This is also called when a topology is stored, which syncs the whole log.
+        if self.life is not None and self.is_member:
+            self._world.watch.on_sync(self.number)
+
+    # ---- running code in the process -----------------------------------------------------
+
+    def hear(self, event: Event) -> None:
+        """Submit an event to the pump, if the node is running."""
+        if self.pump is not None:
+            self.pump.submit(event)
+
+    def wake(self) -> None:
+        """Run a turn without an event, to process an operator's request."""
+        if self.pump is not None:
+            self.pump.wake()
+
+    def later(self, delay_us: int, act: Callable[[], None]) -> None:
+        """Schedule a callback, which is dropped if this incarnation ends first."""
+        self._world.after(delay_us, self._fire, self._lives, act)
+
+    def soon(self, act: Callable[[], None]) -> None:
+        """Run a callback now, or when the process is resumed if it is paused."""
+        self._fire(self._lives, act)
+
+    def take(self, links: Links, hear: Callable[..., None], *args: object) -> None:
+        """Handle input from a stream, unless the stream belongs to an earlier incarnation."""
+        if links is not self.links:
+            return
+        if self._frozen is not None:
+            self._frozen.append((self.take, (links, hear, *args)))
+            return
+        try:
+            hear(*args)
+        except StorageError as exc:
+            self.fail(exc)
+
+    def _fire(self, life: int, act: Callable[[], None]) -> None:
+        if self._lives != life or self.life is None:
+            return
+        if self._frozen is not None:
+            self._frozen.append((self._fire, (life, act)))
+            return
+        try:
+            act()
+        except StorageError as exc:
+            self.fail(exc)
 
     # ---- the process ---------------------------------------------------------------------
 
@@ -95,10 +205,11 @@ class Host(Driver):
             return
         self.life, self.identity = begun.node, begun.identity
         self.disk.lives += (begun.identity.incarnation,)
-        begun.identity.attach(self)
+        self.pump = CheckedPump(self, world, begun.node)
+        begun.identity.attach(self.pump)
         begun.identity.follow = self._on_followed
         self._tell("start", self.life.replica.actor)
-        if self._is_member:
+        if self.is_member:
             world.watch.steps.on_begun(self.number)
         wire = Wire(
             begun.identity,
@@ -110,7 +221,7 @@ class Host(Driver):
         self.links = Links(self, world, begun.identity, wire)
         self.links.begin()
         for other in world.hosts.values():
-            if other.links is not None and self._is_member and other is not self:
+            if other.links is not None and self.is_member and other is not self:
                 other.links.dial(self.number)
 
     def _on_followed(self) -> None:
@@ -152,7 +263,7 @@ class Host(Driver):
     def _begin(self, *, is_restored: bool) -> StartedNode:
         world = self._world
         world.lives += 1
-        if self._is_member:
+        if self.is_member:
             world.watch.on_start(self.number)
         start = StartOptions(
             node_id=f"n{self.number}",
@@ -189,7 +300,7 @@ class Host(Driver):
         """Cut the power. A random part of the unsynced log survives, or none if not `keeps`."""
         assert self.life is not None
         self._boots += 1
-        keep = self.disk.crash(self._crash_chance(), keeps=keeps)
+        keep = self.disk.crash(self.crash_chance(), keeps=keeps)
         self._tell("kill", keep)
         self._end("killed")
 
@@ -212,7 +323,7 @@ class Host(Driver):
         try:
             self.disk.close()
         except StorageFenced as fenced:
-            self.disk.crash(self._crash_chance())
+            self.disk.crash(self.crash_chance())
             self._end(f"cannot stop cleanly: {fenced}")
             return
         self.disk.is_clean = True
@@ -284,7 +395,7 @@ class Host(Driver):
         self._tell("blocked")
         assert self.links is not None
         self.links.on_away()
-        front = self._world.front(self.number) if self._is_member else None
+        front = self._world.front(self.number) if self.is_member else None
         if front is not None:
             front.end_streams()
 
@@ -294,9 +405,8 @@ class Host(Driver):
 
     def _end(self, why: str) -> None:
         links, self.links = self.links, None
-        self.life = self.identity = None
+        self.life = self.identity = self.pump = self._frozen = None
         self.why_ended = why
-        self._forget()
         self.disk.open_read_only()  # the checker reads the stores of stopped nodes
         if links is not None:
             links.close()

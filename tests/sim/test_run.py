@@ -11,6 +11,7 @@ from itertools import count, filterfalse, islice
 import pytest
 
 from kvnode.core.keys import encode_key
+from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs import MUTANTS
@@ -155,10 +156,10 @@ def _core_with_one_owner(item: Operation) -> tuple[int, ...]:
 
 
 def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    def break_down(self: Host) -> None:
+    def break_down(*_: object, **__: object) -> None:
         raise KeyError("a bug")
 
-    monkeypatch.setattr(Host, "_turn", break_down)
+    monkeypatch.setattr(Node, "apply", break_down)
 
     violation = run(quiet_plan()).violation
 

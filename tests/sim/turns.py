@@ -7,7 +7,7 @@ stored records.
 - 9-within-bounds: the size of each queue after every turn.
 
 The checks do not affect the simulation, and do not measure time. Busy loops are caught by
-9-timers-rest (tests/sim/driver.py).
+9-timers-rest (tests/sim/runtime.py).
 """
 
 from __future__ import annotations

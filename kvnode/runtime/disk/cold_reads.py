@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
 from functools import partial
 from typing import Any
 
@@ -22,11 +23,12 @@ from kvnode.core.event_split import split
 from kvnode.core.handoff.hints import split_hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Event
+from kvnode.runtime.clock import Clock
 from kvnode.runtime.disk.readers import DiskReaders
-from kvnode.runtime.disk.staging import Staging, ends_of, is_large
+from kvnode.runtime.disk.staging import Staging, ends_of, has_large
 from kvnode.storage.port import Engine
 
-Foresee = Callable[[Sequence[Event], Any, bytes | None], None]
+Precompute = Callable[[Sequence[Event], Any, bytes | None], None]
 
 
 class ColdReads:
@@ -35,6 +37,8 @@ class ColdReads:
     Args:
         engine: The store.
         plan: Returns the keys that events need.
+        clock: The source of time and timers.
+        threads: Runs the disk reads. Defaults to a new thread pool.
         submit: Receives the events whose records have been loaded.
         on_crash: Called with any exception that is not a storage error.
     """
@@ -43,16 +47,18 @@ class ColdReads:
         self,
         engine: Engine,
         plan: Plan,
+        clock: Clock,
+        threads: Executor | None = None,
         *,
         submit: Callable[[list[Event]], None],
         on_crash: Callable[[BaseException], None],
     ) -> None:
-        self.readers = DiskReaders(engine, on_crash=on_crash)
-        self._staging = Staging(engine, on_crash=on_crash)
+        self.readers = DiskReaders(engine, clock, threads, on_crash=on_crash)
+        self._staging = Staging(engine, clock, on_crash=on_crash)
         self._engine = engine
         self._plan = plan
         self._submit = submit
-        self.foresee: Foresee = lambda *_: None
+        self.precompute: Precompute = lambda *_: None
         """A hook for precomputing results in the reader thread.
 
         It is called with the deferred events and each record that was loaded for them.
@@ -63,21 +69,23 @@ class ColdReads:
 
         `keys` are the keys that all the events need.
         """
-        if any(map(is_large, events)):
+        if has_large(events):
             events, large = split(events, self._is_staged)
             for event in large:
                 self._stage(event)
             keys = self._plan(events).records
-        cold = frozenset(self._engine.cold(Family.RECORDS, keys))
-        if not cold:
+        if not (keys_on_disk := self._engine.cold(Family.RECORDS, keys)):
             return events
+        cold = frozenset(keys_on_disk)
         now, later = split(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
-        self.readers.warm(list(cold), lambda: self._submit(later), partial(self.foresee, later))
+        self.readers.warm(
+            sorted(cold), partial(self._submit, later), partial(self.precompute, later)
+        )
         return now
 
     def _is_staged(self, event: Event) -> bool:
         """Return whether an event carries a large value that this node may store."""
-        if not is_large(event):
+        if not has_large([event]):
             return False
         needs = self._plan([event])
         return bool(needs.records or needs.hints)
@@ -98,6 +106,8 @@ class ColdReads:
                 return
             # Read even cached records in a reader thread, because a large one would stall the main
             # loop.
-            self.readers.warm(keys, lambda: self._submit([event]), partial(self.foresee, [event]))
+            self.readers.warm(
+                keys, partial(self._submit, [event]), partial(self.precompute, [event])
+            )
 
         self._staging.begin(ends_of(event, needs), read)

@@ -10,27 +10,39 @@ Threads start on demand, so a store that fits in memory has none.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 
 from kvnode.core.batch import Family
 from kvnode.core.constants import COLD_READERS
 from kvnode.core.messages import Instant
-from kvnode.runtime.clock import now_us
+from kvnode.runtime.clock import Clock
 from kvnode.storage.port import Engine, OnRead
 
 
 class DiskReaders:
-    """Loads records into the cache of one engine."""
+    """Loads records into the cache of one engine.
 
-    def __init__(self, engine: Engine, *, on_crash: Callable[[BaseException], None]) -> None:
-        """Bind to the running loop. `on_crash` is called with any exception from a reader."""
+    Args:
+        engine: The store.
+        clock: Runs the callbacks on the main loop.
+        threads: Runs the reads. Defaults to a new thread pool.
+        on_crash: Called with any exception from a reader.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        clock: Clock,
+        threads: Executor | None = None,
+        *,
+        on_crash: Callable[[BaseException], None],
+    ) -> None:
         self._engine = engine
         self._on_crash = on_crash
-        self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(COLD_READERS, thread_name_prefix="reader")
+        self._clock = clock
+        self._threads = threads or ThreadPoolExecutor(COLD_READERS, thread_name_prefix="reader")
         self._started: dict[int, Instant] = {}
         """The start time of each request in flight, oldest first."""
         self._requests = 0
@@ -55,7 +67,7 @@ class DiskReaders:
         self.waiting += len(keys)
         self._requests += 1
         number = self._requests
-        self._started[number] = now_us()
+        self._started[number] = self._clock.now_us()
         self.since = next(iter(self._started.values()))
 
         def on_part(done: Future[None]) -> None:
@@ -82,4 +94,4 @@ class DiskReaders:
 
     def _call_on_loop(self, on_part: Callable[[Future[None]], None], done: Future[None]) -> None:
         if not done.cancelled():
-            self._loop.call_soon_threadsafe(on_part, done)
+            self._clock.call_soon_threadsafe(partial(on_part, done))

@@ -13,9 +13,9 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
 
 from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
@@ -24,6 +24,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, ClientPut, Event, PeerRequests, ReplicaWrite
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
+from kvnode.runtime.clock import Clock
 from kvnode.storage.port import Engine
 
 STAGED_FROM = 128 << 10
@@ -35,20 +36,24 @@ The main loop writes a smaller value directly, in about 0.3 ms.
 End = tuple[Family, bytes, bytes]
 """A large value to write in advance: its column family, its key and its trailing bytes."""
 
+_VALUE, _RECORD = attrgetter("value"), attrgetter("record")
 
-def is_large(event: Event) -> bool:
-    """Return whether an event carries a value that is large enough to be written in chunks.
+
+def has_large(events: Sequence[Event]) -> bool:
+    """Return whether any event carries a value that is large enough to be written in chunks.
 
     This costs about 40 ns per operation.
     """
-    if isinstance(event, ClientOps):
-        return bool(event.puts) and _has_large([put.value for put in event.puts])
-    if isinstance(event, PeerRequests):
-        brought = [write.record for write in event.writes] + [put.value for put in event.forwards]
-        return bool(brought) and _has_large(brought)
-    return isinstance(event, BackgroundResponses) and _has_large(
-        [record for _, record in _copies(event)]
-    )
+    values: list[bytes] = []
+    for event in events:
+        if isinstance(event, ClientOps):
+            values += map(_VALUE, event.puts)
+        elif isinstance(event, PeerRequests):
+            values += map(_RECORD, event.writes)
+            values += map(_VALUE, event.forwards)
+        elif isinstance(event, BackgroundResponses):
+            values += [record for _, record in _copies(event)]
+    return bool(values) and max(map(len, values)) >= STAGED_FROM
 
 
 def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
@@ -63,19 +68,15 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
         puts = event.puts
     elif isinstance(event, PeerRequests):
         puts = event.forwards
-        ends = [_end_of(write) for write in event.writes if _has_large([write.record])]
+        ends = [_end_of(write) for write in event.writes if len(write.record) >= STAGED_FROM]
     elif isinstance(event, BackgroundResponses):
-        copies = (each for each in _copies(event) if _has_large([each[1]]))
+        copies = (each for each in _copies(event) if len(each[1]) >= STAGED_FROM)
         ends = [(Family.RECORDS, key, _payload(record)) for key, record in copies]
     for put in puts:
         is_owned = put.key in needs.records
         place = (Family.RECORDS, put.key) if is_owned else (Family.HINTS, needs.hints[0])
         ends.append((*place, put.value))
     return [end for end in ends if len(end[2]) >= STAGED_FROM]
-
-
-def _has_large(values: Sequence[bytes]) -> bool:
-    return max(map(len, values), default=0) >= STAGED_FROM
 
 
 def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
@@ -103,10 +104,12 @@ def _payload(record: bytes) -> bytes:
 class Staging:
     """The queue of large values that are being written in chunks, ahead of their operations."""
 
-    def __init__(self, engine: Engine, *, on_crash: Callable[[BaseException], None]) -> None:
+    def __init__(
+        self, engine: Engine, clock: Clock, *, on_crash: Callable[[BaseException], None]
+    ) -> None:
         self._engine = engine
         self._on_crash = on_crash
-        self._loop = asyncio.get_running_loop()
+        self._clock = clock
         self._queue: deque[tuple[Iterator[None], Callable[[], None]]] = deque()
 
     def begin(self, ends: list[End], then: Callable[[], None]) -> None:
@@ -114,17 +117,17 @@ class Staging:
         steps = (step for end in ends for step in self._engine.stage(*end))
         self._queue.append((steps, then))
         if len(self._queue) == 1:
-            self._loop.call_soon(self._step)
+            self._clock.call_soon(self._step)
 
     def _step(self) -> None:
         steps, then = self._queue[0]
         try:
             is_over = next(steps, self) is self
-        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._on_crash(exc)
             return
         if is_over:
             self._queue.popleft()
             then()
         if self._queue:
-            self._loop.call_soon(self._step)
+            self._clock.call_soon(self._step)

@@ -67,7 +67,7 @@ from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.span_export import exporter_for
-from kvnode.runtime.turns.coalescing import Coalescing
+from kvnode.runtime.turns.coalescing import GapController
 from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
 from kvnode.storage.data_directory import DataDirectory
@@ -225,7 +225,7 @@ class Server:
             request_later=self._committer.request_later,
             on_alarm=self._on_alarm,
         )
-        pump.scheduler.gap_s = Coalescing(waited_seconds, self._limits).gap_s
+        pump.scheduler.gap_us = GapController(waited_seconds, self._limits).gap_us
         self._exporter = exporter_for(self.identity.id)
         if self._exporter is not None:
             pump.tracing.begin_span = self._exporter.begin_span

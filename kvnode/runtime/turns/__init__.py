@@ -1,1 +1,1 @@
-"""When turns run: for events, for the time, and further apart where processors are short."""
+"""Decides when the pump runs a turn: after an event, or at a time that the core has requested."""

@@ -1,90 +1,100 @@
-"""When a node's next turn runs: for events, or at the instant that the core has asked for.
+"""Schedules a node's turns, either because events have arrived or because a core timer is due.
 
-Laws: one turn is scheduled at a time, for all that comes until it runs; it runs on the loop's next
-pass, or when the gap since the last one is over (kvnode.runtime.turns.coalescing); what the last
-turn had no room for waits for no gap; one timer stands at the core's next instant.
-Tests: tests/unit/runtime/turns/test_scheduler.py. Left out: what a turn does (kvnode.runtime.pump).
+Invariants:
+- At most one turn is scheduled at a time. It handles all events that arrive before it starts.
+- A turn runs on the event loop's next pass, or once the minimum gap since the previous turn has
+  passed (kvnode.runtime.turns.coalescing).
+- Work that did not fit into the previous turn does not wait for the gap.
+- There is one timer, which fires no later than the core's next wake-up time.
+
+kvnode.runtime.pump defines what a turn does.
 """
 
 from __future__ import annotations
 
-import asyncio
-import math
 from collections.abc import Callable
 
 from kvnode.core.messages import Instant
-from kvnode.runtime.clock import now_us
+from kvnode.runtime.clock import Clock, Timer
 
-_TICK_S = 0.001
-"""The loop's timers tell no shorter times apart."""
+_TICK_US = 1_000
+"""The resolution of the event loop's timers."""
 
 
 class Scheduler:
-    """Has turns run.
+    """Starts the turns of one node.
 
     Args:
-        turn: runs one.
-        next_wake: when the core wants one without events; None: never.
+        clock: The source of time and timers.
+        turn: Runs one turn, given the time at which it starts.
+        next_wake: Returns the time at which the core needs a turn even without events, or None.
     """
 
-    def __init__(self, turn: Callable[[], None], next_wake: Callable[[], Instant | None]) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        turn: Callable[[Instant], None],
+        next_wake: Callable[[], Instant | None],
+    ) -> None:
+        self._clock = clock
         self._turn = turn
         self._next_wake = next_wake
-        self._loop = asyncio.get_running_loop()
-        self.gap_s: Callable[[float], float] = lambda _: 0.0
-        """Tells, by the loop's time, how far apart turns are to be."""
+        self.gap_us: Callable[[Instant], int] = lambda _: 0
+        """Returns the minimum time between a turn that starts now and the next one."""
         self.is_scheduled = False
-        self._began_at = -math.inf
-        self._gap: asyncio.TimerHandle | None = None
-        """Of a turn that waits for the gap to be over."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._gap_ends_at = 0
+        """The earliest start of the next turn, or 0 if there is no gap."""
+        self._gap_timer: Timer | None = None
+        self._timer: Timer | None = None
         self._timer_at = Instant(0)
 
     def wake(self) -> None:
-        """Have a turn run soon."""
+        """Schedule a turn, unless one is already scheduled."""
         if self.is_scheduled:
             return
         self.is_scheduled = True
-        now = self._loop.time()
-        left_s = self._began_at + self.gap_s(now) - now
-        if left_s < _TICK_S:
-            self._loop.call_soon(self._run)
+        if self._gap_ends_at and (left_us := self._gap_ends_at - self._clock.now_us()) >= _TICK_US:
+            self._gap_timer = self._clock.call_later(left_us / 1e6, self._run)
         else:
-            self._gap = self._loop.call_later(left_s, self._run)
+            self._clock.call_soon(self._run)
 
-    def hurry(self) -> None:
-        """Have one run on the loop's next pass: more waits than the last could take."""
-        if self._gap is not None:
-            self._gap.cancel()
-            self._gap, self.is_scheduled = None, False
-        if not self.is_scheduled:
-            self.is_scheduled = True
-            self._loop.call_soon(self._run)
+    def wake_without_gap(self) -> None:
+        """Schedule a turn for the event loop's next pass, even if the gap has not passed."""
+        if self._gap_timer is not None:
+            self._gap_timer.cancel()
+            self._gap_timer, self.is_scheduled = None, False
+        self._gap_ends_at = 0
+        self.wake()
 
     def rearm(self) -> None:
-        """Keep the timer at the core's next instant."""
+        """Set the timer to the core's next wake-up time, unless it already fires earlier."""
         due = self._next_wake()
         if due is None or (self._timer is not None and self._timer_at <= due):
             return
         self.disarm()
         self._timer_at = due
-        self._timer = self._loop.call_later(max(0, due - now_us()) / 1e6, self._on_timer)
+        delay_us = max(0, due - self._clock.now_us())
+        self._timer = self._clock.call_later(delay_us / 1e6, self._on_timer)
 
     def disarm(self) -> None:
-        """Have no turn run for the time's sake."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _on_timer(self) -> None:
         self._timer = None
+        if self.is_scheduled:
+            return  # The scheduled turn sets the timer again.
         due = self._next_wake()
-        if due is None or due > now_us():
-            self.rearm()  # what it was set for is over: a turn would do nothing
-        elif not self.is_scheduled:
+        if due is None or due > self._clock.now_us():
+            self.rearm()  # The core no longer needs a turn at this time.
+        else:
             self._run()
 
     def _run(self) -> None:
-        self._gap, self.is_scheduled = None, False
-        self._began_at = self._loop.time()
-        self._turn()
+        self._gap_timer, self.is_scheduled = None, False
+        now = self._clock.now_us()
+        gap_us = self.gap_us(now)
+        self._gap_ends_at = now + gap_us if gap_us else 0
+        self._turn(now)

@@ -104,12 +104,12 @@ class Driven:
 
     @contextmanager
     def in_a_gap(self) -> Iterator[None]:
-        """Within this block, run only the turns that are already scheduled or are hurried."""
+        """Within this block, every turn is followed by a gap of an hour."""
         scheduler = self.pump.scheduler
-        usual, scheduler.gap_s = scheduler.gap_s, lambda _: 3_600.0
+        usual, scheduler.gap_us = scheduler.gap_us, lambda _: 3_600_000_000
         yield
-        scheduler.gap_s = usual
-        scheduler.hurry()  # a timer may have begun a scan, which waits for the gap
+        scheduler.gap_us = usual
+        scheduler.wake_without_gap()  # a timer may have begun a scan, which waits for the gap
 
     async def is_idle(self) -> bool:
         """Return whether the pump becomes idle. One check is not enough, as a timer may start a

@@ -1,4 +1,4 @@
-"""Turns: what is sent when, what waits for the log, and what ends them."""
+"""The pump: when it sends messages, which of them wait for a log sync, and how it stops."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def soon() -> Instant:
 
 
 def write(value: bytes = b"v", number: int = 8, keyspace: Keyspace = ALONE) -> ClientOps:
-    stamp = wall_ms() << 16 | number
+    timestamp = wall_ms() << 16 | number
     request = put(
         f"put{number}", value, id=number, w=1, keyspace=keyspace, deadline_us=soon(),
-        timestamp=stamp,
+        timestamp=timestamp,
     )  # fmt: skip
     return ClientOps(SESSION, (), (request,))
 
@@ -73,7 +73,7 @@ def test_a_write_is_answered_only_once_it_is_durable() -> None:
     run(test)
 
 
-def test_an_acknowledgement_takes_no_turn_unless_something_waits_for_one() -> None:
+def test_acknowledgement_is_handled_without_a_turn_unless_events_are_queued() -> None:
     async def test() -> None:
         driven = Driven(topology(3))
         driven.pump.submit(PeerUp(2))
@@ -96,7 +96,7 @@ def test_an_acknowledgement_takes_no_turn_unless_something_waits_for_one() -> No
     run(test)
 
 
-def test_a_read_of_what_is_not_yet_durable_waits_for_it() -> None:
+def test_read_of_an_unsynced_record_waits_for_the_sync() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.submit(write(b"new"))
@@ -112,7 +112,7 @@ def test_a_read_of_what_is_not_yet_durable_waits_for_it() -> None:
     run(test)
 
 
-def test_a_read_of_what_is_durable_waits_for_nothing() -> None:
+def test_read_of_a_durable_record_is_answered_without_a_sync() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.submit(write(b"old"))
@@ -128,7 +128,7 @@ def test_a_read_of_what_is_durable_waits_for_nothing() -> None:
     run(test)
 
 
-def test_a_turn_takes_no_more_than_its_bound_and_the_next_follows_at_once_in_order() -> None:
+def test_events_beyond_the_turn_limit_run_in_order_without_waiting_for_the_gap() -> None:
     async def test() -> None:
         driven = Driven(alone())
         reads = [read(number).gets[0] for number in range(1, 5 * TURN_OPERATIONS // 2 + 1)]
@@ -146,18 +146,18 @@ def test_a_turn_takes_no_more_than_its_bound_and_the_next_follows_at_once_in_ord
     run(test)
 
 
-def test_one_event_larger_than_a_turn_is_taken_whole() -> None:
+def test_event_larger_than_the_turn_limit_is_not_split() -> None:
     async def test() -> None:
         driven = Driven(alone())
         reads = [read(number).gets[0] for number in range(1, 2 * TURN_OPERATIONS)]
         driven.pump.submit(ClientOps(SESSION, reads, ()))
-        driven.pump._run()
+        driven.pump._run(now_us())
         assert len(driven.post.to_clients) == len(reads)
 
     run(test)
 
 
-def test_periodic_durability_holds_no_answer_but_has_the_log_synced_later() -> None:
+def test_periodic_durability_answers_at_once_and_requests_a_later_sync() -> None:
     async def test() -> None:
         driven = Driven(alone(LOOSE))
         driven.pump.submit(write(keyspace=LOOSE))
@@ -169,7 +169,7 @@ def test_periodic_durability_holds_no_answer_but_has_the_log_synced_later() -> N
     run(test)
 
 
-def test_events_of_one_instant_are_one_turn() -> None:
+def test_events_that_arrive_together_share_one_turn() -> None:
     async def test() -> None:
         driven = Driven(alone())
         for number in range(1, 6):
@@ -183,7 +183,7 @@ def test_events_of_one_instant_are_one_turn() -> None:
     run(test)
 
 
-def test_replies_to_others_wait_for_the_log_and_refusals_do_not() -> None:
+def test_acknowledgements_to_peers_wait_for_the_sync_but_refusals_do_not() -> None:
     async def test() -> None:
         driven = Driven()
         message = replica_write(record(version("a1")), "a1", id=3, deadline_us=soon())
@@ -198,7 +198,7 @@ def test_replies_to_others_wait_for_the_log_and_refusals_do_not() -> None:
     run(test)
 
 
-def test_it_is_idle_when_nothing_waits_for_a_turn_or_the_log() -> None:
+def test_pump_is_idle_only_when_nothing_waits_for_a_turn_or_a_sync() -> None:
     async def test() -> None:
         driven = Driven(alone())
         seen = [driven.pump.is_idle]
@@ -213,7 +213,7 @@ def test_it_is_idle_when_nothing_waits_for_a_turn_or_the_log() -> None:
     run(test)
 
 
-def test_a_bug_in_a_turn_stops_the_node_and_no_later_turn_runs() -> None:
+def test_exception_in_a_turn_stops_the_node_and_no_later_turn_runs() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.node.apply = broken(ZeroDivisionError())  # type: ignore[method-assign]
@@ -228,7 +228,7 @@ def test_a_bug_in_a_turn_stops_the_node_and_no_later_turn_runs() -> None:
     run(test)
 
 
-def test_only_the_first_failure_is_told() -> None:
+def test_only_the_first_failure_is_reported() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.fail(OSError("first"))
@@ -239,7 +239,7 @@ def test_only_the_first_failure_is_told() -> None:
     run(test)
 
 
-def test_after_closing_no_turn_runs() -> None:
+def test_closed_pump_runs_no_turns() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.submit(write())
@@ -266,7 +266,7 @@ def test_an_operation_is_answered_at_its_deadline_without_any_event() -> None:
     run(test)
 
 
-def test_a_lost_peer_is_told_to_the_core_before_what_comes_after_it() -> None:
+def test_core_learns_of_a_lost_peer_before_it_handles_later_requests() -> None:
     async def test() -> None:
         driven = Driven(topology(3))
         driven.pump.submit(PeerUp(2))
@@ -288,11 +288,11 @@ def broken(error: Exception) -> Callable[..., Any]:
     return fail
 
 
-def test_woken_without_an_event_it_runs_one_turn() -> None:
+def test_wake_without_an_event_runs_one_turn() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.wake()
-        await turns()  # the first one begins what a node does in the background
+        await turns()  # the first turn starts the node's background jobs
         before, events = driven.pump.turns, driven.pump.events
         driven.pump.wake()
         driven.pump.wake()

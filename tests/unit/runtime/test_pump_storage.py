@@ -1,4 +1,4 @@
-"""Turns on a store that is slow, full or failing: who waits, who is refused, what ends the node."""
+"""The pump on a store that is slow, full or failing."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ from tests.unit.runtime.builders import Driven, run, turns
 from tests.unit.runtime.test_pump import ALONE, SESSION, alone, broken, read, soon, write
 
 
-def test_who_waits_for_a_store_that_takes_nothing_for_long_is_turned_away_once(
+def test_long_write_stall_blocks_the_node_once_until_writes_succeed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
-        driven, told = Driven(alone()), []
-        driven.pump.on_blocked = lambda: told.append(driven.pump.is_blocked)
+        driven, blocked = Driven(alone()), []
+        driven.pump.on_blocked = lambda: blocked.append(driven.pump.is_blocked)
         driven.engine.faults.is_stalled = True
         driven.pump.submit(write())
         await turns()
         driven.pump._retry()
-        assert (driven.pump.is_blocked, told, driven.alarms) == (False, [], [])
+        assert (driven.pump.is_blocked, blocked, driven.alarms) == (False, [], [])
         long_after = Instant(now_us() + 1_000 * driven.node.limits.failover_ms)
-        monkeypatch.setattr("kvnode.runtime.pump.now_us", lambda: long_after)
+        monkeypatch.setattr(driven.pump.clock, "now_us", lambda: long_after)
         for _ in range(3):
             driven.pump._retry()
-        assert (driven.pump.is_blocked, told) == (True, [True])
+        assert (driven.pump.is_blocked, blocked) == (True, [True])
         (alarm,) = driven.alarms
         assert alarm.startswith("this node cannot store writes at the moment")
         driven.engine.faults.is_stalled = False
@@ -61,7 +61,7 @@ def test_who_waits_for_a_store_that_takes_nothing_for_long_is_turned_away_once(
     run(test)
 
 
-def test_a_stalled_batch_is_written_later_and_once_and_in_order() -> None:
+def test_stalled_batches_are_written_later_once_each_and_in_order() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.engine.faults.is_stalled = True
@@ -81,15 +81,15 @@ def test_a_stalled_batch_is_written_later_and_once_and_in_order() -> None:
     run(test)
 
 
-def test_a_disk_that_fills_up_within_a_turn_is_waited_out() -> None:
+def test_batch_that_finds_the_disk_full_is_retried() -> None:
     async def test() -> None:
         driven = Driven(alone())
-        take = driven.engine.write
+        write_batch = driven.engine.write
         driven.engine.write = broken(StorageFull("no space"))  # type: ignore[method-assign]
         driven.pump.submit(write())
         await turns()
         assert driven.post.to_clients == []
-        driven.engine.write = take  # type: ignore[method-assign]
+        driven.engine.write = write_batch  # type: ignore[method-assign]
         while not driven.engine.written:
             await turns()
         driven.sync()
@@ -100,7 +100,7 @@ def test_a_disk_that_fills_up_within_a_turn_is_waited_out() -> None:
     run(test)
 
 
-def test_without_a_reserve_deletes_are_refused_too_and_reads_are_answered() -> None:
+def test_exhausted_disk_refuses_deletes_but_serves_reads() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.pump.submit(write(b"old"))
@@ -123,7 +123,7 @@ def test_without_a_reserve_deletes_are_refused_too_and_reads_are_answered() -> N
     run(test)
 
 
-def test_below_the_watermark_writes_are_refused_in_the_very_next_turn() -> None:
+def test_full_disk_refuses_writes_from_the_next_turn_until_space_is_freed() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.engine.faults.is_full = True
@@ -140,7 +140,7 @@ def test_below_the_watermark_writes_are_refused_in_the_very_next_turn() -> None:
     run(test)
 
 
-def test_a_store_that_fails_stops_the_node() -> None:
+def test_storage_error_stops_the_node() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.engine.write = broken(StorageFenced("gone"))  # type: ignore[method-assign]
@@ -151,7 +151,7 @@ def test_a_store_that_fails_stops_the_node() -> None:
     run(test)
 
 
-def test_a_record_that_cannot_be_read_is_no_absence_and_ends_the_node() -> None:
+def test_corrupt_record_fails_the_read_and_stops_the_node() -> None:
     async def test() -> None:
         driven = Driven(alone())
         driven.engine.spaces.unreadable[Family.RECORDS, KEY] = "Corruption: injected"
@@ -166,7 +166,7 @@ def test_a_record_that_cannot_be_read_is_no_absence_and_ends_the_node() -> None:
     run(test)
 
 
-def test_a_record_that_may_be_readable_later_is_abstained_on_and_the_node_goes_on() -> None:
+def test_transient_read_error_fails_the_read_but_does_not_stop_the_node() -> None:
     async def test() -> None:
         driven = Driven(alone())
         later = ReadFailure("too many open files", is_damage=False)
@@ -179,7 +179,7 @@ def test_a_record_that_may_be_readable_later_is_abstained_on_and_the_node_goes_o
     run(test)
 
 
-def test_nobody_waits_for_anothers_record_to_come_from_the_disk() -> None:
+def test_disk_read_does_not_delay_operations_on_other_records() -> None:
     async def test() -> None:
         driven = Driven(alone())
         key = encode_key("default", b"cold")
@@ -200,7 +200,7 @@ def test_nobody_waits_for_anothers_record_to_come_from_the_disk() -> None:
     run(test)
 
 
-def test_while_much_is_read_from_the_disk_nothing_is_taken_from_peers(
+def test_pending_disk_reads_apply_backpressure_to_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.runtime.pump.COLD_KEYS_MAX", 0)
@@ -221,7 +221,7 @@ def test_while_much_is_read_from_the_disk_nothing_is_taken_from_peers(
     run(test)
 
 
-def test_what_was_read_is_not_put_aside_again_though_memory_is_too_small_for_it() -> None:
+def test_operation_is_deferred_only_once_even_if_its_record_is_evicted_again() -> None:
     async def test() -> None:
         driven = Driven(alone())
         disk = SlowDisk(driven.engine, KEY)
@@ -235,39 +235,43 @@ def test_what_was_read_is_not_put_aside_again_though_memory_is_too_small_for_it(
     run(test)
 
 
-def test_it_says_what_has_waited_for_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_why_late_names_the_disk_read_or_sync_that_is_overdue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("kvnode.runtime.pump._LATE_US", -1)
     monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 0)
 
     async def test() -> None:
         driven = Driven(alone())
-        said = [driven.pump.why_late]
+        reasons = [driven.pump.why_late]
         disk = SlowDisk(driven.engine, KEY)
         driven.pump.submit(read())
         await turns()
-        said.append(driven.pump.why_late)
+        reasons.append(driven.pump.why_late)
         disk.may_read.set()
         while not driven.post.to_clients:
-            said.append(driven.pump.why_late)
+            reasons.append(driven.pump.why_late)
             await turns()
         driven.pump.submit(write(b"1", 2))
         await turns()
-        said.append(driven.pump.why_late)
+        reasons.append(driven.pump.why_late)
         driven.sync()
         await turns()
-        said.append(driven.pump.why_late)
-        assert [*dict.fromkeys(said)] == [
+        reasons.append(driven.pump.why_late)
+        assert [*dict.fromkeys(reasons)] == [
             "",
             "a disk read has been pending for 0 s",
             "a disk sync has been pending for 0 s",
         ]
-        assert said[-1] == ""
+        assert reasons[-1] == ""
         driven.pump.close()
 
     run(test)
 
 
-def test_large_records_are_read_a_few_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_of_large_records_are_spread_over_several_turns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("kvnode.core.backlog.TURN_BYTES", 1_000)
 
     async def test() -> None:
@@ -280,27 +284,29 @@ def test_large_records_are_read_a_few_a_turn(monkeypatch: pytest.MonkeyPatch) ->
         driven.sync()
         await turns()
         answers: list[int] = []
-        tell = driven.post.to_client
+        send = driven.post.to_client
 
         def to_client(session: SessionId, results: list[Result]) -> None:
             answers.append(len(results))
-            tell(session, results)
+            send(session, results)
 
         driven.post.to_client = to_client
         gets = [read(number + 10).gets[0]._replace(key=key) for number, key in enumerate(keys)]
         driven.pump.submit(ClientOps(SESSION, gets, ()))
-        with driven.in_a_gap():  # what is left over does not wait for it
+        with driven.in_a_gap():  # the backlog does not wait for the gap
             await turns()
         assert [result.id for _, result in driven.post.to_clients] == [*range(1, 19)]
-        assert len(answers) == 3, answers  # one a turn
+        assert len(answers) == 3, answers  # one per turn
         assert await driven.is_idle()
         driven.pump.close()
 
     run(test)
 
 
-def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Threads have hashed and copied it, whether it is written, replaced or read."""
+def test_large_values_are_hashed_and_copied_on_reader_threads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This holds whether the value is written, replaced or read."""
     turn = threading.current_thread()
     calls: list[tuple[str, bool]] = []
 
@@ -312,9 +318,9 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
         return call
 
     monkeypatch.setattr(apply, "apply_at_coordinator", noting(apply.apply_at_coordinator))
-    told = noting(fetched.visible_value)
-    monkeypatch.setattr(fetched, "visible_value", told)
-    monkeypatch.setattr(precompute, "visible_value", told)
+    visible = noting(fetched.visible_value)
+    monkeypatch.setattr(fetched, "visible_value", visible)
+    monkeypatch.setattr(precompute, "visible_value", visible)
     large = b"v" * STAGED_FROM
 
     async def test() -> None:
@@ -341,12 +347,12 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 class SlowDisk:
-    """Has one key of an engine come from a disk that reads once it is let."""
+    """Makes one key miss the cache, and blocks its disk read until `may_read` is set."""
 
     def __init__(self, engine: MemoryEngine, key: bytes) -> None:
         self.may_read = threading.Event()
         self.forgets = False
-        """What was read is not kept."""
+        """Whether the record is evicted again as soon as it has been read."""
         self._warm = engine.warm
         engine.faults.cold.add(key)
         engine.warm = self.warm  # type: ignore[method-assign]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
 from kvnode.core.turns.prefetch import PrefetchKeys
+from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import get
@@ -35,7 +36,7 @@ class Bench(ColdReads):
         engine = MemoryEngine()
         engine.faults.cold.update(KEYS[:cold])
         self.heard: list[Event] = []
-        super().__init__(engine, plan, submit=self.heard.extend, on_crash=unexpected)
+        super().__init__(engine, plan, LoopClock(), submit=self.heard.extend, on_crash=unexpected)
 
 
 def unexpected(error: BaseException) -> None:

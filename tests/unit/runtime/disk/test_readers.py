@@ -10,6 +10,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.constants import COLD_READERS
+from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.storage.port import OnRead
 from tests.support.memory_engine import MemoryEngine
@@ -38,7 +39,7 @@ KEYS = [bytes([number]) for number in range(10)]
 def test_reads_are_spread_over_threads_and_the_callback_runs_after_all() -> None:
     async def test() -> None:
         engine, heard = SlowEngine(), threading.Event()
-        readers = DiskReaders(engine, on_crash=unexpected)
+        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
         loop_thread = threading.current_thread()
         on_loop: list[bool] = []
 
@@ -65,7 +66,7 @@ def test_one_key_needs_one_thread() -> None:
     async def test() -> None:
         engine = SlowEngine()
         engine.may_read.set()
-        readers = DiskReaders(engine, on_crash=unexpected)
+        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
         readers.warm(KEYS[:1], lambda: None)
         readers.close()
         assert engine.asked == [KEYS[:1]]
@@ -76,7 +77,7 @@ def test_one_key_needs_one_thread() -> None:
 def test_after_closing_no_thread_is_left_to_touch_the_store() -> None:
     async def test() -> None:
         engine = SlowEngine()
-        readers = DiskReaders(engine, on_crash=unexpected)
+        readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
         for _ in range(3):
             readers.warm(KEYS, lambda: None)
         assert [one for one in threading.enumerate() if one.name.startswith("reader")]
@@ -92,7 +93,7 @@ def test_unexpected_exception_in_a_reader_is_reported() -> None:
         engine, crashes = SlowEngine(), list[BaseException]()
         engine.error = ZeroDivisionError()
         engine.may_read.set()
-        readers = DiskReaders(engine, on_crash=crashes.append)
+        readers = DiskReaders(engine, LoopClock(), on_crash=crashes.append)
         readers.warm(KEYS[:1], unexpected)
         while not crashes:
             await turn()

@@ -14,8 +14,9 @@ from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
 from kvnode.core.replica.fast_path.encoded import apply_at_coordinator, apply_at_replica
 from kvnode.core.turns.prefetch import PrefetchKeys
+from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
-from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, is_large
+from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import KEY, dot, put, record, replica_write, version
@@ -62,7 +63,7 @@ def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
     ],
 )
 def test_small_values_are_not_staged(event: Event) -> None:
-    assert not is_large(event)
+    assert not has_large([event])
 
 
 def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
@@ -70,7 +71,7 @@ def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
     few = [replica_write(record(version("a1")), "a1")] * 20
     write = sent()._replace(stand_in_for=3)
     event = PeerRequests(1, writes=[*few, write])
-    assert is_large(event)
+    assert has_large([event])
     ((family, key, end),) = ends_of(event, PrefetchKeys([], [hint_key(3, KEY)], []))
     assert (family, key) == (Family.HINTS, hint_key(3, KEY))
     assert encode_hint(Hint(1, 2, write.record)).endswith(end)
@@ -84,7 +85,7 @@ def test_large_records_of_a_partition_transfer_are_staged() -> None:
     small = encode_key("default", b"small")
     tell = KeysResponse(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
     event = BackgroundResponses(1, [RootsResponse(2, ()), tell])
-    assert is_large(event)
+    assert has_large([event])
     ((family, key, end),) = ends_of(event, PrefetchKeys([small, KEY], [], []))
     assert (family, key) == (Family.RECORDS, KEY)
     assert sent().record.endswith(end)
@@ -94,7 +95,7 @@ def test_large_records_of_a_partition_transfer_are_staged() -> None:
 def test_malformed_large_record_does_not_crash_staging() -> None:
     for first in (b"\x00", b"\xff"):
         event = PeerRequests(1, writes=[sent()._replace(record=first * STAGED_FROM)])  # type: ignore[arg-type]
-        assert is_large(event)
+        assert has_large([event])
         ends = ends_of(event, PrefetchKeys([KEY], [], []))
         assert all(len(end) >= STAGED_FROM for _, _, end in ends)
 
@@ -102,7 +103,7 @@ def test_malformed_large_record_does_not_crash_staging() -> None:
 def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() -> None:
     async def test() -> None:
         engine, done = MemoryEngine(), []
-        staging = Staging(engine, on_crash=unexpected)
+        staging = Staging(engine, LoopClock(), on_crash=unexpected)
         for name in (b"a", b"b"):
             key = encode_key("default", name)
             staging.begin([(Family.RECORDS, key, LARGE)], lambda key=key: done.append(key))  # type: ignore[misc]
@@ -123,7 +124,7 @@ def test_storage_error_during_staging_stops_the_node() -> None:
 
     async def test() -> None:
         crashes: list[BaseException] = []
-        staging = Staging(Failing(), on_crash=crashes.append)
+        staging = Staging(Failing(), LoopClock(), on_crash=crashes.append)
         staging.begin([(Family.RECORDS, KEY, LARGE)], lambda: None)
         await turns()
         assert [type(crash) for crash in crashes] == [StorageFenced]
@@ -141,7 +142,7 @@ def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bo
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
         engine.faults.cold |= {KEY} if is_cold else set()
-        cold_reads = ColdReads(engine, _plan, submit=heard.extend, on_crash=unexpected)
+        cold_reads = ColdReads(engine, _plan, LoopClock(), submit=heard.extend, on_crash=unexpected)
         small = put("small", key=encode_key("default", b"other"))
         event = ClientOps(SESSION, (), [put(value=LARGE), small])
         now = cold_reads.without_cold([event, PeerUp(2)], _plan([event]).records)
@@ -160,7 +161,9 @@ def test_large_hinted_write_is_submitted_after_staging() -> None:
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
         needs = PrefetchKeys([], [hint_key(3, KEY)], [])
-        cold_reads = ColdReads(engine, lambda _: needs, submit=heard.extend, on_crash=unexpected)
+        cold_reads = ColdReads(
+            engine, lambda _: needs, LoopClock(), submit=heard.extend, on_crash=unexpected
+        )
         event = PeerRequests(1, writes=[sent()._replace(stand_in_for=3)])
         assert cold_reads.without_cold([event], []) == []
         assert cold_reads.readers.waiting == 1
@@ -180,7 +183,9 @@ def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
     async def test() -> None:
         engine = MemoryEngine()
         plan = PrefetchKeys([], [], [])
-        cold_reads = ColdReads(engine, lambda _: plan, submit=unexpected, on_crash=unexpected)  # type: ignore[arg-type]
+        cold_reads = ColdReads(
+            engine, lambda _: plan, LoopClock(), submit=unexpected, on_crash=unexpected
+        )  # type: ignore[arg-type]
         event = ClientOps(SESSION, (), [put(value=LARGE)])
         assert cold_reads.without_cold([event], []) == [event]
         await turns()

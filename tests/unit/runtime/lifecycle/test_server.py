@@ -155,8 +155,8 @@ async def page(node: Node, path: str) -> str:
 def test_node_starved_of_cpu_spaces_out_its_turns_and_keeps_serving(tmp_path, monkeypatch):
     async def test():
         async with Cluster(tmp_path, 1).node() as node:
-            gap_s, loop = node.server._pump.scheduler.gap_s, asyncio.get_running_loop()
-            while gap_s(loop.time()) < TURN_GAP_MS_MOST / 1_000:
+            pump = node.server._pump
+            while pump.scheduler.gap_us(pump.clock.now_us()) < 1_000 * TURN_GAP_MS_MOST:
                 await put(node, b"k", b"old")
             await put(node, b"k", b"new")
             assert (await get(node, b"k")).value == b"new"

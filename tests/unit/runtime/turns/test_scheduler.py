@@ -1,100 +1,100 @@
-"""When turns run: at once, after a gap, or at the core's instant."""
+"""The scheduler runs a turn at once, after the gap, or at the core's wake-up time."""
 
 from __future__ import annotations
 
 import asyncio
 
 from kvnode.core.messages import Instant
-from kvnode.runtime.clock import now_us
+from kvnode.runtime.clock import LoopClock, now_us
 from kvnode.runtime.turns.scheduler import Scheduler
 from tests.unit.runtime.builders import run, turns
 
-HOUR_S = 3_600
+HOUR_US = 3_600_000_000
 
 
-class Turns:
-    """A scheduler, and when its turns ran."""
+class Recorder:
+    """A scheduler, and the times at which its turns started."""
 
     def __init__(self):
         self.at, self.due, self.ran = [], None, asyncio.Event()
-        self.scheduler = Scheduler(self._turn, lambda: self.due)
+        self.scheduler = Scheduler(LoopClock(), self._turn, lambda: self.due)
 
-    def _turn(self):
-        self.at.append(now_us())
+    def _turn(self, now):
+        self.at.append(now)
         self.due = None
         self.ran.set()
+        self.scheduler.rearm()
 
     async def next(self):
         self.ran.clear()
         await self.ran.wait()
 
 
-async def after_a_turn(gap_s):
-    made = Turns()
-    made.scheduler.wake()
-    await made.next()
-    made.scheduler.gap_s = lambda _: gap_s
-    return made
+async def after_a_turn(gap_us):
+    recorder = Recorder()
+    recorder.scheduler.gap_us = lambda _: gap_us
+    recorder.scheduler.wake()
+    await recorder.next()
+    return recorder
 
 
-def test_all_that_comes_before_a_turn_shares_it():
+def test_wake_ups_before_a_turn_share_that_turn():
     async def test():
-        made = await after_a_turn(0.0)
+        recorder = await after_a_turn(0)
         for _ in range(3):
-            made.scheduler.wake()
-        assert len(made.at) == 1
+            recorder.scheduler.wake()
+        assert len(recorder.at) == 1
         await turns()
-        assert len(made.at) == 2
+        assert len(recorder.at) == 2
 
     run(test)
 
 
-def test_a_turn_runs_when_the_gap_is_over():
+def test_turn_waits_for_the_gap_after_the_previous_turn():
     async def test():
-        before = now_us()
-        made = await after_a_turn(0.05)
-        made.scheduler.wake()
-        await made.next()
-        assert made.at[1] - before >= 48_000
+        recorder = await after_a_turn(50_000)
+        recorder.scheduler.wake()
+        await recorder.next()
+        assert recorder.at[1] - recorder.at[0] >= 48_000
 
     run(test)
 
 
-def test_what_is_hurried_waits_for_no_gap_and_has_one_turn():
+def test_wake_without_gap_replaces_a_turn_that_is_waiting_for_the_gap():
     async def test():
-        made = await after_a_turn(HOUR_S)
-        made.scheduler.wake()
+        recorder = await after_a_turn(HOUR_US)
+        recorder.scheduler.wake()
         await turns()
-        assert len(made.at) == 1
-        made.scheduler.hurry()
-        made.scheduler.hurry()
+        assert len(recorder.at) == 1
+        recorder.scheduler.wake_without_gap()
+        recorder.scheduler.wake_without_gap()
         await turns()
-        assert (len(made.at), made.scheduler.is_scheduled) == (2, False)
+        assert (len(recorder.at), recorder.scheduler.is_scheduled) == (2, False)
 
     run(test)
 
 
-def test_the_timer_follows_the_core_to_a_sooner_instant():
+def test_timer_moves_forward_when_the_core_needs_an_earlier_turn():
     async def test():
-        made = Turns()
-        for after_us in (HOUR_S * 1_000_000, 2_000):
-            made.due = due = Instant(now_us() + after_us)
-            made.scheduler.rearm()
-        await made.next()
-        assert made.at[0] >= due
+        recorder = Recorder()
+        for after_us in (HOUR_US, 2_000):
+            recorder.due = due = Instant(now_us() + after_us)
+            recorder.scheduler.rearm()
+        await recorder.next()
+        assert recorder.at[0] >= due
 
     run(test)
 
 
-def test_no_turn_runs_for_an_instant_that_the_core_no_longer_wants_or_once_disarmed():
+def test_timer_starts_no_turn_if_it_is_no_longer_needed_or_was_disarmed():
     async def test():
-        unwanted, disarmed = Turns(), Turns()
-        for each in (unwanted, disarmed):
+        unneeded, disarmed = Recorder(), Recorder()
+        for each in (unneeded, disarmed):
             each.due = now_us()
             each.scheduler.rearm()
-        unwanted.due = None
+        unneeded.due = None
         disarmed.scheduler.disarm()
         await turns()
-        assert unwanted.at == disarmed.at == []
+        assert unneeded.at == disarmed.at == []
 
     run(test)
