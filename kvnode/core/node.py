@@ -369,7 +369,7 @@ class Node:
         sender = event.sender
         for request in event.requests:
             if isinstance(request, SliceRequest):
-                self.pages.slices.on_ask(sender, request, self._out)
+                self.pages.slices.on_request(sender, request, self._out)
                 continue
             service = self._services.by_request_type[type(request)]
             if not self.jobs.is_paused(service.job):
@@ -382,7 +382,7 @@ class Node:
             if service := self._services.owner_of(response.id):
                 self._deliver(service, service.on_response, event.sender, response)
             else:
-                self.pages.on_tell(event.sender, response)
+                self.pages.on_response(event.sender, response)
 
     def _on_scanned(self, event: Scanned) -> None:
         if service := self._services.owner_of(event.id):
@@ -448,12 +448,12 @@ class Node:
             case PeerDown(node):
                 self._skews.on_down(node)
                 self.coordinator.on_peer_down(node)
-                self.pages.on_silent()
+                self.pages.on_peer_unavailable()
                 self.jobs.on_down(node, self._tick())
                 self.proposer.on_down(node)
             case PeerSuspect(node):
                 self.coordinator.on_peer_silent(node)
-                self.pages.on_silent()
+                self.pages.on_peer_unavailable()
             case PeerResponsive(node):
                 self.coordinator.on_peer_heard(node)
             case _:

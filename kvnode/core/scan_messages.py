@@ -60,24 +60,24 @@ class SliceRequest(NamedTuple):
     span: KeyRange
     limit: int
     """The most records to examine."""
-    room: int
+    max_bytes: int
     """The maximum total bytes of records to return. A single record above this limit is returned
     only if the limit is the full SLICE_BYTES.
     """
     with_records: bool
-    is_alone: bool
+    is_only_replica: bool
     """Whether this is the only owner queried (r = 1). It must then verify its records' checksums,
     because they are not compared with another replica's.
     """
-    is_brief: bool = False
+    is_digest_only: bool = False
     """Whether to return only a digest of the keys, because another owner has returned them in
     full.
     """
 
 
 class SliceResponse(NamedTuple):
-    """The response to SliceRequest. `keys`, `states`, `lasts` and `records` are parallel tuples in
-    scan order.
+    """The response to SliceRequest. `keys`, `states`, `expiries` and `records` are parallel tuples
+    in scan order.
     """
 
     id: int
@@ -88,7 +88,7 @@ class SliceResponse(NamedTuple):
     """The hash (fingerprint) of each key's record. Equal hashes mean equal records, apart from
     votes.
     """
-    lasts: tuple[int, ...]
+    expiries: tuple[int, ...]
     """The expiry of each key's value in ms since 1970, or a special value for a tombstone, a key
     without a TTL, or siblings. See kvnode.core.versions.record.expiry_of.
     """
@@ -98,17 +98,17 @@ class SliceResponse(NamedTuple):
     """The storage key position up to which the owner has scanned. It is empty if the owner reached
     the end of the requested range.
     """
-    looked: int = 0
+    examined: int = 0
     """The number of records examined, including those of other keyspaces."""
     digest: int = 0
-    """If the request set `is_brief`, one hash over all the records, which is sent instead of the
-    per-key fields (kvnode.core.scan.merging).
+    """If the request set `is_digest_only`, one hash over all the records, which is sent instead of
+    the per-key fields (kvnode.core.scan.merging).
     """
 
 
-def refuse_slice(ask: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
-    """Return an empty response with this status and the id of `ask`."""
-    return SliceResponse(ask.id, status, (), (), (), (), b"")
+def refuse_slice(request: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
+    """Return an empty response with this status and the id of `request`."""
+    return SliceResponse(request.id, status, (), (), (), (), b"")
 
 
 class ClientList(NamedTuple):

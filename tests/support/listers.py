@@ -54,15 +54,15 @@ class _RecordingReader(SliceReader):
     def __init__(self, node: Node, sent: list[tuple[int, int, PeerMessage]]) -> None:
         def respond(peer: int, response: SliceResponse) -> None:
             sent.append((peer, peer, response))
-            node.pages.on_tell(peer, response)
+            node.pages.on_response(peer, response)
 
         super().__init__(node.replica, respond)
         self._sent = sent
 
-    def on_ask(self, peer: int, request: SliceRequest, out: Outbox) -> None:
+    def on_request(self, peer: int, request: SliceRequest, out: Outbox) -> None:
         if peer == self._replica.number:
             self._sent.append((peer, peer, request))
-        super().on_ask(peer, request, out)
+        super().on_request(peer, request, out)
 
 
 class Cores:

@@ -56,9 +56,9 @@ _WRITES_S = 5.0
 def _addresses(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
     """Return the addresses to try: connected nodes first, in the key's order of preference."""
     router = cluster.engine.router
-    lanes = router.order(router.partition(keyspace, hashed))
-    order = sorted(lanes, key=lambda lane: lane.state is not ConnectionState.READY)
-    return list(dict.fromkeys((*(lane.address for lane in order), *cluster.seeds)))
+    connections = router.order(router.partition(keyspace, hashed))
+    order = sorted(connections, key=lambda node: node.state is not ConnectionState.READY)
+    return list(dict.fromkeys((*(node.address for node in order), *cluster.seeds)))
 
 
 async def page_of(

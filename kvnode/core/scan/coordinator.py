@@ -58,7 +58,7 @@ INSIDE = SessionId(0)
 """The pseudo client session under which a scan issues its own quorum reads. Real sessions start at
 1.
 """
-_LASTING = (ErrorCode.UNKNOWN_KEYSPACE,)
+_PERMANENT_ERRORS = (ErrorCode.UNKNOWN_KEYSPACE,)
 """Errors that are reported even if the page has partial results, because the next page would only
 fail in the same way.
 """
@@ -78,12 +78,13 @@ class ScanCoordinator:
 
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_last_read", "_now", "_out", "_pages",
-        "_parts", "_reads", "_replica", "_rests_until", "_unread", "_waiting", "_wall_ms", "slices",
+        "_parts", "_reads", "_replica", "_throttled_until", "_unread", "_waiting", "_wall_ms",
+        "slices",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
         self._replica = replica
-        self.slices = SliceReader(replica, self.on_tell)
+        self.slices = SliceReader(replica, self.on_response)
         """Reads key ranges from the local store for scan coordinators, including this node."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
@@ -99,7 +100,7 @@ class ScanCoordinator:
         self._last_read = 0
         self._waiting: deque[ScanPage] = deque()
         """The scan pages whose next step is delayed in favor of other clients' requests."""
-        self._rests_until = Instant(0)
+        self._throttled_until = Instant(0)
         self._is_busy = False
         self._out = Outbox()
         self._now = Instant(0)
@@ -111,8 +112,8 @@ class ScanCoordinator:
             return None  # The usual case: no scan is in progress.
         # While one long scan is running a step, the waiting scans need no timer: they resume when
         # that step finishes.
-        rest = self._rests_until if self._waiting and not self._is_one_working() else None
-        return earliest(rest, min(map(_ENDS_AT, self._pages)))
+        resume_at = self._throttled_until if self._waiting and not self._is_one_working() else None
+        return earliest(resume_at, min(map(_ENDS_AT, self._pages)))
 
     # ---- events --------------------------------------------------------------------------
 
@@ -123,34 +124,34 @@ class ScanCoordinator:
     def on_lists(self, event: ClientLists) -> None:
         """Start the pages that a client has requested."""
         for request in event.lists:
-            page = ScanPage(event.session, self._renewed(request), self._now)
+            page = ScanPage(event.session, self._with_current_quorum(request), self._now)
             if (refusal := self._refusal(request)) is not None:
                 self._out.pages.append((SessionId(event.session), refusal))
                 continue
             self._pages[page] = None
-            self._go_on(page)
+            self._advance(page)
 
-    def on_tell(self, node: NodeNumber, tell: SliceResponse | Any) -> None:
+    def on_response(self, node: NodeNumber, response: SliceResponse | Any) -> None:
         """Handle an owner's response with the keys of a scanned range.
 
         A node of an older release that does not support scans replies with another type of message.
         """
-        page, part = self._parts.get(tell.id, (None, None))
+        page, part = self._parts.get(response.id, (None, None))
         if page is None or part is None or not part.is_awaiting(node):
             return
-        if why := self._why_void(node, tell, page.request):
+        if why := self._why_ignored(node, response, page.request):
             part.failed[node] = why
-        elif not part.take_tell(node, tell):
-            self._ask(page, part, node)
-        self._look(page, part)
+        elif not part.accept(node, response):
+            self._request_slice(page, part, node)
+        self._advance_part(page, part)
 
-    def on_silent(self) -> None:
+    def on_peer_unavailable(self) -> None:
         """Ask other owners in place of those that are suspected or down."""
         for page, part in list(self._parts.values()):
-            for node in part.asks:
+            for node in part.requests:
                 if part.is_awaiting(node) and not self._is_linked(node):
                     part.failed[node] = "unreached"
-            self._look(page, part)
+            self._advance_part(page, part)
 
     def follow(self) -> None:
         """Restart the outstanding requests of all scans, because the topology has changed."""
@@ -161,10 +162,10 @@ class ScanCoordinator:
                 page.failure = self._failed(page.request, ErrorCode.UNKNOWN_KEYSPACE, _DROPPED)
                 self._answer(page)
             else:
-                page.request = self._renewed(page.request)
-                self._go_on(page)
+                page.request = self._with_current_quorum(page.request)
+                self._advance(page)
 
-    def _renewed(self, request: ClientList) -> ClientList:
+    def _with_current_quorum(self, request: ClientList) -> ClientList:
         """Return the request adjusted to its keyspace's current n and r."""
         before = request.keyspace
         now = self._replica.topology.stored(before.stored)
@@ -182,32 +183,32 @@ class ScanCoordinator:
         for page in [page for page in self._pages if page.ends_at <= self._now]:
             page.failure = self._failed(page.request, ErrorCode.TIMEOUT, "the deadline passed")
             self._answer(page)
-        while self._waiting and not self._must_rest(self._waiting[0]):
-            self._go_on(self._waiting.popleft())
+        while self._waiting and not self._is_throttled(self._waiting[0]):
+            self._advance(self._waiting.popleft())
 
     # ---- steps of a page -----------------------------------------------------------------
 
-    def _go_on(self, page: ScanPage) -> None:
+    def _advance(self, page: ScanPage) -> None:
         if page.is_over(self._now):
             self._answer(page)
-        elif self._must_rest(page):
+        elif self._is_throttled(page):
             self._waiting.append(page)
         elif self._is_busy and page.is_enough:
             # Return the page only now, after the throttling pause. The client may request its next
             # page from another node, which would not know to pause.
             self._answer(page)
         else:
-            self._ask_parts(page)
+            self._start_step(page)
 
-    def _must_rest(self, page: ScanPage) -> bool:
+    def _is_throttled(self, page: ScanPage) -> bool:
         if page.is_small or not self._is_busy:
             return False
-        return self._now < self._rests_until or self._is_one_working()
+        return self._now < self._throttled_until or self._is_one_working()
 
     def _is_one_working(self) -> bool:
         return any(page.parts and not page.is_small for page in self._pages)
 
-    def _ask_parts(self, page: ScanPage) -> None:
+    def _start_step(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request
         page.step_began = self._now
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
@@ -219,36 +220,38 @@ class ScanCoordinator:
             part.id = self._replica.questions.next(LIST_ID)
             self._parts[part.id] = (page, part)
         for part in page.parts:
-            self._look(page, part)
+            self._advance_part(page, part)
 
-    def _look(self, page: ScanPage, part: PagePart) -> None:
+    def _advance_part(self, page: ScanPage, part: PagePart) -> None:
         """Merge the responses for one partition of a scan once r owners have responded.
 
         Until then, query more owners, or fail this part of the scan if r can no longer be reached.
         """
         if part.id not in self._parts:
             return
-        if len(part.told) >= page.request.r:
+        if len(part.responses) >= page.request.r:
             self._merge(page, part)
-        elif not self._ask_on(page, part):
-            part.failure = self._unreached(page.request, part)
+        elif not self._request_more(page, part):
+            part.failure = self._quorum_failure(page.request, part)
         if part.rows is not None or part.failure is not None:
             del self._parts[part.id]
-            self._look_at_step(page)
+            self._finish_step_if_done(page)
 
-    def _look_at_step(self, page: ScanPage) -> None:
+    def _finish_step_if_done(self, page: ScanPage) -> None:
         if not page.parts or not all(part.is_done for part in page.parts):
             return
         page.take_step()
         if self._is_busy and not page.is_small:
-            self._rests_until = page_rests_until(page.step_began, self._now)
-        self._go_on(page)
+            self._throttled_until = page_rests_until(page.step_began, self._now)
+        self._advance(page)
 
     def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
         del self._pages[page]
-        has_news = page.has_moved and not (page.failure and page.failure.code in _LASTING)
-        result = page.result() if has_news or page.failure is None else page.failure
+        has_progress = page.has_moved and not (
+            page.failure and page.failure.code in _PERMANENT_ERRORS
+        )
+        result = page.result() if has_progress or page.failure is None else page.failure
         self._out.pages.append((SessionId(page.session), result))
 
     def _drop_parts(self, page: ScanPage) -> None:
@@ -260,41 +263,45 @@ class ScanCoordinator:
 
     # ---- querying the owners -------------------------------------------------------------
 
-    def _ask_on(self, page: ScanPage, part: PagePart) -> bool:
+    def _request_more(self, page: ScanPage, part: PagePart) -> bool:
         """Ask more owners until r responses are likely. Return False if r is impossible."""
         suspects, r = self._coordinator.suspects, page.request.r
-        waits = [node for node in part.asks if part.is_awaiting(node)]
-        if len(part.told) + len(waits) >= r and suspects.isdisjoint(waits):
+        waits = [node for node in part.requests if part.is_awaiting(node)]
+        if len(part.responses) + len(waits) >= r and suspects.isdisjoint(waits):
             return True
-        fresh = [node for node in part.owners if node not in part.asks and self._is_linked(node)]
-        if len(part.told) + len(waits) + len(fresh) < r:
+        fresh = [
+            node for node in part.owners if node not in part.requests and self._is_linked(node)
+        ]
+        if len(part.responses) + len(waits) + len(fresh) < r:
             return False
         # Ask one owner first, so that the others need only send a digest. A small scan asks all at
         # once.
-        wanted = r if part.told or page.is_small else 1
-        missing = wanted - len(part.told) - sum(node not in suspects for node in waits)
+        wanted = r if part.responses or page.is_small else 1
+        missing = wanted - len(part.responses) - sum(node not in suspects for node in waits)
         fresh.sort(key=lambda node: (node in suspects, node != self._replica.number))
         for node in fresh[: max(0, missing)]:
-            self._ask(page, part, node)
+            self._request_slice(page, part, node)
         return True
 
-    def _ask(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
-        gone = {*self._coordinator.suspects, *part.failed}
-        ask = page.ask(part, node, gone=gone)
+    def _request_slice(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
+        unavailable = {*self._coordinator.suspects, *part.failed}
+        slice_request = page.request_for(part, node, unavailable=unavailable)
         if node == self._replica.number:
-            self.slices.on_ask(node, ask, self._out)
+            self.slices.on_request(node, slice_request, self._out)
         else:
-            self._out.send(node, ask)
+            self._out.send(node, slice_request)
 
     def _is_linked(self, node: NodeNumber) -> bool:
         return node == self._replica.number or node in self._coordinator.reachable
 
-    def _why_void(self, node: NodeNumber, tell: SliceResponse | Any, request: ClientList) -> str:
+    def _why_ignored(
+        self, node: NodeNumber, response: SliceResponse | Any, request: ClientList
+    ) -> str:
         """Return why a response does not count towards r, or "" if it counts."""
-        if not isinstance(tell, SliceResponse):
+        if not isinstance(response, SliceResponse):
             return _OLD
-        if tell.status is not Status.DONE:
-            return tell.status.name.lower()
+        if response.status is not Status.DONE:
+            return response.status.name.lower()
         space = request.keyspace
         must_be_current = space.n > 1 and request.r + space.w > space.n
         if node == self._replica.number and not self._coordinator.has_met and must_be_current:
@@ -305,36 +312,38 @@ class ScanCoordinator:
 
     def _merge(self, page: ScanPage, part: PagePart) -> None:
         request = page.request
-        tells = list(part.told.values())[: request.r]
+        responses = list(part.responses.values())[: request.r]
         if request.what is ScanDetail.RECORDS:
-            self._merge_records(page, part, tells)
+            self._merge_records(page, part, responses)
             return
-        merged = merge(tells, now_ms=self._wall_ms, is_reverse=request.span.is_reverse)
+        merged = merge(responses, now_ms=self._wall_ms, is_reverse=request.span.is_reverse)
         part.place = merged.place
         every = merged.keys
         if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
             every = {key: is_agreed for key, is_agreed in every.items() if is_entry(key)}
         if request.what is ScanDetail.ITEMS:
-            part.rows = self._items(request, every, tells)
+            part.rows = self._items(request, every, responses)
         else:
             part.rows = {key: ListedKey(key) if agreed else None for key, agreed in every.items()}
         page.trim(part)
         if None in part.rows.values():
             self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
-            self._read_on()
+            self._start_reads()
 
     def _merge_records(
-        self, page: ScanPage, part: PagePart, tells: Sequence[SliceResponse]
+        self, page: ScanPage, part: PagePart, responses: Sequence[SliceResponse]
     ) -> None:
         try:
-            merged = merge_records(tells, is_reverse=page.request.span.is_reverse)
+            merged = merge_records(responses, is_reverse=page.request.span.is_reverse)
         except DamagedRecord as exc:
-            if alike := [node for node in part.told if part.asks[node].is_brief]:
+            if confirming := [
+                node for node in part.responses if part.requests[node].is_digest_only
+            ]:
                 # Fetch the full records from the owners that sent only a digest: theirs may be
                 # undamaged.
-                for node in alike:
-                    del part.told[node]
-                    self._ask(page, part, node)
+                for node in confirming:
+                    del part.responses[node]
+                    self._request_slice(page, part, node)
                 return
             part.failure = self._failed(
                 page.request, ErrorCode.CORRUPT_DATA, f"the scan found a damaged record: {exc}"
@@ -344,12 +353,15 @@ class ScanCoordinator:
         part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
 
     def _items(
-        self, request: ClientList, keys: Mapping[StorageKey, bool], tells: Sequence[SliceResponse]
+        self,
+        request: ClientList,
+        keys: Mapping[StorageKey, bool],
+        responses: Sequence[SliceResponse],
     ) -> dict[StorageKey, ListedKey | None]:
         """Map each key on which the owners agree to its item, and every other key to None."""
         records: dict[StorageKey, bytes] = {}
-        for tell in tells:
-            records.update(zip(tell.keys, tell.records, strict=False))
+        for response in responses:
+            records.update(zip(response.keys, response.records, strict=False))
         rows: dict[StorageKey, ListedKey | None] = dict.fromkeys(keys)
         for key in compress(keys, keys.values()):
             record = records.get(key, b"")
@@ -374,7 +386,7 @@ class ScanCoordinator:
 
     # ---- keys that are read one by one ---------------------------------------------------
 
-    def _read_on(self) -> None:
+    def _start_reads(self) -> None:
         while self._unread and len(self._reads) < PAGE_READS:
             part, key = self._unread.popleft()
             page = self._page_of(part)
@@ -405,8 +417,8 @@ class ScanCoordinator:
                 assert isinstance(result, GetResult)
                 part.take_read(key, result, page.request.what)
             page.trim(part)
-            self._look_at_step(page)
-        self._read_on()
+            self._finish_step_if_done(page)
+        self._start_reads()
 
     def _page_of(self, part: PagePart) -> ScanPage | None:
         """Return the scan page that a per-partition part belongs to, or None if it was
@@ -425,12 +437,12 @@ class ScanCoordinator:
             return self._failed(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
         return None
 
-    def _unreached(self, request: ClientList, part: PagePart) -> Failure:
-        said = dict.fromkeys(part.told, "listed") | part.failed
-        replies = [ReplyReport(each, said.get(each, "unreached"), 0) for each in part.owners]
+    def _quorum_failure(self, request: ClientList, part: PagePart) -> Failure:
+        outcomes = dict.fromkeys(part.responses, "listed") | part.failed
+        replies = [ReplyReport(each, outcomes.get(each, "unreached"), 0) for each in part.owners]
         text = (
-            f"read quorum not met for partition {part.partition}: {len(part.told)} of {request.r} "
-            "required replicas responded"
+            f"read quorum not met for partition {part.partition}: {len(part.responses)} of "
+            f"{request.r} required replicas responded"
         )
         if _OLD in part.failed.values():
             text += "; the others run an older version and must be upgraded first"

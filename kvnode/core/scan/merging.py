@@ -46,26 +46,30 @@ def digest_of(states: Sequence[int]) -> int:
     return low or 1
 
 
-def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = False) -> MergedSlice:
+def merge(
+    responses: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = False
+) -> MergedSlice:
     """Merge several owners' scan responses for the same range, judging expiry at time `now_ms`."""
-    first = tells[0]
-    place = first_place(tells, is_reverse=is_reverse)
-    columns = [(tell.keys, tell.states, tell.lasts) for tell in tells]
+    first = responses[0]
+    place = first_place(responses, is_reverse=is_reverse)
+    columns = [(response.keys, response.states, response.expiries) for response in responses]
     if columns.count(columns[0]) == len(columns):
         found = {
-            key: lasts != UNDECIDED
-            for key, lasts in zip(first.keys, first.lasts, strict=True)
-            if lasts > now_ms or lasts == UNDECIDED
+            key: expiry != UNDECIDED
+            for key, expiry in zip(first.keys, first.expiries, strict=True)
+            if expiry > now_ms or expiry == UNDECIDED
         }
         return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
     known: dict[StorageKey, list[tuple[int, int]]] = {}
-    for tell in tells:
-        for key, state, lasts in zip(tell.keys, tell.states, tell.lasts, strict=True):
-            known.setdefault(key, []).append((state, lasts))
+    for response in responses:
+        for key, state, expiry in zip(
+            response.keys, response.states, response.expiries, strict=True
+        ):
+            known.setdefault(key, []).append((state, expiry))
     found = {
-        key: _are_agreed(known[key], len(tells))
+        key: _are_agreed(known[key], len(responses))
         for key in sorted(known, reverse=is_reverse)
-        if any(lasts > now_ms or lasts == UNDECIDED for _, lasts in known[key])
+        if any(expiry > now_ms or expiry == UNDECIDED for _, expiry in known[key])
     }
     return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
 
@@ -77,7 +81,7 @@ class MergedRecords(NamedTuple):
     place: bytes
 
 
-def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -> MergedRecords:
+def merge_records(responses: Sequence[SliceResponse], *, is_reverse: bool = False) -> MergedRecords:
     """Merge the whole records in several owners' scan responses for the same key range.
 
     A record on which all owners agree, apart from votes, is taken unchanged from one of them.
@@ -85,48 +89,48 @@ def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -
     Raises:
         DamagedRecord: A record is damaged, and no other owner has an equal one.
     """
-    place = first_place(tells, is_reverse=is_reverse)
+    place = first_place(responses, is_reverse=is_reverse)
     # The usual case: the other owners confirmed the first owner's response by its digest.
-    if all(tell is tells[0] for tell in tells):
-        return MergedRecords(_sound(tells[0]), place)
+    if all(response is responses[0] for response in responses):
+        return MergedRecords(_verified_records(responses[0]), place)
     held: dict[StorageKey, list[tuple[int, bytes]]] = {}
-    for tell in tells:
-        for key, state, data in zip(tell.keys, tell.states, tell.records, strict=True):
+    for response in responses:
+        for key, state, data in zip(response.keys, response.states, response.records, strict=True):
             held.setdefault(key, []).append((state, data))
     every = {key: held[key] for key in sorted(held, reverse=is_reverse)}
     chosen = _up_to(place, every, is_reverse=is_reverse)
-    return MergedRecords({key: _record_of(key, told) for key, told in chosen.items()}, place)
+    return MergedRecords({key: _record_of(key, copies) for key, copies in chosen.items()}, place)
 
 
-def first_place(tells: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
+def first_place(responses: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
     """Return the key position up to which all these scan responses are complete.
 
     The result is empty if all of them cover the whole requested range.
     """
-    places = [tell.place for tell in tells if tell.place]
+    places = [response.place for response in responses if response.place]
     if not places:
         return b""
     return max(places) if is_reverse else min(places)
 
 
-def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
+def _verified_records(response: SliceResponse) -> dict[StorageKey, bytes]:
     """Return the records of a slice after verifying them.
 
     Raises:
         DamagedRecord: A checksum is wrong.
     """
-    records = dict(zip(tell.keys, tell.records, strict=True))
+    records = dict(zip(response.keys, response.records, strict=True))
     for key, data in records.items():
         verify(key, data)
     return records
 
 
-def _record_of(key: StorageKey, told: Sequence[tuple[int, bytes]]) -> bytes:
+def _record_of(key: StorageKey, copies: Sequence[tuple[int, bytes]]) -> bytes:
     """Return the record of a key, given each owner's (hash, record). Differing records are
     merged.
     """
-    records = [data for _, data in told]
-    if any(state != told[0][0] for state, _ in told):
+    records = [data for _, data in copies]
+    if any(state != copies[0][0] for state, _ in copies):
         return _joined(key, records)
     for data in records[:-1]:
         with suppress(DamagedRecord):
@@ -143,8 +147,8 @@ def _joined(key: StorageKey, records: Sequence[bytes]) -> bytes:
     return encode(key, with_payloads(merged, majority_payloads(every)) if others else merged)
 
 
-def _are_agreed(told: Sequence[tuple[int, int]], owners: int) -> bool:
-    return len(told) == owners and len({*told}) == 1 and told[0][1] != UNDECIDED
+def _are_agreed(copies: Sequence[tuple[int, int]], owners: int) -> bool:
+    return len(copies) == owners and len({*copies}) == 1 and copies[0][1] != UNDECIDED
 
 
 def _up_to(place: bytes, found: Mapping[StorageKey, V], *, is_reverse: bool) -> dict[StorageKey, V]:

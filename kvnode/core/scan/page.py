@@ -44,9 +44,9 @@ from kvnode.core.versions.resolve import Confidence
 
 _SMALL = 128
 """A scan of one collection with a limit of at most this many entries is not throttled."""
-_HURRY = 10
-"""A scan page is answered with what it has when only 1/`_HURRY` of the request's timeout is
-left.
+_MARGIN_DIVISOR = 10
+"""A scan page is answered with what it has when only 1/`_MARGIN_DIVISOR` of the request's timeout
+is left.
 """
 _GROWTH = 16
 """If a step of a scan finds no matching key, the next step reads this many times as many
@@ -70,8 +70,8 @@ class PagePart:
     """The part of a page's range that lies within one partition."""
 
     __slots__ = (
-        "asks", "failed", "failure", "id", "looked", "owners", "partition", "place", "rows", "span",
-        "told",
+        "examined", "failed", "failure", "id", "owners", "partition", "place", "requests",
+        "responses", "rows", "span",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: KeyRange, owners: Sequence[NodeNumber]) -> None:
@@ -79,13 +79,13 @@ class PagePart:
         self.partition = partition
         self.span = span
         self.owners = owners
-        self.asks: dict[NodeNumber, SliceRequest] = {}
+        self.requests: dict[NodeNumber, SliceRequest] = {}
         """The latest request to each owner."""
-        self.told: dict[NodeNumber, SliceResponse] = {}
+        self.responses: dict[NodeNumber, SliceResponse] = {}
         """Each owner's response. An owner that only confirmed the first owner's response by its
         digest is listed with that first response.
         """
-        self.looked = 0
+        self.examined = 0
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """The owners whose responses do not count, with the reason."""
@@ -112,45 +112,45 @@ class PagePart:
     @property
     def held(self) -> SizeEstimate:
         """The records and bytes that the owners have read for this part."""
-        sizes = (sum(map(len, tell.records)) for tell in self.told.values())
-        return SizeEstimate(self.looked, max(sizes, default=0))
+        sizes = (sum(map(len, response.records)) for response in self.responses.values())
+        return SizeEstimate(self.examined, max(sizes, default=0))
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether an owner's response is outstanding."""
-        return node in self.asks and node not in self.told and node not in self.failed
+        return node in self.requests and node not in self.responses and node not in self.failed
 
     @property
-    def known(self) -> KeyRange:
+    def span_to_request(self) -> KeyRange:
         """The key range to request from further owners: the range that the first owner's response
         covers.
         """
-        place = next(iter(self.told.values())).place if self.told else b""
+        place = next(iter(self.responses.values())).place if self.responses else b""
         if not place:
             return self.span
         if self.span.is_reverse:
             return self.span._replace(start=place)
         return self.span._replace(end=place)
 
-    def take_tell(self, node: NodeNumber, tell: SliceResponse) -> bool:
+    def accept(self, node: NodeNumber, response: SliceResponse) -> bool:
         """Record an owner's response to a scan request.
 
         Returns False if the owner sent a digest that does not match the first owner's keys. The
         caller must then request its keys in full.
         """
-        self.looked = max(self.looked, tell.looked)
-        ask = self.asks[node]
-        end = ask.span.start if ask.span.is_reverse else ask.span.end
-        if ask.is_brief:
-            first = next(iter(self.told.values()))
+        self.examined = max(self.examined, response.examined)
+        slice_request = self.requests[node]
+        end = slice_request.span.start if slice_request.span.is_reverse else slice_request.span.end
+        if slice_request.is_digest_only:
+            first = next(iter(self.responses.values()))
             # A node of an older release sends all keys even if only a digest was requested.
-            digest = tell.digest or digest_of(tell.states)
-            if tell.place not in (b"", end) or digest != digest_of(first.states):
+            digest = response.digest or digest_of(response.states)
+            if response.place not in (b"", end) or digest != digest_of(first.states):
                 return False
-            self.told[node] = first
+            self.responses[node] = first
         # A response with a digest at this point is a duplicate of the earlier one, and is ignored.
-        elif not tell.digest:
-            is_all = tell.place or ask.span == self.span
-            self.told[node] = tell if is_all else tell._replace(place=end)
+        elif not response.digest:
+            is_all = response.place or slice_request.span == self.span
+            self.responses[node] = response if is_all else response._replace(place=end)
         return True
 
     def end_before(self, key: StorageKey, why: Failure) -> None:
@@ -224,7 +224,7 @@ class ScanPage:
         few gets.
         """
         time_us = request.deadline_us - now
-        self.ends_at = Instant(request.deadline_us - time_us // _HURRY)
+        self.ends_at = Instant(request.deadline_us - time_us // _MARGIN_DIVISOR)
         """The time at which the page is returned even if requests to owners are still outstanding.
 
         It becomes earlier once the page has made some progress, because a partial page can then be
@@ -248,7 +248,7 @@ class ScanPage:
     @property
     def is_full(self) -> bool:
         """Whether the page has reached its limit in keys or bytes."""
-        return self._room <= 0 or self._bytes >= PAGE_BYTES
+        return self._capacity <= 0 or self._bytes >= PAGE_BYTES
 
     @property
     def is_enough(self) -> bool:
@@ -303,28 +303,34 @@ class ScanPage:
         """The maximum bytes of records that each partition of the next step may return."""
         return min(SLICE_BYTES, 2 * SLICE_BYTES // self.width)
 
-    def ask(self, part: PagePart, node: NodeNumber, *, gone: Set[NodeNumber]) -> SliceRequest:
+    def request_for(
+        self, part: PagePart, node: NodeNumber, *, unavailable: Set[NodeNumber]
+    ) -> SliceRequest:
         """Create the request to one owner for one partition's range of this page.
 
-        `gone` holds the failed or suspected nodes, from which no response is expected.
+        `unavailable` holds the failed or suspected nodes, from which no response is expected.
         """
         what = self.request.what
-        is_brief = bool(part.told) and node not in part.asks
+        is_digest_only = bool(part.responses) and node not in part.requests
         # Request the values from only one owner. The other owners' record hashes show whether they
         # have the same values.
-        is_told = any(ask.with_records for each, ask in part.asks.items() if each not in gone)
-        is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not is_told)
-        ask = part.asks[node] = SliceRequest(
+        has_value_source = any(
+            slice_request.with_records
+            for each, slice_request in part.requests.items()
+            if each not in unavailable
+        )
+        is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not has_value_source)
+        slice_request = part.requests[node] = SliceRequest(
             part.id,
             part.partition,
-            part.known,
-            limit=SLICE_KEYS if part.told else self.keys_each,
-            room=self.bytes_each,
-            with_records=is_full and not is_brief,
-            is_alone=self.request.r == 1,
-            is_brief=is_brief,
+            part.span_to_request,
+            limit=SLICE_KEYS if part.responses else self.keys_each,
+            max_bytes=self.bytes_each,
+            with_records=is_full and not is_digest_only,
+            is_only_replica=self.request.r == 1,
+            is_digest_only=is_digest_only,
         )
-        return ask
+        return slice_request
 
     def take_step(self) -> None:
         """Add the results of the finished step to the page, and size the next step.
@@ -349,9 +355,9 @@ class ScanPage:
         )
         # Count an empty partition as one record, so that the steps keep growing while the scan
         # crosses empty partitions.
-        looked = sum(max(1, each.keys) for each in held)
+        examined = sum(max(1, each.keys) for each in held)
         found = sum(len(part.rows or ()) for part in parts)
-        self._records_per_key = max(1.0, looked / found) if found else _GROWTH * looked
+        self._records_per_key = max(1.0, examined / found) if found else _GROWTH * examined
         # After an incomplete partition, read one partition at a time. Only such a step can return a
         # record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
@@ -359,7 +365,7 @@ class ScanPage:
     def trim(self, part: PagePart) -> None:
         """Drop those of one partition's keys that would exceed the page's limit."""
         if self.request.what is not ScanDetail.COUNT:
-            part.trim(self._room)
+            part.trim(self._capacity)
 
     def result(self) -> ListResult:
         """Return the result for the client."""
@@ -367,7 +373,7 @@ class ScanPage:
         return ListResult(self.request.id, tuple(self.listed), self.count, place)
 
     @property
-    def _room(self) -> int:
+    def _capacity(self) -> int:
         """The number of further keys that fit into the page."""
         if self.request.what is ScanDetail.COUNT:
             return SLICE_KEYS
@@ -377,7 +383,7 @@ class ScanPage:
     def _step_records(self) -> int:
         """How many records the next step should read to fill the page."""
         most = SLICE_KEYS if self.is_small else self.step_keys
-        return max(1, min(most, int(self._room * self._records_per_key)))
+        return max(1, min(most, int(self._capacity * self._records_per_key)))
 
     def _width_for(self, held: SizeEstimate) -> int:
         """Return how many whole partitions of the estimated size fit into one step."""
@@ -408,7 +414,7 @@ class ScanPage:
 
     def _add(self, rows: list[ListedKey]) -> int:
         """Add as many of these rows as fit into the page, and return their number."""
-        rows = rows[: max(0, self._room)]
+        rows = rows[: max(0, self._capacity)]
         sizes = [len(row.key) + len(row.value) + len(row.context) for row in rows]
         # The size is tested before each key is added, so the last key may take the page over
         # `PAGE_BYTES`.

@@ -47,7 +47,7 @@ def is_slice(number: int) -> bool:
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_asked", "_last", "_replica", "_respond_locally")
+    __slots__ = ("_in_flight", "_last", "_replica", "_respond_locally")
 
     def __init__(
         self, replica: Replica, respond_locally: Callable[[NodeNumber, SliceResponse], None]
@@ -56,58 +56,62 @@ class SliceReader:
         self._replica = replica
         self._respond_locally = respond_locally
         self._last = 0
-        self._asked: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
+        self._in_flight: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
         """For each outstanding scan: the requester, the rest of its request, and the result of
         the earlier scans, if there were any.
         """
 
-    def on_ask(self, peer: NodeNumber, ask: SliceRequest, out: Outbox) -> None:
+    def on_request(self, peer: NodeNumber, request: SliceRequest, out: Outbox) -> None:
         """Start reading a key range from the local store for a scan's coordinator."""
         bits = self._replica.topology.partition_bits
-        if not 0 <= ask.partition < 1 << bits or len(self._asked) >= SLICES_MAX:
-            out.send(peer, refuse_slice(ask, Status.REFUSED_LOAD))
+        if not 0 <= request.partition < 1 << bits or len(self._in_flight) >= SLICES_MAX:
+            out.send(peer, refuse_slice(request, Status.REFUSED_LOAD))
             return
-        first, last = partition_bounds(ask.partition, bits)
-        start, end = ask.span.start, ask.span.end
+        first, last = partition_bounds(request.partition, bits)
+        start, end = request.span.start, request.span.end
         start, end = max(first, start), min(end or last or b"", last or end)
-        limit = max(1, min(ask.limit, SLICE_KEYS))
-        if (start, end, limit) != (ask.span.start, ask.span.end, ask.limit):
-            ask = ask._replace(span=ask.span._replace(start=start, end=end), limit=limit)
-        self._scan(peer, ask, None, out)
+        limit = max(1, min(request.limit, SLICE_KEYS))
+        if (start, end, limit) != (request.span.start, request.span.end, request.limit):
+            request = request._replace(
+                span=request.span._replace(start=start, end=end), limit=limit
+            )
+        self._scan(peer, request, None, out)
 
     def on_scanned(self, event: Scanned, out: Outbox) -> None:
         """Handle records read from the store: either continue reading, or send the response to the
         coordinator once those records are durable.
         """
-        peer, ask, before = self._asked.pop(event.id)
+        peer, request, before = self._in_flight.pop(event.id)
         if event.pairs is None:
-            out.send(peer, refuse_slice(ask, Status.ABSTAINED))
+            out.send(peer, refuse_slice(request, Status.ABSTAINED))
             return
-        is_proven = self._replica.proving.is_proven(ask.partition)
+        is_proven = self._replica.proving.is_proven(request.partition)
         status = Status.DONE if is_proven else Status.UNPROVEN
-        is_whole = not event.is_cut and is_end(event.pairs, min(ask.limit, SLICE_STEP))
-        tell = tell_of(ask, event.pairs, status, is_whole=is_whole)
-        told = tell if before is None else _joined(before, tell)
-        left = _rest(ask, tell)
-        if left is not None and tell.place == _behind(event.pairs[-1][0], ask.span):
-            self._scan(peer, left, told, out)
+        is_whole = not event.is_cut and is_end(event.pairs, min(request.limit, SLICE_STEP))
+        response = slice_of(request, event.pairs, status, is_whole=is_whole)
+        result = response if before is None else _joined(before, response)
+        remainder = _remainder(request, response)
+        if remainder is not None and response.place == _position_after(
+            event.pairs[-1][0], request.span
+        ):
+            self._scan(peer, remainder, result, out)
             return
         # Delay the response until the write-ahead log is synced only if one of its keys has an
         # unsynced write, which is rare.
-        is_dirty = any(map(self._replica.is_dirty, told.keys))
-        told = _brief(told) if ask.is_brief else told
+        is_dirty = any(map(self._replica.is_dirty, result.keys))
+        result = _digest_only(result) if request.is_digest_only else result
         if is_dirty or peer != self._replica.number:
-            out.send(peer, told, durable=is_dirty)
+            out.send(peer, result, durable=is_dirty)
         else:
-            self._respond_locally(peer, told)
+            self._respond_locally(peer, result)
 
     def _scan(
-        self, peer: NodeNumber, ask: SliceRequest, before: SliceResponse | None, out: Outbox
+        self, peer: NodeNumber, request: SliceRequest, before: SliceResponse | None, out: Outbox
     ) -> None:
         self._last += 1
-        number, span = SLICE_ID | self._last, ask.span
-        self._asked[number] = (peer, ask, before)
-        limit, end = min(ask.limit, SLICE_STEP), span.end or None
+        number, span = SLICE_ID | self._last, request.span
+        self._in_flight[number] = (peer, request, before)
+        limit, end = min(request.limit, SLICE_STEP), span.end or None
         # The keyspace index skips whole tokens, so it cannot help within one collection.
         is_one_token = span.start[:_TOKEN_BYTES] == span.end[:_TOKEN_BYTES]
         keyspace = b"" if is_one_token else keyspace_of_head(span.head)
@@ -115,96 +119,115 @@ class SliceReader:
         out.scans.append(scan)
 
 
-def _rest(ask: SliceRequest, tell: SliceResponse) -> SliceRequest | None:
+def _remainder(request: SliceRequest, response: SliceResponse) -> SliceRequest | None:
     """Return the rest of a request after a partial result, or None if it is finished."""
-    limit = ask.limit - tell.looked
-    if not tell.place or limit <= 0:
+    limit = request.limit - response.examined
+    if not response.place or limit <= 0:
         return None
-    span = ask.span
-    span = span._replace(end=tell.place) if span.is_reverse else span._replace(start=tell.place)
-    return ask._replace(span=span, limit=limit, room=ask.room - sum(map(len, tell.records)))
-
-
-def _brief(told: SliceResponse) -> SliceResponse:
-    digest = digest_of(told.states)
-    return SliceResponse(told.id, told.status, (), (), (), (), told.place, told.looked, digest)
-
-
-def _joined(first: SliceResponse, then: SliceResponse) -> SliceResponse:
-    return SliceResponse(
-        then.id,
-        then.status,
-        first.keys + then.keys,
-        first.states + then.states,
-        first.lasts + then.lasts,
-        first.records + then.records,
-        then.place,
-        first.looked + then.looked,
+    span = request.span
+    span = (
+        span._replace(end=response.place)
+        if span.is_reverse
+        else span._replace(start=response.place)
+    )
+    return request._replace(
+        span=span, limit=limit, max_bytes=request.max_bytes - sum(map(len, response.records))
     )
 
 
-def tell_of(
-    ask: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
+def _digest_only(result: SliceResponse) -> SliceResponse:
+    digest = digest_of(result.states)
+    return SliceResponse(
+        result.id, result.status, (), (), (), (), result.place, result.examined, digest
+    )
+
+
+def _joined(first: SliceResponse, second: SliceResponse) -> SliceResponse:
+    return SliceResponse(
+        second.id,
+        second.status,
+        first.keys + second.keys,
+        first.states + second.states,
+        first.expiries + second.expiries,
+        first.records + second.records,
+        second.place,
+        first.examined + second.examined,
+    )
+
+
+def slice_of(
+    request: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
 ) -> SliceResponse:
     """Build the response to a scan request from the (key, record) pairs that the store returned.
 
     `is_whole` means that the pairs reach the end of the requested range.
     """
-    place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
-    meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
-    rows, states, lasts = _sliced(meant, ask.span, is_alone=ask.is_alone)
+    place = b"" if is_whole else _position_after(pairs[-1][0], request.span)
+    entries = (
+        [pair for pair in pairs if is_entry(pair[0])] if request.span.is_entries_only else pairs
+    )
+    rows, states, expiries = _sliced(entries, request.span, is_only_replica=request.is_only_replica)
     keys, records = zip(*rows, strict=True) if rows else ((), ())
-    if not ask.with_records:
+    if not request.with_records:
         records = ()
-    elif (count := _fitting(records, ask.room)) < len(records):
-        keys, states, lasts, records = keys[:count], states[:count], lasts[:count], records[:count]
-        place = _behind(keys[-1], ask.span) if keys else ask.span.start
-    return SliceResponse(ask.id, status, keys, states, lasts, records, place, len(pairs))
+    elif (count := _fitting(records, request.max_bytes)) < len(records):
+        keys, states, expiries, records = (
+            keys[:count],
+            states[:count],
+            expiries[:count],
+            records[:count],
+        )
+        place = _position_after(keys[-1], request.span) if keys else request.span.start
+    return SliceResponse(request.id, status, keys, states, expiries, records, place, len(pairs))
 
 
 _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
 
 
-def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
+def _sliced(
+    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_only_replica: bool
+) -> _Sliced:
     """Return the matching keys with their records, their fingerprints and their expiry times."""
-    found: _Sliced | None = None if is_alone else _compiled(pairs, span.head, span.is_plain)
-    return sliced_py(pairs, span, is_alone=is_alone) if found is None else found
+    found: _Sliced | None = None if is_only_replica else _compiled(pairs, span.head, span.is_plain)
+    return sliced_py(pairs, span, is_only_replica=is_only_replica) if found is None else found
 
 
-def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
+def sliced_py(
+    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_only_replica: bool
+) -> _Sliced:
     """The Python version of `_sliced`, which handles every kind of record."""
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
     if span.is_plain:
         rows = [pair for pair in rows if is_plain(pair[0])]
-    found = [_state(key, data, is_alone=is_alone) for key, data in rows]
-    states, lasts = zip(*found, strict=True) if found else ((), ())
-    return rows, states, lasts
+    found = [_state(key, data, is_only_replica=is_only_replica) for key, data in rows]
+    states, expiries = zip(*found, strict=True) if found else ((), ())
+    return rows, states, expiries
 
 
-def _fitting(records: Sequence[bytes], room: int) -> int:
-    """Return how many of these records fit into `room` bytes.
+def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
+    """Return how many of these records fit into `max_bytes` bytes.
 
-    If `room` is the full `SLICE_BYTES`, the result is at least 1, so that a larger record can be
-    sent.
+    If `max_bytes` is the full `SLICE_BYTES`, the result is at least 1, so that a larger record can
+    be sent.
     """
-    count = bisect_right(list(accumulate(map(len, records))), room)
-    return count or int(room >= SLICE_BYTES)
+    count = bisect_right(list(accumulate(map(len, records))), max_bytes)
+    return count or int(max_bytes >= SLICE_BYTES)
 
 
-def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
+def _state(key: StorageKey, data: bytes, *, is_only_replica: bool) -> tuple[int, int]:
     """Return a record's hash (fingerprint) and the expiry of its value, as `expiry_of` gives
     it.
     """
     try:
-        if is_alone:
+        if is_only_replica:
             verify(key, data)
         return fingerprint(key, data), expiry_of(data)
     except (DamagedRecord, IndexError):
         return fingerprint_of_any(key, b""), UNDECIDED
 
 
-def _behind(key: bytes, span: KeyRange) -> bytes:
+def _position_after(key: bytes, span: KeyRange) -> bytes:
     """Return the position at which a scan continues after a key.
 
     This skips the key's whole collection if the range includes none of its entries.

@@ -47,7 +47,7 @@ _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
 
 It exceeds the length of any storage key, because escaping at most doubles a key.
 """
-_WHATS = tuple(ScanDetail)
+_DETAILS = tuple(ScanDetail)
 
 
 class ListCalls:
@@ -76,7 +76,7 @@ class ListCalls:
         if waiting is not None and not waiting.done():
             waiting.set_result(result)
 
-    def turn_away(self, why: str) -> None:
+    def fail_all(self, why: str) -> None:
         """Fail all pending requests as unavailable, so that their clients try other nodes."""
         for session in self._waiting:
             self.answer(session, Failure(1, ErrorCode.UNAVAILABLE, Outcome.NONE, why, 0, ()))
@@ -90,11 +90,11 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
     """
     # Validate the keyspace, quorum, deadline and collection name as for a get.
     key = request.collection or b"any"
-    asked = kv_pb2.GetRequest(keyspace=request.keyspace, key=key, r=request.r)
-    get = validator.get(1, asked, timeout_ms)
-    if not 0 <= request.what < len(_WHATS):
+    as_get = kv_pb2.GetRequest(keyspace=request.keyspace, key=key, r=request.r)
+    get = validator.get(1, as_get, timeout_ms)
+    if not 0 <= request.what < len(_DETAILS):
         raise InvalidOperation(f"unknown value {request.what} in the field 'what'")
-    what = _WHATS[request.what]
+    what = _DETAILS[request.what]
     span = _span(get.keyspace, request, what)
     if request.with_entries:
         if what is not ScanDetail.COLLECTIONS or request.collection:

@@ -200,7 +200,7 @@ class ClientService:
     def turn_away(self) -> None:
         """Fail all pending requests, so that clients try other nodes while this one is blocked."""
         self.end_streams()
-        self.listings.turn_away(BLOCKED)
+        self.listings.fail_all(BLOCKED)
         for session in self._sessions.values():
             if isinstance(session, UnaryCall):
                 session.turn_away(BLOCKED)

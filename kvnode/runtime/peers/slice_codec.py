@@ -24,9 +24,9 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     # Older nodes treat this as an anti-entropy key listing, so keep their response small.
     row.limit = 1
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
-    row.slice.limit, row.slice.room = request.limit, request.room
-    row.slice.records, row.slice.alone = request.with_records, request.is_alone
-    row.slice.brief, row.slice.entries_only = request.is_brief, span.is_entries_only
+    row.slice.limit, row.slice.room = request.limit, request.max_bytes
+    row.slice.records, row.slice.alone = request.with_records, request.is_only_replica
+    row.slice.brief, row.slice.entries_only = request.is_digest_only, span.is_entries_only
 
 
 def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
@@ -47,8 +47,8 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
         fields.limit,
         fields.room,
         with_records=fields.records,
-        is_alone=fields.alone,
-        is_brief=fields.brief,
+        is_only_replica=fields.alone,
+        is_digest_only=fields.brief,
     )
 
 
@@ -58,12 +58,12 @@ def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
         response.id,
         response.status,
         response.place,
-        response.looked,
+        response.examined,
     )
     row.key.extend(response.keys)
     row.state.extend(response.states)
-    if any(lasts != FOREVER for lasts in response.lasts):
-        row.lasts.extend(response.lasts)
+    if response.expiries.count(FOREVER) < len(response.expiries):
+        row.lasts.extend(response.expiries)
     row.record.extend(response.records)
     row.digest = response.digest
 

@@ -75,13 +75,15 @@ def test_one_replica_sends_the_data_and_the_others_confirm_it(
     what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_old:  # An old node always sends the full response.
-        monkeypatch.setattr("kvnode.core.scan.slices._brief", lambda told: told)
+        monkeypatch.setattr("kvnode.core.scan.slices._digest_only", lambda told: told)
     cluster = cores()
     listed = cluster.listed(EVERY, what=what)
     assert [row.key for row in listed] == sorted(KEYS)
-    tells = [tell for _, _, tell in cluster.sent if isinstance(tell, SliceResponse)]
-    assert sum(len(tell.keys) for tell in tells) == (2 if is_old else 1) * len(KEYS)
-    assert sum(len(tell.records) for tell in tells) == (what is not ScanDetail.KEYS) * len(KEYS)
+    responses = [response for _, _, response in cluster.sent if isinstance(response, SliceResponse)]
+    assert sum(len(response.keys) for response in responses) == (2 if is_old else 1) * len(KEYS)
+    assert sum(len(response.records) for response in responses) == (
+        what is not ScanDetail.KEYS
+    ) * len(KEYS)
     assert reads(cluster) == []
 
 
@@ -289,10 +291,10 @@ def test_scan_reads_little_more_than_it_returns() -> None:
         key = encode_key("default", b"%d" % number)
         cluster.store(key, record(version("a1", key=key)))
     assert len(cluster.listed(EVERY, what=ScanDetail.ITEMS)) == 6_000
-    looked = sum(
-        message.looked for _, _, message in cluster.sent if isinstance(message, SliceResponse)
+    examined = sum(
+        message.examined for _, _, message in cluster.sent if isinstance(message, SliceResponse)
     )
-    assert 12_000 <= looked < 13_500
+    assert 12_000 <= examined < 13_500
 
 
 def test_page_follows_a_topology_change_and_fails_if_its_keyspace_is_dropped() -> None:
@@ -382,7 +384,7 @@ def test_under_client_load_slices_are_smaller() -> None:
     def most(cluster: Cores) -> int:
         cluster.page(EVERY)
         asks = [ask for _, _, ask in cluster.sent if isinstance(ask, SliceRequest)]
-        return max(ask.limit for ask in asks if not ask.is_brief)
+        return max(ask.limit for ask in asks if not ask.is_digest_only)
 
     assert most(cores()) == SLICE_KEYS
     cluster = cores()

@@ -72,7 +72,7 @@ def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
 def test_a_limit_without_dead_entries_reads_only_that_many_records(is_reverse):
     cluster, span, keys = queue([live] * 100, is_reverse=is_reverse)
     assert first_page(cluster, span, limit=3) == keys[:3]
-    assert [tell.looked for tell in sent(cluster, SliceResponse)] == [3, 3]
+    assert [response.examined for response in sent(cluster, SliceResponse)] == [3, 3]
 
 
 @both_directions
@@ -122,7 +122,7 @@ def test_a_backup_seeks_past_a_large_collection_of_another_keyspace():
         cluster.store(entry, live(entry))
     span = keys_of(DEFAULT, is_plain=False)
     assert first_page(cluster, span, what=ScanDetail.RECORDS) == [key]
-    assert 1 < max(tell.looked for tell in sent(cluster, SliceResponse)) <= SLICE_STEP + 1
+    assert 1 < max(response.examined for response in sent(cluster, SliceResponse)) <= SLICE_STEP + 1
 
 
 def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
@@ -132,4 +132,4 @@ def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
         cluster.store(key, live(key))
     assert first_page(cluster, all_entries_of(DEFAULT), what=ScanDetail.ITEMS) == entries
     assert slices(cluster) == 16
-    assert sum(len(tell.records) for tell in sent(cluster, SliceResponse)) == len(entries)
+    assert sum(len(response.records) for response in sent(cluster, SliceResponse)) == len(entries)

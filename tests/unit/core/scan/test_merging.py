@@ -20,7 +20,7 @@ States = dict[int, tuple[int, int]]
 """For each key number, the record's fingerprint and the time until which it has a value."""
 
 
-def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -> SliceResponse:
+def response(states: States, *, upto: int | None = None, is_reverse: bool = False) -> SliceResponse:
     numbers = sorted(states, reverse=is_reverse)
     if upto is not None:
         numbers = [n for n in numbers if (n >= upto if is_reverse else n <= upto)]
@@ -34,11 +34,11 @@ def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -
 
 def test_key_needs_a_quorum_read_only_if_replicas_differ_or_it_is_undecided() -> None:
     one = {0: (7, FOREVER), 1: (8, FOREVER), 2: (9, UNDECIDED), 3: (1, DELETED), 4: (1, NOW_MS)}
-    assert merge([tell(one), tell(one)], now_ms=NOW_MS).keys == {
+    assert merge([response(one), response(one)], now_ms=NOW_MS).keys == {
         KEYS[0]: True, KEYS[1]: True, KEYS[2]: False,
     }  # fmt: skip
     other = {0: (7, FOREVER), 1: (9, FOREVER), 3: (2, DELETED), 5: (1, FOREVER)}
-    assert merge([tell(one), tell(other)], now_ms=NOW_MS).keys == {
+    assert merge([response(one), response(other)], now_ms=NOW_MS).keys == {
         KEYS[0]: True, KEYS[1]: False, KEYS[2]: False, KEYS[5]: False,
     }  # fmt: skip
 
@@ -54,16 +54,16 @@ _slices = st.lists(st.tuples(_states, st.none() | st.integers(0, 5)), min_size=1
 def test_key_live_on_any_replica_is_returned_or_lies_beyond_the_cursor(
     slices: list[tuple[States, int | None]], is_reverse: bool
 ) -> None:
-    tells = [tell(states, upto=upto, is_reverse=is_reverse) for states, upto in slices]
-    found = merge(tells, now_ms=NOW_MS, is_reverse=is_reverse)
+    responses = [response(states, upto=upto, is_reverse=is_reverse) for states, upto in slices]
+    found = merge(responses, now_ms=NOW_MS, is_reverse=is_reverse)
     assert list(found.keys) == sorted(found.keys, reverse=is_reverse)
     for states, _ in slices:
-        for number, (_, lasts) in states.items():
+        for number, (_, expiries) in states.items():
             key = KEYS[number]
             is_behind = found.place and (key < found.place if is_reverse else key >= found.place)
-            is_alive = lasts in (UNDECIDED, FOREVER)
+            is_alive = expiries in (UNDECIDED, FOREVER)
             assert not is_alive or is_behind or key in found.keys
-    assert merge(tells[::-1], now_ms=NOW_MS, is_reverse=is_reverse) == found
+    assert merge(responses[::-1], now_ms=NOW_MS, is_reverse=is_reverse) == found
 
 
 def test_differing_records_are_merged_and_damaged_ones_are_never_returned() -> None:

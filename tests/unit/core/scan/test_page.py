@@ -24,16 +24,16 @@ def page(span: KeyRange = EVERY, **changes: object) -> ScanPage:
 def take(
     made: ScanPage,
     *rows: ListedKey,
-    looked: int = 0,
+    examined: int = 0,
     place: bytes = b"",
     why: Failure | None = None,
 ) -> None:
     """Run the next step, in which every part returns these rows."""
     made.parts = [PagePart(partition, span, (1, 2, 3)) for partition, span in made.next_parts(BITS)]
     for part in made.parts:
-        tell = SliceResponse(1, Status.DONE, (), (), (), (), b"", looked)
-        part.told, part.place, part.failure = {1: tell}, place, why
-        part.looked = looked
+        response = SliceResponse(1, Status.DONE, (), (), (), (), b"", examined)
+        part.responses, part.place, part.failure = {1: response}, place, why
+        part.examined = examined
         part.rows = {row.key: row for row in rows}
     made.take_step()
 
@@ -54,12 +54,12 @@ def test_sparse_partitions_are_scanned_many_at_a_time() -> None:
 
 def test_scan_width_adapts_to_the_size_of_the_partitions() -> None:
     made = page()
-    take(made, looked=SLICE_KEYS // 8)
+    take(made, examined=SLICE_KEYS // 8)
     assert made.width == 4
-    take(made, looked=SLICE_KEYS // 8)
+    take(made, examined=SLICE_KEYS // 8)
     assert made.width == 7
     assert made.width * made.keys_each <= 2 * SLICE_KEYS
-    take(made, looked=SLICE_KEYS, place=b"\x20" * 9)
+    take(made, examined=SLICE_KEYS, place=b"\x20" * 9)
     assert (made.width, made.place) == (1, b"\x20" * 9)
 
 
@@ -97,7 +97,7 @@ def test_count_ignores_the_page_limit() -> None:
 def test_failure_ends_the_page_before_the_failed_key() -> None:
     made, some = page(), rows(3)
     made.parts = [part] = [PagePart(p, span, (1, 2)) for p, span in made.next_parts(BITS)]
-    part.told = {1: SliceResponse(1, Status.DONE, (), (), (), (), b"")}
+    part.responses = {1: SliceResponse(1, Status.DONE, (), (), (), (), b"")}
     part.rows = dict.fromkeys([row.key for row in some])
     part.rows[some[0].key] = some[0]
     why = Failure(1, ErrorCode.CORRUPT_DATA, Outcome.NONE, "damaged", 0, ())

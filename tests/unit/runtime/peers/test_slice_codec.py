@@ -27,12 +27,27 @@ DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
 ASKS: list[ExchangeRequest | SliceRequest] = [
     KeysRequest(1, Partition(2), b"a", b"b", 3),
-    SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
+    SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_only_replica=False),
     SliceRequest(
-        2, Partition(0), SPAN._replace(is_reverse=True), 1, 0, with_records=False, is_alone=True
+        2,
+        Partition(0),
+        SPAN._replace(is_reverse=True),
+        1,
+        0,
+        with_records=False,
+        is_only_replica=True,
     ),
-    SliceRequest(3, Partition(0), SPAN, 512, 0, with_records=False, is_alone=False, is_brief=True),
-    SliceRequest(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_alone=False),
+    SliceRequest(
+        3,
+        Partition(0),
+        SPAN,
+        512,
+        0,
+        with_records=False,
+        is_only_replica=False,
+        is_digest_only=True,
+    ),
+    SliceRequest(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_only_replica=False),
 ]
 TELLS: list[ExchangeResponse | SliceResponse] = [
     SliceResponse(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),
