@@ -120,8 +120,8 @@ class AsyncConnection(AsyncConnectionBase):
     @property
     def names(self) -> responses.AckNames:
         """The cache that decodes which nodes acknowledged a write, for the current topology."""
-        names = self._names
-        if names is None or names.topology is not self.topology:
+        names, cluster = self._names, self._connecting.cluster
+        if names is None or cluster is None or names.topology is not cluster.engine.router.topology:
             names = self._names = responses.AckNames(self.topology, self.bounds)
         return names
 
@@ -138,7 +138,7 @@ class AsyncConnection(AsyncConnectionBase):
         With `as_stored`, the value is written or returned exactly as the nodes store it, so a
         chunked large value is not reassembled and nothing is escaped.
         """
-        if not as_stored:
+        if operation.value and not as_stored:
             large_values.prepare(operation)
         timeout_s = self.timeout_s
         if timeout is not None:
@@ -148,7 +148,7 @@ class AsyncConnection(AsyncConnectionBase):
         is_closed = self._connecting.is_closed
         if self._loop is not loop or is_closed:
             await self.connected(timeout_s)
-        cluster = self.cluster
+        cluster = self._connecting.cluster
         assert cluster is not None
         if session is not None and not session.is_bound:
             cluster.bind(session)
@@ -164,7 +164,7 @@ class AsyncConnection(AsyncConnectionBase):
         finally:
             # Break the reference cycle, which could keep a large value alive.
             operation.waiter = None
-        if not as_stored and large_values.is_marked(operation):
+        if not (as_stored or operation.is_put) and large_values.is_marked(operation):
             await self.fill([operation], timeout)
 
     async def _finish_parts(

@@ -165,7 +165,7 @@ class Connection(ConnectionBase):
     def names(self) -> responses.AckNames:
         """The cache that decodes which nodes acknowledged a write, for the current topology."""
         names = self._names
-        if names is None or names.topology is not self.cluster.topology:
+        if names is None or names.topology is not self.cluster.engine.router.topology:
             names = self._names = responses.AckNames(self.cluster.topology, self.bounds)
         return names
 
@@ -182,7 +182,7 @@ class Connection(ConnectionBase):
         With `as_stored`, the value is written or returned exactly as the nodes store it, so a
         chunked large value is not reassembled and nothing is escaped.
         """
-        if not as_stored:
+        if operation.value and not as_stored:
             large_values.prepare(operation)
         timeout_s = self.timeout_s
         if timeout is not None:
@@ -196,7 +196,7 @@ class Connection(ConnectionBase):
         thread.carry_out(
             waiter, timeout_s, begin=partial(begin, operation), abandon=partial(abandon, operation)
         )
-        if not as_stored and large_values.is_marked(operation):
+        if not (as_stored or operation.is_put) and large_values.is_marked(operation):
             self.fill([operation], timeout)
 
     def _finish_parts(

@@ -18,26 +18,27 @@ class Rejection:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._why = ""
+        self.why = ""
+        """The error with which a node last rejected the client; empty once a node accepts it."""
         self._kind: type[KVError] = Unauthenticated
 
     def refused(self, why: str, kind: type[KVError] = Unauthenticated) -> None:
         """Record that a node rejected the client's credentials, or denied it permission to open a
         stream.
         """
-        self._why, self._kind = why, kind
+        self.why, self._kind = why, kind
         self.fail_pending()
 
     def fail_pending(self) -> None:
         """Fail the pending operations if the client was rejected and no node is ready."""
-        if not self._why:
-            return  # the common case
+        if not self.why:
+            return
         if any(
             connection.state is ConnectionState.READY for connection in self._engine.connections
         ):
-            self._why = ""
+            self.why = ""
             return
         for operation in list(self._engine.pending.values()):
             if not is_in_doubt(operation):
-                error = self._kind(self._why, replies=operation.replies)
+                error = self._kind(self.why, replies=operation.replies)
                 self._engine.finish(operation, error)

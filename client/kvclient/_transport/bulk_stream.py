@@ -22,7 +22,6 @@ from kvclient._base.clock import slept_s
 from kvclient._routing.operation import NodeConnection
 from kvclient._transport import codec
 from kvclient._transport.progress import TransferProgress
-from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
 from kvproto.stream import ClientEnd
 
@@ -48,7 +47,7 @@ class BulkStream:
         hello: The first frame to send.
         large_bytes: The size above which the progress of a message is tracked.
         epoch: Returns the epoch of the client's topology.
-        on_frame: Called with each frame from the node.
+        on_frame: Called with each encoded frame from the node.
         on_end: Called once when the stream ends, with whether the node refuses bulk streams.
     """
 
@@ -60,7 +59,7 @@ class BulkStream:
         hello: bytes,
         large_bytes: int,
         epoch: Callable[[], int],
-        on_frame: Callable[[pb.PipelineResponse], None],
+        on_frame: Callable[[bytes], None],
         on_end: Callable[[bool], None],
     ) -> None:
         self._connection = connection
@@ -112,21 +111,22 @@ class BulkStream:
     async def _serve(self) -> None:
         stream = await self._open_stream()
         self._progress = TransferProgress(stream, large_bytes=self._large_bytes)
-        writer = self._loop.create_task(self._write(stream, self._progress.write))
+        writer = self._loop.create_task(self._write(stream, self._progress))
         try:
             while (data := await stream.read()) is not None:
                 self._has_received = True
-                self._on_frame(pb.PipelineResponse.FromString(data))
+                self._on_frame(data)
                 del data  # free it while waiting for the next frame
         finally:
             stream.cancel()
             writer.cancel()
             await asyncio.gather(writer, return_exceptions=True)
 
-    async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _write(self, stream: ClientEnd, progress: TransferProgress) -> None:
         """Send large operations as they are queued. The stream is cancelled when this ends."""
         try:
-            await write(self._hello)
+            progress.record(self._hello)
+            await stream.write(self._hello)
             while True:
                 self._has_work.clear()
                 while operations := self._connection.take_bulk():
@@ -134,7 +134,8 @@ class BulkStream:
                     frame = codec.encode_frame(
                         operations, epoch=self._epoch(), now=now, slept_s=slept_s()
                     )
-                    await write(frame)
+                    progress.record(frame)
+                    await stream.write(frame)
                     del frame, operations  # free them while waiting for the next frame
                 await self._has_work.wait()
         finally:

@@ -106,8 +106,7 @@ class ClusterConnection:
     @property
     def epoch(self) -> int:
         """The version number (epoch) of the client's topology; 0 while there is none."""
-        topology = self.engine.router.topology
-        return topology.epoch if topology else 0
+        return self.engine.router.epoch
 
     @property
     def cluster_id(self) -> bytes:
@@ -240,14 +239,16 @@ class ClusterConnection:
     def submit(self, operation: Operation) -> None:
         """Start one operation."""
         self.engine.submit(operation, self._loop.time())
-        self.rejection.fail_pending()
+        if self.rejection.why:
+            self.rejection.fail_pending()
         if self._rediscovery is None:
             self._plan_rediscovery()
 
     def submit_all(self, operations: Sequence[Operation]) -> None:
         """Start several operations of a batch together."""
         self.engine.submit_all(operations, self._loop.time())
-        self.rejection.fail_pending()
+        if self.rejection.why:
+            self.rejection.fail_pending()
         if self._rediscovery is None:
             self._plan_rediscovery()
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 from google.protobuf.message import DecodeError
@@ -45,11 +45,6 @@ class Owner(Protocol):
     tls: TLS | None
     """The credentials to present to nodes; None for plaintext."""
     rejection: Rejection
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the client's topology; 0 if it has none."""
-        ...
 
     @property
     def cluster_id(self) -> bytes:
@@ -100,7 +95,6 @@ class NodeStream:
         self.is_settled = asyncio.Event()
         """Set once the first connection attempt has succeeded or failed."""
         self._wake: asyncio.Future[None] = self._loop.create_future()
-        self._timer: asyncio.TimerHandle | None = None
         self.connection = NodeConnection(
             node,
             number=number,
@@ -213,13 +207,9 @@ class NodeStream:
 
     async def _serve(self, stream: ClientEnd) -> str:
         assert self._progress is not None
-        writer = self._loop.create_task(self._write(stream, self._progress.write))
+        writer = self._loop.create_task(self._write(stream, self._progress))
         try:
-            while (data := await stream.read()) is not None:
-                response = pb.PipelineResponse.FromString(data)
-                self._on_waiting(response.waiting)
-                self._on_frame(response)
-                del data, response  # free them while waiting for the next frame
+            await stream.read_each(self._on_frame)
             return "closed the stream"
         finally:
             self._on_waiting(0)
@@ -229,67 +219,64 @@ class NodeStream:
 
     def _on_waiting(self, count: int) -> None:
         """Record the number of this client's operations that the node reports as queued."""
-        if count != self.connection.waiting:
-            self._engine.metrics.waiting += count - self.connection.waiting
-            self.connection.waiting = count
+        self._engine.metrics.waiting += count - self.connection.waiting
+        self.connection.waiting = count
 
-    async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _write(self, stream: ClientEnd, progress: TransferProgress) -> None:
         """Send frames as they become due. The stream is cancelled when this ends."""
+        connection, loop = self.connection, self._loop
+        router, metrics = self._engine.router, self._engine.metrics
+        timer: asyncio.TimerHandle | None = None
         try:
-            # If the stream has ended, the reader reports the reason.
-            with suppress(StreamEnded):
-                await self._write_frames(write)
+            # After a reconnect, request the topology with epoch 0: members may have new addresses.
+            wants_topology = self._has_connected or self._is_rejected
+            await stream.write(self._hello(epoch=0 if wants_topology else router.epoch))
+            self._has_connected = True
+            while True:
+                wait_s = connection.wait_s(now := loop.time()) if connection.outbox else None
+                if wait_s is None or wait_s > 0:
+                    # Sleep until an operation is queued or answered, or until the frame is due.
+                    self._wake = loop.create_future()
+                    timer = None if wait_s is None else loop.call_later(wait_s, self._on_wake)
+                    await self._wake
+                    if timer is not None:
+                        timer.cancel()
+                elif operations := connection.take():
+                    frame = codec.encode_frame(
+                        operations,
+                        epoch=router.epoch,
+                        now=now,
+                        slept_s=slept_s(),
+                        connection=connection,
+                    )
+                    metrics.frames_sent += 1
+                    progress.record(frame)
+                    await stream.write(frame)
+                    del frame, operations  # free them while waiting for the next frame
+        except StreamEnded:
+            pass  # The reader reports the reason.
         except Exception:
-            log.exception("writer_failed", extra={"node": self.connection.node})
+            log.exception("writer_failed", extra={"node": connection.node})
         finally:
+            if timer is not None:
+                timer.cancel()
             stream.cancel()
-
-    async def _write_frames(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        connection, loop, metrics = self.connection, self._loop, self._engine.metrics
-        # After a reconnect, request the topology with epoch 0: members may have new addresses.
-        wants_topology = self._has_connected or self._is_rejected
-        await write(self._hello(epoch=0 if wants_topology else self._owner.epoch))
-        self._has_connected = True
-        while True:
-            wait_s = connection.wait_s(loop.time())
-            if wait_s is None or wait_s > 0:
-                await self._sleep(wait_s)
-                continue
-            if operations := connection.take():
-                frame = codec.encode_frame(
-                    operations,
-                    epoch=self._owner.epoch,
-                    now=loop.time(),
-                    slept_s=slept_s(),
-                    connection=connection,
-                )
-                metrics.frames_sent += 1
-                await write(frame)
-                del frame
-            del operations  # free them while waiting for the next frame
 
     def _hello(self, *, epoch: int, is_bulk: bool = False) -> bytes:
         return codec.encode_hello(
             cluster_id=self._owner.cluster_id, epoch=epoch, pair=self._pair, is_bulk=is_bulk
         )
 
-    async def _sleep(self, wait_s: float | None) -> None:
-        """Sleep until an operation is queued or answered, or for `wait_s` at most."""
-        self._wake = self._loop.create_future()
-        if wait_s is not None:
-            self._timer = self._loop.call_later(wait_s, self._on_wake)
-        try:
-            await self._wake
-        finally:
-            if wait_s is not None and self._timer is not None:
-                self._timer.cancel()
-
     def _on_wake(self) -> None:
         if not self._wake.done():
             self._wake.set_result(None)
 
-    def _on_frame(self, response: pb.PipelineResponse) -> None:
+    def _on_frame(self, data: bytes, *, is_bulk: bool = False) -> None:
+        """Decode a frame from the node, and pass its contents to the engine."""
+        response = pb.PipelineResponse.FromString(data)
         engine, connection, now = self._engine, self.connection, self._loop.time()
+        if response.waiting != connection.waiting and not is_bulk:
+            self._on_waiting(response.waiting)
         engine.metrics.frames_received += 1
         self._has_received = True
         if self.is_foreign or self._is_rejected:
@@ -304,14 +291,14 @@ class NodeStream:
             connection.state = ConnectionState.DRAINING
         connection.supports_digests = response.node == connection.number != 0
         if response.HasField("digests"):
-            pairs = zip(response.digests.id, response.digests.digest, strict=True)
-            engine.on_digests(connection, pairs, now)
+            digests = response.digests
+            engine.on_digests(connection, zip(digests.id[:], digests.digest[:], strict=True), now)
         if response.HasField("gets"):
             engine.on_gets(codec.read_gets(response.gets, connection.unanswered), now)
         if response.HasField("puts"):
             engine.on_puts(codec.read_puts(response.puts, connection.unanswered), now)
-        is_behind = response.epoch < self._owner.epoch
-        for failure in response.failures:
+        for failure in response.failures[:]:
+            is_behind = response.epoch < engine.router.epoch
             operation = connection.unanswered.pop(failure.id, None)
             if operation is not None:
                 engine.on_refusal(
@@ -332,10 +319,10 @@ class NodeStream:
             self._bulk = BulkStream(
                 self.connection,
                 self._open,
-                hello=self._hello(epoch=self._owner.epoch, is_bulk=True),
+                hello=self._hello(epoch=self._engine.router.epoch, is_bulk=True),
                 large_bytes=self._bounds.bulk_bytes,
-                epoch=lambda: self._owner.epoch,
-                on_frame=self._on_frame,
+                epoch=lambda: self._engine.router.epoch,
+                on_frame=partial(self._on_frame, is_bulk=True),
                 on_end=self._on_bulk_end,
             )
 

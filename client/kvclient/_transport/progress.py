@@ -26,13 +26,9 @@ class Connection(Protocol):
         """Return the number of written bytes that the peer has not accepted yet."""
         ...
 
-    async def write(self, message: bytes, /) -> None:
-        """Send a message."""
-        ...
-
 
 class TransferProgress:
-    """Tracks the activity of one stream. All its messages must be written through this object."""
+    """Tracks the activity of one stream. Each message must be recorded before it is written."""
 
     def __init__(self, stream: Connection, *, large_bytes: int) -> None:
         self._stream = stream
@@ -45,14 +41,13 @@ class TransferProgress:
         """The number of bytes written to the stream since the last large message."""
         self._taken_at = 0.0
 
-    async def write(self, message: bytes) -> None:
-        """Send a message, or raise StreamEnded."""
+    def record(self, message: bytes) -> None:
+        """Record a message that is about to be written."""
         if len(message) > self._large_bytes:
             self._left = self._stream.unacknowledged_bytes() + len(message)
             self._behind = 0
         else:
             self._behind += len(message)
-        await self._stream.write(message)
 
     def last_at(self, now: float) -> float:
         """Return the time of the last activity. Call this regularly: progress is seen only by

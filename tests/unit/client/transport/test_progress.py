@@ -28,21 +28,15 @@ class FakeConnection:
     def unacknowledged_bytes(self) -> int:
         return self.kept
 
-    async def write(self, message: bytes, /) -> None:
-        self.kept += len(message)
-
     def ping_nowait(self) -> None:
         self.nudges += 1
 
 
 def written(stream: FakeConnection, *messages: bytes) -> TransferProgress:
     signs = TransferProgress(stream, large_bytes=1_000)
-
-    async def write() -> None:
-        for message in messages:
-            await signs.write(message)
-
-    asyncio.run(write())
+    for message in messages:
+        signs.record(message)
+        stream.kept += len(message)
     return signs
 
 
