@@ -187,13 +187,14 @@ class Connection(ConnectionBase):
         timeout_s = self.timeout_s
         if timeout is not None:
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
-        timeout_s = self.opened(timeout_s)
+        if not self._closer.alive:  # The client was closed, or inherited through a fork.
+            timeout_s = self.opened(timeout_s)
         thread, cluster = self.thread, self.cluster
         operation.session = session
         operation.waiter = waiter = Waiter()
         operation.deadline = thread.loop.time() + timeout_s
         begin, abandon = cluster.submit, cluster.engine.abandon
-        thread.carry_out(
+        thread.run_and_wait(
             waiter, timeout_s, begin=partial(begin, operation), abandon=partial(abandon, operation)
         )
         if not (as_stored or operation.is_put) and large_values.is_marked(operation):
@@ -237,7 +238,7 @@ class Connection(ConnectionBase):
                     waiter = Waiter()
                     begin = partial(batch.wake_when, step, waiter)
                     try:
-                        thread.carry_out(waiter, None, begin=begin, abandon=batch.cancel)
+                        thread.run_and_wait(waiter, None, begin=begin, abandon=batch.cancel)
                     except RuntimeError:
                         # The event loop has stopped. It finishes all operations before it does, so
                         # raise only if the awaited condition is still false.

@@ -3,6 +3,10 @@
 It is a daemon thread and lives until the interpreter exits, so clients also work in `atexit`
 handlers. A forked child starts a thread of its own. An AsyncClient does not use this thread.
 
+A calling thread never runs the engine itself, although that would save two thread switches per
+call. A signal handler can raise an exception between any two bytecodes of the main thread, and
+would leave the engine's state, which other threads share, half updated.
+
 Invariants:
 - The thread runs while at least one client is open.
 - Many submissions cost one wake-up, and no submission is lost, even on Ctrl-C.
@@ -14,6 +18,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 import threading
 from collections import deque
@@ -102,6 +107,14 @@ class LoopThread:
         `_drained` is lower, the loop need not be woken again.
         """
         self._has_ended = False
+        # A socket pair of our own wakes the loop. `call_soon_threadsafe` would also allocate a
+        # handle, copy the context and make one more system call for each wake-up.
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
+        self.loop.add_reader(self._wake_reader, self._drain)
+        self._ident: int | None = None
+        """The thread's identifier while it runs. A later thread may get the same one."""
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
         self._thread.start()
 
@@ -114,13 +127,17 @@ class LoopThread:
         self._submitted.append(action)
         drained = self._drained
         if self._due <= drained and not self._has_ended:
-            self.loop.call_soon_threadsafe(self._drain)
+            try:  # noqa: SIM105 (`suppress` would cost more than the wake-up)
+                self._wake_writer.send(b"\0")
+            except OSError:
+                pass  # Either the socket is full and the loop will wake, or the loop has ended.
             # Set this last: if the caller is interrupted earlier, other threads must still wake the
             # loop.
             self._due = drained + 1
-        self._require_loop()
+        if self._has_ended:
+            raise RuntimeError(CLOSED)
 
-    def carry_out(
+    def run_and_wait(
         self,
         waiter: Waiter,
         timeout_s: float | None,
@@ -179,29 +196,27 @@ class LoopThread:
         thread.
         """
         future = asyncio.run_coroutine_threadsafe(work, self.loop)
-        if not self._is_current():
+        if threading.get_ident() != self._ident:
             with suppress(TimeoutError):
                 future.result(timeout_s)
 
     def stop(self) -> None:
         """Stop the loop and the thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
-        if not self._is_current():
+        if threading.get_ident() != self._ident:
             self._thread.join()
 
     def require_other(self) -> None:
         """Raise RuntimeError if waiting for the loop thread would hang, because the caller is that
         thread or the interpreter is exiting.
         """
-        if self._is_current():
+        if threading.get_ident() == self._ident:
             raise RuntimeError(INSIDE)
         if sys.is_finalizing():
             raise RuntimeError(ENDED)
 
-    def _is_current(self) -> bool:
-        return threading.current_thread() is self._thread
-
     def _run(self) -> None:
+        self._ident = threading.get_ident()
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
@@ -213,6 +228,9 @@ class LoopThread:
             self.loop.run_until_complete(self._end_tasks())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
             self.loop.close()
+            self._wake_writer.close()
+            self._wake_reader.close()
+            self._ident = None
 
     async def _end_tasks(self) -> None:
         """Cancel the remaining tasks, as asyncio.run does, because a caller may be waiting for
@@ -228,6 +246,10 @@ class LoopThread:
             raise RuntimeError(CLOSED)
 
     def _drain(self) -> None:
+        try:  # noqa: SIM105 (as in `post`)
+            self._wake_reader.recv(256)
+        except BlockingIOError:
+            pass  # The loop scheduled this run itself.
         # Increment the counter first, so that an action submitted from now on either runs below or
         # schedules another run of this method.
         self._drained += 1

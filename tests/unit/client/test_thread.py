@@ -1,10 +1,11 @@
-"""The laws of the shared thread."""
+"""Tests of the background thread that all synchronous clients share."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
-from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
@@ -37,15 +38,14 @@ def test_actions_are_done_in_order_and_share_wake_ups() -> None:
     for number in range(100):
         thread.post(lambda number=number: done.append(number))  # type: ignore[misc]
     thread.post(finished.set)
-    ready: list[object] = list(thread.loop._ready)  # type: ignore[attr-defined]
-    assert sum("_drain" in repr(handle) for handle in ready) == 1
+    assert thread._wake_reader.recv(256, socket.MSG_PEEK) == b"\0"
     held.set()
     assert finished.wait(10)
     assert done == list(range(100))
     loop_thread.release(thread)
 
 
-def test_an_action_that_fails_is_told_and_holds_up_none_behind_it(
+def test_failing_action_is_logged_and_later_actions_still_run(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     thread = loop_thread.acquire()
@@ -74,7 +74,7 @@ def test_an_error_in_the_loop_reaches_the_caller() -> None:
     loop_thread.release(thread)
 
 
-def test_it_does_not_wait_for_itself() -> None:
+def test_blocking_call_from_the_loop_thread_raises() -> None:
     thread, is_over = loop_thread.acquire(), threading.Event()
     errors: list[str] = []
 
@@ -93,11 +93,11 @@ def test_it_does_not_wait_for_itself() -> None:
     loop_thread.release(thread)
 
 
-def test_one_that_is_made_and_closed_while_another_begins_holds_up_neither(
+def test_client_created_and_closed_during_thread_startup_does_not_deadlock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Interrupted(loop_thread.LoopThread):
-        """As it begins, garbage collection runs somebody's __del__."""
+        """Simulates a `__del__` that uses a client while the thread is being created."""
 
         def __init__(self) -> None:
             monkeypatch.undo()
@@ -112,7 +112,7 @@ def test_one_that_is_made_and_closed_while_another_begins_holds_up_neither(
     assert loop_thread._process.thread is None
 
 
-def test_a_loop_of_its_own_is_not_the_callers() -> None:
+def test_loop_thread_does_not_use_the_callers_event_loop() -> None:
     async def main() -> bool:
         thread = loop_thread.acquire()
         try:
@@ -123,7 +123,7 @@ def test_a_loop_of_its_own_is_not_the_callers() -> None:
     assert asyncio.run(main())
 
 
-def test_what_waits_in_the_loop_ends_with_its_last_client() -> None:
+def test_waiting_calls_fail_when_the_last_client_closes() -> None:
     thread, is_waiting = loop_thread.acquire(), threading.Event()
     ended: list[str] = []
 
@@ -148,7 +148,7 @@ def test_what_waits_in_the_loop_ends_with_its_last_client() -> None:
     assert ended == ["cleaned up", loop_thread.CLOSED]
 
 
-def test_after_its_end_nothing_is_taken_and_what_was_taken_before_is_done() -> None:
+def test_ended_loop_runs_queued_actions_and_refuses_new_ones() -> None:
     thread = loop_thread.acquire()
     done: list[int] = []
     held, blocked = threading.Event(), threading.Event()
@@ -170,22 +170,21 @@ def test_after_its_end_nothing_is_taken_and_what_was_taken_before_is_done() -> N
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the wake-up", "after it"])
-def test_an_interrupt_at_the_wake_up_loses_nothing_that_comes_later(
+def test_interrupt_during_a_wake_up_does_not_block_later_actions(
     monkeypatch: pytest.MonkeyPatch, is_late: bool
 ) -> None:
     thread, finished = loop_thread.acquire(), threading.Event()
-    wake = thread.loop.call_soon_threadsafe
+    writer = thread._wake_writer
 
-    def interrupted(action: Callable[[], object]) -> None:
+    def interrupted(data: bytes) -> None:
         if is_late:
-            thread.loop.call_soon(action)  # queued, and the loop sleeps on
+            writer.send(data)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(thread.loop, "call_soon_threadsafe", interrupted)
+        patched.setattr(thread, "_wake_writer", SimpleNamespace(send=interrupted))
         with pytest.raises(KeyboardInterrupt):
             thread.post(lambda: None)
-    assert thread.loop.call_soon_threadsafe == wake
     thread.post(finished.set)
     assert finished.wait(10)
     loop_thread.release(thread)
