@@ -35,16 +35,16 @@ from kvnode.core.codes import ErrorCode as ErrorCode
 from kvnode.core.codes import Outcome as Outcome
 from kvnode.core.codes import Status as Status
 from kvnode.core.codes import WriteKind as WriteKind
+from kvnode.core.instants import Instant as Instant
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientLists, ListResult, SliceRequest, SliceResponse
-from kvnode.core.versions.dvvset import Context, Record
+from kvnode.core.versions.dvvset import Context
 from kvnode.core.versions.record import Encoded
-from kvnode.core.versions.types.counter import RemoteCounterState
+from kvnode.core.writes.operation import ClientWrite as ClientWrite
 
-Instant = NewType("Instant", int)  # monotonic microseconds
 NodeNumber = int
 SessionId = NewType("SessionId", int)
 """Identifies one client's stream on this node."""
@@ -136,31 +136,6 @@ class ClientDigest(NamedTuple):
     epoch: int
 
 
-class ClientPut(NamedTuple):
-    """A client's write or delete, which has already been validated."""
-
-    id: int
-    key: StorageKey
-    keyspace: Keyspace
-    w: int
-    deadline_us: Instant
-    seen: Context
-    is_explicit: bool
-    is_delete: bool
-    value: bytes
-    write_id: bytes
-    timestamp: int
-    expires_ms: int
-    is_increment: bool = False
-    is_touch: bool = False
-    beside: RemoteCounterState | None = None
-    """If the key is a counter, its state as read from the other owners before this write, or None
-    if it was not read. This field is never sent to another node.
-    """
-    # For a touch (a TTL update), the record as read from the other owners.
-    found: Record | None = None
-
-
 # ---- to clients -----------------------------------------------------------------------------
 
 
@@ -170,7 +145,7 @@ PeerMessage = (
     | ReplicaWriteReply
     | ReplicaRead
     | ReplicaReadReply
-    | ClientPut
+    | ClientWrite
     | PutResult
     | Failure
     | ExchangeRequest
@@ -182,7 +157,7 @@ PeerMessage = (
     | Ballot
     | MemberStatus
 )
-"""Any message between nodes. A ClientPut here is a write forwarded to another coordinator, which
+"""Any message between nodes. A ClientWrite here is a write forwarded to another coordinator, which
 replies with PutResult or Failure. Every request gets a response, unless its id is 0.
 """
 
@@ -216,7 +191,7 @@ class ClientOps:
 
     session: SessionId
     gets: Sequence[ClientGet]
-    puts: Sequence[ClientPut]
+    puts: Sequence[ClientWrite]
     digests: Sequence[ClientDigest] = ()
 
 
@@ -227,7 +202,7 @@ class PeerRequests:
     sender: NodeNumber
     writes: Sequence[ReplicaWrite] = ()
     reads: Sequence[ReplicaRead] = ()
-    forwards: Sequence[ClientPut] = ()
+    forwards: Sequence[ClientWrite] = ()
     epoch: int = 0
     """The epoch of the sender's topology, or 0 if the sender is this node."""
 

@@ -62,10 +62,10 @@ from kvnode.core.messages import (
 )
 from kvnode.core.paxos.proposal import Proposal
 from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
+from kvnode.core.replica.ack_ranges import apply_client_writes
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.fast_path.ack_ranges import take_common
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
@@ -128,7 +128,7 @@ class Node:
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
-        self.coordinator = BatchingCoordinator(
+        self.coordinator = Coordinator(
             self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id
         )
         self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
@@ -285,7 +285,7 @@ class Node:
         if event.digests:
             coordinator.direct.on_digests(event.session, event.digests)
         if event.puts:
-            coordinator.on_puts(event.session, event.puts)
+            coordinator.on_writes(event.session, event.puts)
         for get in event.gets:
             coordinator.on_get(event.session, get)
 
@@ -301,7 +301,7 @@ class Node:
         as_ranges = len(event.writes) > 1 and self.peer_levels.supports(
             sender, FeatureLevel.ACK_RANGES
         )
-        for write in take_common(replica, event, now, out, as_ranges=as_ranges):
+        for write in apply_client_writes(replica, event, now, out, as_ranges=as_ranges):
             if write.id <= OPERATION_ID_MAX:
                 self._serve_write(sender, write, out, now)
             elif not self._serve_job(self._serve_write, sender, write, out, now):
@@ -311,9 +311,9 @@ class Node:
                 self._serve_read(sender, read, out, now)
             elif not self._serve_job(self._serve_read, sender, read, out, now):
                 out.send(sender, ReplicaReadReply(read.id, Status.REFUSED_LOAD, _NOTHING, False))
-        for put in event.forwards:
+        if event.forwards:
             self._served_at = now
-            self.coordinator.on_put(-sender, put)
+            self.coordinator.on_writes(-sender, event.forwards)
 
     def _serve_job(
         self,

@@ -18,7 +18,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.constants import TURN_OPERATIONS
 from kvnode.core.messages import (
     ClientOps,
-    ClientPut,
+    ClientWrite,
     Event,
     Failure,
     NodeNumber,
@@ -37,7 +37,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import SliceRequest, SliceResponse
 
-_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut)
+_REQUESTS = (ReplicaWrite, ReplicaRead, ClientWrite)
 """The message types of requests from peers, in the order of the fields of `PeerRequests`."""
 _ACKS = {ReplicaWriteReply}
 _REPLIES = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)

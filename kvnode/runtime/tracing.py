@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvnode.core.messages import (
     ClientOps,
-    ClientPut,
+    ClientWrite,
     Failure,
     ReplicaRead,
     ReplicaReadReply,
@@ -33,7 +33,7 @@ from kvproto.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
 """The most operations that are traced at a time. Further ones run untraced."""
-_ASKS = (ReplicaWrite, ReplicaRead, ClientPut)
+_ASKS = (ReplicaWrite, ReplicaRead, ClientWrite)
 AnswerT = TypeVar("AnswerT")
 
 

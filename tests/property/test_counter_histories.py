@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvnode.core.messages import ClientPut, Instant
+from kvnode.core.messages import ClientWrite, Instant
 from kvnode.core.versions.counter_update import NeedsRemoteState, after, counts, require_heard
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Dot, Record, check
 from kvnode.core.versions.hlc import Timestamp
@@ -77,7 +77,7 @@ class World:
     def reaches(self, here: int, there: int) -> bool:
         return self.sides[here] == self.sides[there]
 
-    def coordinate(self, node: int, request: ClientPut) -> Answer:
+    def coordinate(self, node: int, request: ClientWrite) -> Answer:
         mine, was_asked = self.records[node], True
         try:
             require_heard(mine, request, WALL_MS)
@@ -114,7 +114,7 @@ class World:
             return Answer(len(acked) >= W, is_strict=False, is_beside=True)
         return Answer(len(acked) >= W, is_strict and was_asked)
 
-    def write(self, node: int, mine: Record, request: ClientPut) -> tuple[Record, Any]:
+    def write(self, node: int, mine: Record, request: ClientWrite) -> tuple[Record, Any]:
         self.counters[node] += 1
         dot = Dot(self.lives[node], self.counters[node])
         stamp = Timestamp(request.timestamp)
@@ -139,7 +139,7 @@ class World:
 
     # ---- events ----------------------------------------------------------------------------------
 
-    def attempt(self, request: ClientPut) -> Answer:
+    def attempt(self, request: ClientWrite) -> Answer:
         """Try a write on one node after another until it is acknowledged."""
         side, is_strict = self.rng.choice(self.sides), True
         for tries in range(self.rng.randint(1, 3)):
@@ -183,10 +183,10 @@ class World:
         self.time += 1
         mine.over, mine.is_strict = self.time if answer.is_done else 10**9, answer.is_strict
 
-    def request(self, name: bytes, value: bytes) -> ClientPut:
+    def request(self, name: bytes, value: bytes) -> ClientWrite:
         self.time += 1
         stamp = (WALL_MS << 16) + self.time
-        return ClientPut(
+        return ClientWrite(
             1, KEY, DEFAULT, W, Instant(0), NOTHING_SEEN, False, False, value, name, stamp, 0
         )
 
@@ -194,7 +194,7 @@ class World:
         if not self.late:
             return
         what = self.rng.choice(self.late)
-        if isinstance(what, ClientPut):
+        if isinstance(what, ClientWrite):
             self.coordinate(self.rng.choice(NODES), what)
         else:
             self.take(*what)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientPut, Instant, ReplicaWrite, ReplicaWriteReply, WriteKind
+from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply, WriteKind
 from kvnode.core.replica.fast_path import encoded
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.node_clock import NodeClock
@@ -63,7 +63,7 @@ class General(Replica):
 class Foreseeing(Replica):
     """A replica that precomputes every write, both for the stored record and for an absent one."""
 
-    def coordinate(self, request: ClientPut, now: Instant) -> LocalWrite:
+    def coordinate(self, request: ClientWrite, now: Instant) -> LocalWrite:
         for held in (None, self._records[KEY]):
             self.foresee_put(request, held)
         return super().coordinate(request, now)
@@ -75,7 +75,7 @@ class Foreseeing(Replica):
 
 
 @st.composite
-def writes(draw: st.DrawFn) -> ClientPut:
+def writes(draw: st.DrawFn) -> ClientWrite:
     client = draw(st.sampled_from([b"client-a", b"client-b"]))
     return put(
         value=draw(st.binary(max_size=3)),
@@ -87,7 +87,7 @@ def writes(draw: st.DrawFn) -> ClientPut:
     )
 
 
-Step = tuple[int, ClientPut, bool, list[bool]]
+Step = tuple[int, ClientWrite, bool, list[bool]]
 """The coordinator, the write, whether the writer saw that node's record, and the receivers."""
 steps = st.lists(
     st.tuples(
@@ -212,7 +212,7 @@ def test_c_context_signing_matches_python_implementation(
 
 @given(writes(), st.integers(0, 400), st.integers(0, 7))
 def test_c_record_reader_matches_python_implementation(
-    request: ClientPut, place: int, bit: int
+    request: ClientWrite, place: int, bit: int
 ) -> None:
     kept = encoded.apply_at_coordinator(request, None, Dot(1, 1), 1)
     assert kept is not None

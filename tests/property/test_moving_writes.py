@@ -20,7 +20,7 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, hint_key
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     Instant,
@@ -36,8 +36,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.put_coordinator import PutCoordinator
-from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
@@ -97,7 +97,7 @@ class Life:
     """Each epoch in which the node dropped the partition, with the keys that it had until then."""
     held: list[tuple[int, dict[int, list[PeerMessage]]]] = field(default_factory=list)
     own: list[PeerMessage] = field(default_factory=list)
-    forwards: dict[tuple[int, int], ClientPut] = field(default_factory=dict)
+    forwards: dict[tuple[int, int], ClientWrite] = field(default_factory=dict)
     """The writes forwarded to this node, by sender and request id."""
 
     def __post_init__(self) -> None:
@@ -123,7 +123,11 @@ class Life:
             self.replica.floors.drop(0)
 
     def turn(
-        self, now: Instant, messages: Iterable[PeerMessage], sender: int, puts: Iterable[ClientPut]
+        self,
+        now: Instant,
+        messages: Iterable[PeerMessage],
+        sender: int,
+        puts: Iterable[ClientWrite],
     ) -> Outbox:
         out, messages, puts = Outbox(), [*messages], [*puts]
         keys = [each.key for each in [*messages, *puts] if hasattr(each, "key")]
@@ -152,7 +156,7 @@ class Life:
         if isinstance(message, ReplicaWrite):
             taker = self.stand_in if message.stand_in_for else self.replica
             out.send(sender, taker.on_write(message, now), durable=True)
-        elif isinstance(message, ClientPut):
+        elif isinstance(message, ClientWrite):
             self.forwards[sender, message.id] = message
             self.desk.on_put(-sender, message)
         elif isinstance(message, ReplicaWriteReply):
@@ -175,7 +179,7 @@ class World:
         self.epochs = [first_epoch()]
         self.lives = {number: Life(number, self.epochs[0]) for number in NODES}
         self.frames: list[Frame] = []
-        self.puts: dict[int, ClientPut] = {}
+        self.puts: dict[int, ClientWrite] = {}
         self.found: Counter[str] = Counter()
         self.judged: set[bytes] = set()
         self.is_calm = False
@@ -189,7 +193,7 @@ class World:
         life: Life,
         messages: Iterable[PeerMessage] = (),
         sender: int = 0,
-        puts: Iterable[ClientPut] = (),
+        puts: Iterable[ClientWrite] = (),
     ) -> None:
         out = life.turn(self.now, messages, sender, puts)
         if out.held_peers:
@@ -224,7 +228,9 @@ class World:
     def deliver(self, frame: Frame) -> None:
         life = self.lives[frame.target]
         self.install(life, frame.epoch)
-        asks = [m for m in frame.messages if isinstance(m, ReplicaWrite | ReplicaRead | ClientPut)]
+        asks = [
+            m for m in frame.messages if isinstance(m, ReplicaWrite | ReplicaRead | ClientWrite)
+        ]
         if frame.epoch < life.topology.epoch and asks:
             self.send(life, {frame.source: [refusal(each) for each in asks]})
             frame.messages = [each for each in frame.messages if each not in asks]
@@ -239,7 +245,7 @@ class World:
         )
         self.turn(life, puts=[request])
 
-    def judge(self, life: Life, request: ClientPut, result: PutResult) -> None:
+    def judge(self, life: Life, request: ClientWrite, result: PutResult) -> None:
         """Check a result as it leaves its coordinator, whose topology is the newest involved."""
         if request.write_id in self.judged:
             return
@@ -295,9 +301,9 @@ class World:
             self.step()
 
 
-def refusal(ask: ReplicaWrite | ReplicaRead | ClientPut) -> PeerMessage:
+def refusal(ask: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
     """Return the refusal that a node with a newer epoch sends."""
-    if isinstance(ask, ClientPut):
+    if isinstance(ask, ClientWrite):
         return Failure(ask.id, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "older", 0, ())
     return ReplicaWriteReply(ask.id, Status.REFUSED_EPOCH, Encoded(b""))
 
@@ -319,7 +325,7 @@ def test_topology_changes_alone_never_fail_a_write(seed: int, part: int) -> None
     assert len(world.epochs) > 20
 
 
-def _keep_number(self: PutCoordinator, op_id: int, op: PutOp) -> None:
+def _keep_number(self: WriteCoordinator, op_id: int, op: WriteOp) -> None:
     """Act like `follow`, but keep the request id, so that late responses still count."""
     ops = self._ops
     ops._next_id, kept = op_id - 1, ops._next_id
@@ -327,7 +333,7 @@ def _keep_number(self: PutCoordinator, op_id: int, op: PutOp) -> None:
     ops._next_id = kept
 
 
-FOLLOW = PutCoordinator.follow
+FOLLOW = WriteCoordinator.follow
 BUGS = {
     "w of all who hold the key are enough": (Operations, "rows", lambda self, request: ()),
     "an acknowledgement outlives its term": (
@@ -335,7 +341,7 @@ BUGS = {
         "lasting",
         lambda self, op: self.holders(op.request.key, 3),
     ),
-    "late answers count": (PutCoordinator, "follow", _keep_number),
+    "late answers count": (WriteCoordinator, "follow", _keep_number),
     "rows are those of the question": (Coordinator, "follow", lambda self: None),
 }
 

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientPut, ReplicaWrite, WriteKind
+from kvnode.core.messages import ClientWrite, ReplicaWrite, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve
@@ -68,7 +68,7 @@ class World:
         self.stored[owner] = replica.held(KEY)
         replica.end()
 
-    def write(self, step: int, owner: int, request: ClientPut) -> None:
+    def write(self, step: int, owner: int, request: ClientWrite) -> None:
         local = self.begin(owner).coordinate(request, NOW)
         self.end(owner)
         kind = WriteKind.REPAIR if local.is_replaced or request.is_touch else WriteKind.WRITE
@@ -91,7 +91,7 @@ class World:
         self.end(owner)
         return reply.record
 
-    def touch(self, step: int, owner: int, others: list[int], request: ClientPut) -> None:
+    def touch(self, step: int, owner: int, others: list[int], request: ClientWrite) -> None:
         found = EMPTY
         for each in others:
             held = self.held(each)
@@ -138,7 +138,7 @@ def named(client: int, step: int) -> bytes:
 def play(seed: int, *, retries: bool) -> tuple[World, World]:
     rng = Random(seed)
     worlds = World(touches=True), World(touches=False)
-    requests: list[tuple[ClientPut, int]] = []
+    requests: list[tuple[ClientWrite, int]] = []
     for step in range(1, rng.randint(4, 40)):
         kind = rng.choice(KINDS)
         owner, other = rng.sample(OWNERS, 2)

@@ -22,7 +22,7 @@ from kvnode.core.handoff.hints import split_hint_key
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.messages import (
     ClientGet,
-    ClientPut,
+    ClientWrite,
     GetResult,
     NodeNumber,
     PeerMessage,
@@ -76,7 +76,7 @@ KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.CONFLICT_LOG: key_of,
 }
 """For each column family whose entries belong to a key, the function that extracts the key."""
-_Asked = tuple[ClientPut | ClientGet, Read | None]
+_Asked = tuple[ClientWrite | ClientGet, Read | None]
 
 
 class Watch:
@@ -116,7 +116,7 @@ class Watch:
         self._expiry: dict[bytes, int] = {}
         self._asked: dict[tuple[NodeNumber, int, int], _Asked] = {}
         """Requests that a node has not answered, by (node, session, id)."""
-        self._sent_on: dict[tuple[NodeNumber, int], ClientPut] = {}
+        self._sent_on: dict[tuple[NodeNumber, int], ClientWrite] = {}
         """Forwarded writes, by the forwarding node and its request id."""
         self._judged: set[tuple[NodeNumber, PutResult]] = set()
         """The results of forwarded writes that were checked: (recipient, result without its id)."""
@@ -255,11 +255,11 @@ class Watch:
     def on_message(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
         """Observe a message that a node receives from a peer or from itself."""
         key = getattr(message, "key", None)
-        if isinstance(message, ClientPut):
+        if isinstance(message, ClientWrite):
             self._cluster.passing.on_put(message)
         if key is not None and self._cluster.is_unchecked(key):
             return
-        if isinstance(message, ClientPut):
+        if isinstance(message, ClientWrite):
             self.steps.offer(target, message.key, message.write_id)
             self.slots.on_put(target, message)
             self._sent_on[source, message.id] = message
@@ -298,21 +298,21 @@ class Watch:
             if life.number in rows[partition]:
                 self.doubted_us[partition] = now_us
 
-    def on_request(self, node: NodeNumber, session: int, request: ClientPut | ClientGet) -> None:
+    def on_request(self, node: NodeNumber, session: int, request: ClientWrite | ClientGet) -> None:
         """Observe a client request that a node receives."""
         read = None
-        if isinstance(request, ClientPut):
+        if isinstance(request, ClientWrite):
             self._cluster.passing.on_request(request)
         if self._cluster.is_unchecked(request.key):
             self._asked[node, session, request.id] = (request, None)
             return
-        if isinstance(request, ClientPut):
+        if isinstance(request, ClientWrite):
             self.steps.offer(node, request.key, request.write_id)
             self.slots.on_put(node, request)
-            self._expiry[request.write_id] = request.expires_ms
+            self._expiry[request.write_id] = request.operation.expires_ms
             if (write := self.writes_by_id.get(request.write_id)) is not None:
                 write.seen = join(write.seen, request.seen)
-                if request.expires_ms:
+                if request.operation.expires_ms:
                     self.of(write.key).expiring[write] = None
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
@@ -328,7 +328,7 @@ class Watch:
         if self._cluster.is_unchecked(request.key):
             return
         self._note(request.key, "answer", node, session, Answer(request.key, result))
-        if isinstance(request, ClientPut) and isinstance(result, PutResult):
+        if isinstance(request, ClientWrite) and isinstance(result, PutResult):
             write = self.writes_by_id.get(request.write_id)
             if write is not None:
                 self.answers.on_told_ok(write, request.write_id, result)
@@ -339,7 +339,7 @@ class Watch:
         elif read is not None and isinstance(result, GetResult) and result.value is not None:
             # only one replica's part of a direct read
             self.answers._check_shown(node, read.key, result.value)
-        if isinstance(request, ClientPut):
+        if isinstance(request, ClientWrite):
             self._cluster.passing.on_put_result(request, result)
 
     # ---- events from clients -------------------------------------------------------------------

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, TypeVar
 from kvnode.core.messages import (
     ClientGet,
     ClientOps,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     Failure,
     Instant,
@@ -49,7 +49,7 @@ _PAGE_MS = 5_000
 _Asked = tuple[ClientList, int, Callable[[bytes | None], None]]
 """A pending scan page: its request, its start time and the callback for the response."""
 
-OpT = TypeVar("OpT", ClientGet, ClientPut)
+OpT = TypeVar("OpT", ClientGet, ClientWrite)
 
 
 class Front:
@@ -129,7 +129,7 @@ class Front:
         delay_ms = self._now() // 1_000 - request.sent_ms
         if delay_ms > _HURRY_MS:
             gets, puts = _hurried(gets, delay_ms), _hurried(puts, delay_ms)
-        requests: list[ClientGet | ClientPut] = [*gets, *puts]
+        requests: list[ClientGet | ClientWrite] = [*gets, *puts]
         for each in requests:
             self._world.tell("request", session, self.node, each)
             self._world.watch.on_request(self.node, session, each)

@@ -19,7 +19,7 @@ from kvnode.core.codes import Outcome
 from kvnode.core.keys import StorageKey, decode_key
 from kvnode.core.messages import (
     ClientGet,
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     GetResult,
@@ -28,6 +28,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.writes.put import Delete
 from kvproto import kv_pb2
 from tests.sim.history import NOT_APPLIED, OK, UNCERTAIN, Write
 from tests.sim.keys import is_counted
@@ -69,7 +70,7 @@ class Passing:
         caller = _Caller(self._world, self._callers, _KEYS, 0, is_in_order=True)
         self._world.run(_KEYS * _EVERY_US + 1_000 * _TIMEOUT_MS, until=caller.is_answered)
 
-    def on_request(self, put: ClientPut) -> None:
+    def on_request(self, put: ClientWrite) -> None:
         """Record a write that a node takes from a caller.
 
         Only the node knows which generation of the keyspace the write is for, so the history of a
@@ -78,17 +79,19 @@ class Passing:
         self.on_put(put)
         if not _is_ours(put) or self._world.is_dropped(put.key):
             return
-        value = None if put.is_delete else put.value
-        write = Write(put.key, value, put.is_explicit, put.seen, self._world.now_us, w=put.w)
+        value = None if isinstance(put.operation, Delete) else put.operation.value
+        write = Write(
+            put.key, value, put.operation.is_explicit, put.seen, self._world.now_us, w=put.w
+        )
         write.write_ids, write.stamps, write.outcome = [put.write_id], [put.timestamp], UNCERTAIN
         self._world.watch.began(write)
 
-    def on_put(self, put: ClientPut) -> None:
+    def on_put(self, put: ClientWrite) -> None:
         """Record a write that a node receives from a client or from another node."""
         if _is_ours(put):
-            self._lives.setdefault(put.value, set()).add(put.keyspace.life)
+            self._lives.setdefault(put.operation.value, set()).add(put.keyspace.life)
 
-    def on_put_result(self, put: ClientPut, result: Result) -> None:
+    def on_put_result(self, put: ClientWrite, result: Result) -> None:
         """Record the outcome of a caller's write."""
         if not _is_ours(put):
             return
@@ -120,7 +123,7 @@ class Passing:
             raise Broken("10-dropped-is-gone", f"seed {self._world.seed}: {text}")
 
 
-def _is_ours(request: ClientGet | ClientPut) -> bool:
+def _is_ours(request: ClientGet | ClientWrite) -> bool:
     return request.keyspace.name == EXTRA and not is_counted(request.key)
 
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientPut, NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.messages import ClientWrite, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 
@@ -37,7 +37,7 @@ class Slots:
         self._asked: dict[StorageKey, dict[Attempt, dict[int, Asked]]] = {}
         """For each attempt and each of its operation ids, the nodes that were asked to store it."""
 
-    def on_put(self, node: NodeNumber, put: ClientPut) -> None:
+    def on_put(self, node: NodeNumber, put: ClientWrite) -> None:
         """Record that a client or another node asks a node to coordinate a write."""
         self._took.setdefault(put.write_id, {})[node] = None
 

@@ -10,7 +10,7 @@ from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (
     ClientGet,
-    ClientPut,
+    ClientWrite,
     GetResult,
     Instant,
     PutResult,
@@ -19,6 +19,7 @@ from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record
 from kvnode.core.versions.record import encode
+from kvnode.core.writes.put import Put
 from tests.sim.checks import OK, Read, Write
 from tests.sim.cluster import CLUSTER_KEY, Cluster
 from tests.unit.core.builders import record, stamp, tombstone, version, write_id
@@ -116,9 +117,9 @@ class World:
     def is_told_ok(self, name: str, seen: Context, *, by: tuple[int, ...] = ()) -> None:
         """Simulate an `ok` for the named write, acknowledged `by` (default: two replicas)."""
         self._requests += 1
-        put = ClientPut(
-            self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, False, False,
-            name.encode(), write_id(name), stamp(), 0,
+        put = ClientWrite(
+            self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN,
+            write_id(name), stamp(), Put(name.encode()),
         )  # fmt: skip
         sealed = sign_context(CLUSTER_KEY, NAME, seen)
         self.watch.on_request(self.owners[0], 1, put)

@@ -20,7 +20,7 @@ from kvnode.core.background_messages import LogLosers, Prune
 from kvnode.core.keys import StorageKey, decode_key
 from kvnode.core.messages import (
     ClientGet,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     Failure,
     GetResult,
@@ -35,6 +35,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
+from kvnode.core.writes.put import Delete
 
 KEPT = 800
 """The number of events kept per key. For a longer failure, shrink the plan instead."""
@@ -172,9 +173,10 @@ def brief(fact: object) -> str:
     match fact:
         case Stored() | Removed() | Answer():
             return fact.brief()
-        case ClientPut():
-            value = "delete" if fact.is_delete else brief_value(fact.value)
-            how = "explicitly" if fact.is_explicit else "plainly"
+        case ClientWrite():
+            operation = fact.operation
+            value = "delete" if isinstance(operation, Delete) else brief_value(operation.value)
+            how = "explicitly" if operation.is_explicit else "plainly"
             return (
                 f"put {value} {how} at {fact.timestamp} as {fact.write_id.hex()[:6]} "
                 f"over {brief_context(fact.seen)}"

@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from kvnode.core.quorum.put_batch.batch import PutBatch
+from kvnode.core.quorum.write_op import WriteOp
 from tests.sim import workloads
 from tests.sim.generate import generate
 from tests.sim.plan import Operation
@@ -58,7 +58,8 @@ def test_batched_reads_see_all_acknowledged_writes(number: int) -> None:
 def test_checker_detects_a_batch_acknowledged_by_fewer_than_w_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(PutBatch, "is_held", property(lambda self: len(self.acked) > 0))
+    is_met = WriteOp._is_met
+    monkeypatch.setattr(WriteOp, "_is_met", lambda op: len(op.writes) > 1 or is_met(op))
     violation = run(generate(12)).violation
     assert violation is not None
     assert violation.invariant == "1-a-slot-counts-once"

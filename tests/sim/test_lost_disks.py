@@ -14,7 +14,7 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ReplicaWriteReply
-from kvnode.core.quorum.put_coordinator import PutCoordinator
+from kvnode.core.quorum.replication import Replication
 from kvnode.core.ring.topology import Durability, Keyspace
 from tests.sim import disk
 from tests.sim.checks import OK
@@ -80,7 +80,7 @@ def what_an_older_log_has_lost_is_dropped_by_nobody(seed: int) -> None:
 
 
 def _acknowledgements_last() -> list[Place]:
-    return [(PutCoordinator, "on_back", lambda self, op, node: None)]
+    return [(Replication, "on_reconnected", lambda self, op, node: None)]
 
 
 def _holes_are_not_told() -> list[Place]:

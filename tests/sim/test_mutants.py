@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.versions import dvvset, merge
 from tests.sim import mutants
 from tests.sim.bugs import MUTANTS
@@ -72,11 +72,11 @@ def test_mutant_patches_are_applied_and_then_reverted(name: str) -> None:
 
 
 def test_mutant_is_reverted_when_the_run_raises() -> None:
-    before = PutOp._result_if_met
+    before = WriteOp._is_met
     with pytest.raises(KeyError), planted(MUTANTS["an owner and its stand-in count as two"]):
-        assert PutOp._result_if_met is not before
+        assert WriteOp._is_met is not before
         raise KeyError
-    assert PutOp._result_if_met is before
+    assert WriteOp._is_met is before
 
 
 def test_a_function_is_replaced_wherever_it_was_imported() -> None:
@@ -104,7 +104,7 @@ def test_mutant_that_replaces_a_non_function_is_always_relevant() -> None:
         assert matter == {bug.name}
 
 
-HARMLESS = Mutant("harmless", "nothing", lambda: [(PutOp, "_uncertain", PutOp._uncertain)])
+HARMLESS = Mutant("harmless", "nothing", lambda: [(WriteOp, "uncertain", WriteOp.uncertain)])
 
 
 @pytest.mark.slow

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from kvnode.core.keys import encode_key
-from kvnode.core.messages import ClientPut, Instant, ReplicaWrite, WriteKind
+from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, WriteKind
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import Encoded, encode
+from kvnode.core.writes.put import Put
 from tests.sim.slots import Slots
 from tests.unit.core.builders import record, stamp, version, write_id
 
@@ -15,10 +16,10 @@ OWNERS = (1, 2, 3)
 W1 = write_id("a1")
 
 
-def put(name: str = "a1") -> ClientPut:
-    return ClientPut(
-        1, NAME, Keyspace(name="default"), 2, Instant(1 << 60), NOTHING_SEEN, False, False,
-        name.encode(), write_id(name), stamp(), 0,
+def put(name: str = "a1") -> ClientWrite:
+    return ClientWrite(
+        1, NAME, Keyspace(name="default"), 2, Instant(1 << 60), NOTHING_SEEN,
+        write_id(name), stamp(), Put(name.encode()),
     )  # fmt: skip
 
 

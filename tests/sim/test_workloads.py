@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
+from kvnode.core.quorum.replication import Replication
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.ring.topology import Keyspace, Resolve
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -30,13 +30,13 @@ def workloads_of(seed: int) -> tuple[Cluster, Workloads]:
 def sizes_of_bundles(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that collects the size of every write batch sent from now on."""
     sizes: list[int] = []
-    send_out = BatchingCoordinator._send_out
+    start = Replication.start
 
-    def noted(self: BatchingCoordinator, *args: Any) -> None:
-        sizes.append(len(args[3]))
-        send_out(self, *args)
+    def noted(self: Replication, op: WriteOp) -> None:
+        sizes.append(len(op.writes))
+        start(self, op)
 
-    monkeypatch.setattr(BatchingCoordinator, "_send_out", noted)
+    monkeypatch.setattr(Replication, "start", noted)
     return sizes
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
-from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
+from kvnode.core.messages import ClientWrite, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.settings import Limits
@@ -25,7 +25,7 @@ REQUESTS = frozenset(
     (
         ReplicaWrite,
         ReplicaRead,
-        ClientPut,
+        ClientWrite,
         Ballot,
         MemberStatus,
         *EXCHANGE_REQUESTS,

@@ -31,7 +31,8 @@ PARTS: dict[str, tuple[str, ...]] = {
         "core/quorum/hedging",
     ),
     "write": (
-        "core/quorum/put_op", "core/quorum/put_coordinator", "core/quorum/operations",
+        "core/quorum/write_op", "core/quorum/write_coordinator", "core/quorum/replication",
+        "core/quorum/write_quorums", "core/quorum/operations",
     ),
     "hints": (
         "core/handoff/hints", "core/handoff/delivery", "core/handoff/fallback",

@@ -145,13 +145,13 @@ def test_branch_coverage_is_summed_per_component() -> None:
         summary = {"covered_branches": taken, "num_branches": there}
         return {"summary": summary, "missing_branches": left}
 
-    told = {f"kvnode/core/quorum/{name}.py": module(50, 50) for name in ("put_op", "operations")}
-    told["kvnode/core/quorum/put_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
+    told = {f"kvnode/core/quorum/{name}.py": module(50, 50) for name in ("write_op", "operations")}
+    told["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": told})
     (line,) = [line for line in lines if "of write:" in line]
     assert (
         line == "branches of write: 198 of 200, 99.0 %; "
-        "not taken: core/quorum/put_coordinator 7->9 8->-1"
+        "not taken: core/quorum/write_coordinator 7->9 8->-1"
     )
     assert not is_good  # The report has no data for the other components.
 

@@ -20,7 +20,7 @@ from kvnode.core.constants import OWN_WRITES_MAX
 from kvnode.core.handoff.hints import Hints, HintsFull, UnreadableHint, hint_key
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Instant,
     NodeNumber,
     ReplicaRead,
@@ -30,11 +30,10 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.local_write import LocalWrite
-from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.versions.duplicates import drop_duplicates
-from kvnode.core.versions.dvvset import Record, Version, clashes, find_write
+from kvnode.core.versions.dvvset import Record, Version, clashes
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import accept, sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, encode, metadata_of
@@ -108,26 +107,27 @@ class Fallback:
         """
         return self._hints.has_fetched(owner, key)
 
-    def coordinate(self, request: ClientPut, owner: NodeNumber) -> LocalWrite:
+    def coordinate(self, request: ClientWrite, owner: NodeNumber) -> AppliedWrite:
         """Coordinate a client's write by storing it in the hint for an unreachable owner.
 
         If the write is a retry that is already stored, return the existing version.
 
         Raises:
-            UnreadableRecord, RecordLimitExceeded, HintsFull: The write was not applied.
+            HintsFull, InvalidWrite, RecordLimitExceeded, UnreadableRecord: Nothing was stored.
         """
         key = request.key
         mine = self._held(key, (owner,))
-        version = find_write(mine, request.write_id)
-        is_new = version is None
-        if version is None:
-            holds_all = self._covers_own(mine, request)
-            mine, version = self._replica.put_over(mine, request, holds_all=holds_all)
-        encoded = self._keep(owner, key, mine, w=request.w)
-        if is_new:
-            self._replica.note_hint(key, version)
-            self._note_own(key, version)
-        return LocalWrite(version, mine, encoded, mine.versions.index(version))
+        earlier = request.operation.earlier_attempt(request, mine)
+        # Only a replica may conclude that a write was superseded. A hint is not the whole record.
+        if earlier is not None and not earlier.is_superseded:
+            return AppliedWrite.of(earlier, self._keep(owner, key, mine, w=request.w))
+        site = self._replica.site(key, holds_all=self._covers_own(mine, request))
+        change = request.operation.apply(request, mine, site)
+        assert change is not None, "only an operation that requires a read can ask for another"
+        encoded = self._keep(owner, key, change.record, w=request.w)
+        self._replica.note_hint(key, change.version)
+        self._note_own(key, change.version)
+        return AppliedWrite.of(change, encoded)
 
     def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
         """Store a write as a hint. The caller holds the reply until the write is durable."""
@@ -188,7 +188,7 @@ class Fallback:
         is_same = metadata_of(encoded) == metadata_of(request.record)
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
-    def _covers_own(self, mine: Record, request: ClientPut) -> bool:
+    def _covers_own(self, mine: Record, request: ClientWrite) -> bool:
         """Return whether a write supersedes all writes of its key that this process has
         coordinated.
 
@@ -200,7 +200,7 @@ class Fallback:
         if last is None:
             return not self._forgot_own
         newest, counter = last
-        if not request.is_explicit and newest < request.timestamp:
+        if not request.operation.is_explicit and newest < request.timestamp:
             return True
         actor = self._replica.actor
         seen = max(each.vector.get(actor, 0) for each in (mine.context, request.seen))

@@ -19,7 +19,7 @@ from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, Scanned
-from kvnode.core.replica.fetched import UnreadableRecord
+from kvnode.core.replica.record_store import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest

@@ -61,15 +61,10 @@ class Supervisor:
         """
         if job in self._paused:
             return None
-        # A job must see trees that agree with the turn's earlier writes. Its own writes reach the
-        # trees inside the `try`, so that an exception there is not blamed on the next job.
-        self._replica.note_changes()
         try:
-            result = step(*arguments)
-            self._replica.note_changes()
+            return step(*arguments)
         except Exception as exc:
             raise JobFailed(job) from exc
-        return result
 
     def on_time(self, tick: Tick) -> None:
         """Let every service do the work that is due, and set the registry's timer again."""

@@ -38,7 +38,7 @@ from collections.abc import Hashable, Sequence
 from kvnode.core.messages import (
     ClientGet,
     ClientOps,
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     Instant,
@@ -89,7 +89,7 @@ class _Part:
     def __init__(
         self,
         session: SessionId,
-        ops: Sequence[ClientGet | ClientPut],
+        ops: Sequence[ClientGet | ClientWrite],
         *,
         arrived: Instant,
         place: int,
@@ -208,7 +208,7 @@ class Admission:
             self.running += count
             verdict.run.append(ops)
             return verdict
-        every: list[ClientGet | ClientPut] = [*ops.gets, *ops.puts]
+        every: list[ClientGet | ClientWrite] = [*ops.gets, *ops.puts]
         room = self.room(share, now)
         if room < count:
             self._refuse(ops.session, every[room:], now, verdict)
@@ -385,7 +385,7 @@ class Admission:
     def _refuse(
         self,
         session: SessionId,
-        ops: Sequence[ClientGet | ClientPut],
+        ops: Sequence[ClientGet | ClientWrite],
         now: Instant,
         verdict: AdmissionDecision,
     ) -> None:
@@ -396,7 +396,7 @@ class Admission:
             for op in ops
         ]
 
-    def _too_late(self, op: ClientGet | ClientPut, part: _Part, now: Instant) -> Failure:
+    def _too_late(self, op: ClientGet | ClientWrite, part: _Part, now: Instant) -> Failure:
         waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, from position "
         waited += f"{part.place + 1:,}"
         if op.deadline_us <= now:
@@ -418,7 +418,7 @@ class Admission:
         assert not self.waiting or self.running >= self._allowed
 
 
-def _as_ops(session: SessionId, ops: Sequence[ClientGet | ClientPut]) -> ClientOps:
+def _as_ops(session: SessionId, ops: Sequence[ClientGet | ClientWrite]) -> ClientOps:
     gets = [op for op in ops if isinstance(op, ClientGet)]
-    puts = [op for op in ops if isinstance(op, ClientPut)]
+    puts = [op for op in ops if isinstance(op, ClientWrite)]
     return ClientOps(session, gets, puts)

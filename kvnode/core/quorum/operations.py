@@ -1,197 +1,282 @@
-"""What all operations in progress at a node share: the table, ids, instants, the turn's outbox, and
-who can be reached.
+"""The state that all reads and writes on one coordinator share.
 
-Laws: ids start at random in each life, so that an answer to an earlier one is not taken for one to
-this, and stay below those of upkeep; the table's bound is held by kvnode.core.quorum.refusals.
-Tests: tests/unit/core/quorum/test_operations.py.
+That is the table of operations in flight with their ids and timers, the current turn's time and
+outbox, and which nodes are reachable. This module also finds the nodes that an operation uses.
+
+Ids start at a random number in each process, so a late response to an earlier process matches no
+operation. kvnode.core.quorum.refusals limits the size of the table.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TypeVar
+from collections.abc import Hashable, Iterable, Sequence
+from typing import NamedTuple, TypeVar
 
 from kvnode.core.constants import SILENT_MS
-from kvnode.core.keys import StorageKey, partition_of_key
+from kvnode.core.keys import Partition, StorageKey, partition_of_key
 from kvnode.core.messages import (
     ClientGet,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     Failure,
     GetResult,
     Instant,
     NodeNumber,
     Outbox,
-    ReplicaWriteReply,
+    PutResult,
     Result,
     SessionId,
 )
-from kvnode.core.quorum.put_op import ForwardOp, PutOp, Rows, WriteQuorum
+from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
+from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.quorum.write_quorums import JointQuorum, WriteQuorum, lacking
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
+from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 from kvproto.formatting import listed
 
-_Request = TypeVar("_Request", ClientGet, ClientPut)
-Operation = ReadOp | PutOp | ForwardOp
+_Request = TypeVar("_Request", ClientGet, ClientWrite)
+InFlight = ReadOp | WriteOp | ForwardOp
 
 OPERATION_ID_MAX = (1 << 62) - 1
-"""Higher ids belong to upkeep."""
+"""Higher ids belong to background jobs."""
 _LAP_US = 1_000_000
+_ROUTES_MAX = 16_384
+
+
+class Route(NamedTuple):
+    """Where writes go, for one partition, keyspace and w."""
+
+    topology: Topology
+    keyspace: Keyspace
+    holders: tuple[NodeNumber, ...]
+    """The replicas, including pending ones."""
+    joint: JointQuorum
+    is_holder: bool
+    """Whether this node is one of `holders`."""
+    peers: frozenset[NodeNumber]
+    """The holders other than this node."""
+    can_meet_w: bool
+    """Whether there are enough holders for the quorum."""
+    batch: Hashable
+    """Is equal for all routes whose writes can share a batch."""
 
 
 class Operations:
-    """The operations in progress at one node."""
+    """The operations in flight on one node."""
 
     __slots__ = (
-        "_next_id",
-        "_replica",
-        "_row_epochs",
-        "now",
-        "out",
-        "reachable",
-        "suspects",
-        "table",
-        "wall_ms",
-        "wheel",
-    )
+        "_next_id", "_ownership", "_replica", "_routes", "clock_is_off", "now", "out", "reachable",
+        "suspects", "table", "wall_ms", "wheel",
+    )  # fmt: skip
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
         self._replica = replica
-        self._row_epochs = OwnershipEpochs(replica.topology)
+        self._ownership = OwnershipEpochs(replica.topology)
+        self._routes: dict[tuple[int, str, int], Route] = {}
         self._next_id = first_id
-        self.table: dict[int, Operation] = {}
+        self.table: dict[int, InFlight] = {}
+        """The operations by id. A batch of writes is listed under the id of each write."""
         self.wheel = TimerWheel()
         self.out = Outbox()
         self.now = Instant(0)
         self.wall_ms = 0
         self.reachable: set[NodeNumber] = set()
-        """Nodes with an open link, this one not among them."""
+        """The other nodes to which a link is open."""
         self.suspects: set[NodeNumber] = set()
-        """Those of them that have been silent for too long."""
-
-    def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
-        """Start a turn."""
-        self.out = out
-        self.now = now
-        self.wall_ms = wall_ms
-
-    def take_id(self) -> int:
-        """Return the next id."""
-        self._next_id = self._next_id % OPERATION_ID_MAX + 1
-        return self._next_id
-
-    def asked_by(self, op_id: int) -> tuple[int, int] | None:
-        """Return whose operation this is, as for `answer`, and its id there; None: it is over."""
-        op = self.table.get(op_id)
-        return None if op is None else (op.origin, op.request.id)
-
-    def answer(self, origin: int, result: Result) -> None:
-        """Answer whoever asked: a client's session, or (negative) the node that sent a write on."""
-        if type(result) is Failure:
-            result = self._naming_down_nodes(result)
-        if origin >= 0:
-            self.out.answer(SessionId(origin), result)
-        else:
-            assert not isinstance(result, GetResult | DigestResult)  # only writes are sent on
-            self.out.send(-origin, result)
-
-    def _naming_down_nodes(self, failure: Failure) -> Failure:
-        """Return the failure with the unreachable replicas named in its message, once."""
-        numbers = [reply.node for reply in failure.replies if reply.answer == UNREACHED]
-        members = filter(None, map(self._replica.topology.by_number, sorted(numbers)))
-        names = [member.id for member in members]
-        if not names or failure.message.endswith(" down"):  # A forwarded write has them already.
-            return failure
-        verb = "is" if len(names) == 1 else "are"
-        return failure._replace(message=f"{failure.message}; {listed(names)} {verb} down")
-
-    def is_mere_ack(self, reply: ReplicaWriteReply) -> bool:
-        """Say whether nothing comes of an answer but that a client's write is counted once more, or
-        is done; or nothing at all, as that was over."""
-        if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
-            return False
-        op = self.table.get(reply.id)
-        return op is None or (type(op) is PutOp and op.count is None)
+        """The reachable nodes that the failure detector suspects."""
+        self.clock_is_off = False
+        """Whether this node's clock differs so far from most peers' that it must not coordinate."""
 
     @property
     def epoch(self) -> int:
-        """The epoch of the topology in force."""
+        """The epoch of the current topology."""
         return self._replica.topology.epoch
 
+    # ---- the table -----------------------------------------------------------------------
+
+    def take_id(self, count: int = 1) -> int:
+        """Return the first of `count` new consecutive ids."""
+        first = self._next_id + 1 if self._next_id + count <= OPERATION_ID_MAX else 1
+        self._next_id = first + count - 1
+        return first
+
+    def add_writes(self, op: WriteOp) -> None:
+        """Give a batch new ids, and enter it in the table."""
+        op.id = self.take_id(len(op.writes))
+        self._enter(op)
+
+    def remove_writes(self, op: WriteOp) -> bool:
+        """Remove a batch from the table. Return False if it had already completed."""
+        if op.id not in self.table:
+            return False
+        for number in range(op.id, op.id + len(op.writes)):
+            del self.table[number]
+        return True
+
+    def split(self, op: WriteOp, count: int) -> WriteOp:
+        """Make a batch's first `count` writes a batch of their own, and return that."""
+        if count >= len(op.writes):
+            return op
+        head = op.split(count)
+        self._enter(head)
+        return head
+
+    def singles(self, op: WriteOp) -> list[WriteOp]:
+        """Split a batch into single writes."""
+        return [self.split(op, 1) for _ in range(len(op.writes))]
+
+    def each(self) -> list[tuple[int, InFlight]]:
+        """Return all operations with their ids, after splitting every batch into single writes."""
+        for op in [*self.table.values()]:
+            if isinstance(op, WriteOp) and len(op.writes) > 1:
+                self.singles(op)
+        return [*self.table.items()]
+
+    def _enter(self, op: WriteOp) -> None:
+        # The timer uses the last id, which stays with this object when the batch is split.
+        ids = range(op.id, op.id + len(op.writes))
+        self.table.update(dict.fromkeys(ids, op))
+        self.wake_by(op.deadline_us, ids[-1])
+
+    def wake_by(self, deadline_us: Instant, op_id: int) -> None:
+        """Wake an operation at its deadline, or after a second if that is sooner.
+
+        Most operations end long before their deadline, and the wheel then forgets them sooner.
+        """
+        lap = at_common_instant(self.now + _LAP_US, now=self.now)
+        self.wheel.add(min(deadline_us, lap), op_id)
+
+    def wait_for_suspects(self, op_id: int, op: WriteOp | ForwardOp) -> None:
+        """Start the short wait of a write that only suspected nodes can still complete."""
+        if op.late_until_us <= self.now:
+            op.late_until_us = until = Instant(self.now + 1_000 * SILENT_MS)
+            self.wheel.add(until, op_id)
+
+    # ---- results -------------------------------------------------------------------------
+
+    def answer(self, origin: int, result: Result) -> None:
+        """Send a result to a client's session, or, if `origin` is negative, to node `-origin`."""
+        if type(result) is Failure:
+            down = [reply.node for reply in result.replies if reply.answer == UNREACHED]
+            result = result._replace(message=self.naming_down(result.message, down))
+        if origin >= 0:
+            self.out.answer(SessionId(origin), result)
+        else:
+            assert not isinstance(result, GetResult | DigestResult)  # Only writes are forwarded.
+            self.out.send(-origin, result)
+
+    def answer_writes(self, origin: int, results: Iterable[PutResult]) -> None:
+        """Send the results of successful writes, as `answer` does."""
+        if origin >= 0:
+            self.out.clients.setdefault(origin, []).extend(results)  # type: ignore[arg-type]
+        else:
+            self.out.peers.setdefault(-origin, []).extend(results)
+
+    def naming_down(self, message: str, nodes: Iterable[NodeNumber]) -> str:
+        """Append the names of the nodes that are down to an error message."""
+        members = filter(None, map(self._replica.topology.by_number, sorted(nodes)))
+        names = [member.id for member in members]
+        if not names or message.endswith(" down"):  # A forwarded write's message has them already.
+            return message
+        return f"{message}; {listed(names)} {'is' if len(names) == 1 else 'are'} down"
+
+    # ---- the topology --------------------------------------------------------------------
+
+    def follow(self) -> None:
+        """Start using the replica's new topology."""
+        self._ownership.follow(self._replica.topology)
+        self._routes.clear()
+
     def owners(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
-        """Return the key's first n owners that reads ask."""
+        """Return the key's first n replicas in the preference list that reads use."""
         topology = self._replica.topology
         return topology.row(partition_of_key(key, topology.partition_bits), n)
 
     def holders(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
-        """Return all who must hold the key: its owners, then those of its other row."""
+        """Return all nodes that must store the key: its owners, and then any pending replicas."""
         topology = self._replica.topology
-        partition = partition_of_key(key, topology.partition_bits)
+        partition = int.from_bytes(key[:8]) >> 64 - topology.partition_bits
         if not topology.transfers:
-            return topology.row(partition, n)  # nearly always, and for each write
-        return topology.holders(partition, n)
+            return topology.owner_numbers[partition][:n]
+        return topology.holders(Partition(partition), n)
 
-    def rows(self, request: ClientPut) -> Rows:
-        """Return what a write needs of each row while its key's copies move, the one that is read
-        first, or by each n while its keyspace gets another; else nothing."""
-        topology, keyspace = self._replica.topology, request.keyspace
-        if not topology.transfers and keyspace.other is None:
-            return ()  # nearly always, and for each write
-        partition = partition_of_key(request.key, topology.partition_bits)
-        transfer, needs = topology.transfer(partition), [(keyspace.n, request.w)]
+    def route(self, write: ClientWrite) -> Route:
+        """Return a write's route under the current topology."""
+        topology, keyspace = self._replica.topology, write.keyspace
+        partition = int.from_bytes(write.key[:8]) >> 64 - topology.partition_bits
+        route = self._routes.get((partition, keyspace.name, write.w))
+        if route is None or route.topology is not topology or route.keyspace is not keyspace:
+            if len(self._routes) >= _ROUTES_MAX:
+                self._routes.clear()
+            holders = self.holders(write.key, keyspace.copies)
+            joint = self._joint_quorum(Partition(partition), keyspace, write.w)
+            peers = frozenset(holders) - {self._replica.number}
+            route = self._routes[partition, keyspace.name, write.w] = Route(
+                topology, keyspace, holders, joint, is_holder=len(peers) < len(holders),
+                peers=peers, can_meet_w=not lacking(joint, holders, write.w),
+                batch=(peers, joint, write.w),
+            )  # fmt: skip
+        return route
+
+    def _joint_quorum(self, partition: Partition, keyspace: Keyspace, w: int) -> JointQuorum:
+        """Return a write's quorums, starting with that of the list which reads use."""
+        topology = self._replica.topology
+        transfer, sizes = topology.transfer(partition), [(keyspace.n, w)]
         if transfer is None and keyspace.other is None:
             return ()
         if keyspace.other is not None:
-            n, _, w = keyspace.other
-            needs.append((n, w if request.w >= keyspace.w else min(w, request.w)))
-        rows = [topology.owner_numbers[partition], *([transfer.row] if transfer else ())]
-        return tuple(WriteQuorum(row[:n], w) for row in rows for n, w in needs)
+            other_n, _, other_w = keyspace.other
+            sizes.append((other_n, other_w if w >= keyspace.w else min(other_w, w)))
+        lists = [topology.owner_numbers[partition], *([transfer.row] if transfer else ())]
+        return tuple(WriteQuorum(nodes[:n], needed) for nodes in lists for n, needed in sizes)
 
-    def renewed(self, request: _Request) -> _Request:
-        """Return a request by the numbers that its keyspace has now: it was read by older ones if
-        they have changed meanwhile. What was asked for by name stays, as far as it can."""
+    def with_current_keyspace(self, request: _Request) -> _Request:
+        """Return a request with its keyspace's current n, r and w, which may have just changed.
+
+        An r or w that the client chose itself is kept as far as possible.
+        """
         old = request.keyspace
         now = self._replica.topology.keyspace(old.name)
         if now is old or now is None or (now.life, now.since) == (old.life, old.since):
-            return request  # nearly always
-        if isinstance(request, ClientPut):
+            return request
+        if isinstance(request, ClientWrite):
             return request._replace(keyspace=now, w=now.w_for(request.w, old))
         return request._replace(keyspace=now, r=now.r_for(request.r, old))
 
-    def follow(self) -> None:
-        """Another topology is in force."""
-        self._row_epochs.follow(self._replica.topology)
+    def has_moved(self, op: ReadOp | WriteOp) -> bool:
+        """Return whether the key's replicas have changed since the operation sent its requests.
 
-    def has_moved(self, op: ReadOp | PutOp) -> bool:
-        """Say whether others hold an operation's key than when it was asked for, or one of them has
-        begun anew since: what it said or took before is worth nothing."""
+        That includes a replica that has started again with an empty store.
+        """
         bits = self._replica.topology.partition_bits
-        return self._row_epochs.since(partition_of_key(op.request.key, bits)) > op.epoch
+        return self._ownership.since(partition_of_key(op.request.key, bits)) > op.epoch
 
-    def lasting(self, op: PutOp) -> tuple[NodeNumber, ...]:
-        """Return those who held an operation's key when it was asked for, and have ever since."""
-        topology, key = self._replica.topology, op.request.key
-        keyspace = op.request.keyspace
+    def lasting_holders(self, op: WriteOp) -> tuple[NodeNumber, ...]:
+        """Return the nodes that have replicated the key ever since the write sent its requests."""
+        topology, keyspace = self._replica.topology, op.request.keyspace
         if keyspace.since > op.epoch:
-            return ()  # nobody knows who held it by all the numbers that it has had
-        partition = partition_of_key(key, topology.partition_bits)
+            return ()  # The keyspace's n has changed, and its earlier values are not recorded.
+        partition = partition_of_key(op.request.key, topology.partition_bits)
         present = topology.holders(partition, keyspace.copies)
         return tuple(node for node in present if topology.term(partition, node) <= op.epoch)
 
+    # ---- choosing nodes ------------------------------------------------------------------
+
     def is_healthy(self, node: NodeNumber) -> bool:
-        """Say whether a node, or this one, is likely to answer."""
+        """Return whether a node is this one, or is reachable and not suspected."""
         if node == self._replica.number:
             return True
         return node in self.reachable and node not in self.suspects
 
     def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
-        """Return the owners that can be reached: this node, the healthy, the suspects.
+        """Return the reachable owners: first this node, then healthy nodes, then suspected ones.
 
-        Before others come those to which this turn speaks already: a frame costs more than what is
-        in it, and reads of one turn can mostly ask the same node.
+        Nodes to which this turn already sends something are preferred, because a frame costs more
+        than the requests in it.
         """
         near = [node for node in owners if node in self.reachable]
         if self.out.peers:
@@ -203,18 +288,20 @@ class Operations:
         return near
 
     def nearest_holders(
-        self, request: ClientPut, holders: Sequence[NodeNumber]
+        self, request: ClientWrite, holders: Sequence[NodeNumber]
     ) -> list[NodeNumber]:
-        """Return who may coordinate a write, as `nearest` does; those whom no read asks come after
-        others that are as healthy: newcomers have yet to hear what the key holds."""
+        """Return the possible coordinators of a write, in the order of `nearest`.
+
+        Pending replicas come after equally healthy owners, since they may not have the record yet.
+        """
         near = self.nearest(holders)
         if self._replica.topology.transfers or request.keyspace.other is not None:
             owners = self.owners(request.key, request.keyspace.n)
             near.sort(key=lambda node: (node in self.suspects, node not in owners))
         return near
 
-    def stand_ins(self, key: StorageKey, holders: Sequence[NodeNumber]) -> list[NodeNumber]:
-        """Return the healthy nodes that own nothing of the key, in the order of the ring."""
+    def fallbacks(self, key: StorageKey, holders: Sequence[NodeNumber]) -> list[NodeNumber]:
+        """Return the healthy nodes that do not replicate the key, in the order of the ring."""
         topology = self._replica.topology
         partition = partition_of_key(key, topology.partition_bits)
         return [
@@ -222,15 +309,3 @@ class Operations:
             for member in topology.preference(partition)
             if member.number not in holders and self.is_healthy(member.number)
         ]
-
-    def wake_at_deadline(self, request: ClientPut, op_id: int) -> None:
-        """Wake a write at its deadline, or before."""
-        # In laps: most writes are long gone by their deadline, and the wheel forgets them sooner.
-        lap = at_common_instant(self.now + _LAP_US, now=self.now)
-        self.wheel.add(min(request.deadline_us, lap), op_id)
-
-    def wait_for_late(self, op_id: int, op: PutOp | ForwardOp) -> None:
-        """Only silent nodes can still do a write: they are given a moment more."""
-        if op.late_until_us <= self.now:
-            op.late_until_us = until = Instant(self.now + 1_000 * SILENT_MS)
-            self.wheel.add(until, op_id)

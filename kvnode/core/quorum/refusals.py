@@ -7,7 +7,7 @@ Checks that need the stored record or the disk's state are in kvnode.core.replic
 from __future__ import annotations
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Instant, Outcome
+from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, Failure, Instant, Outcome
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
 
@@ -17,7 +17,7 @@ CLOCK_IS_OFF = (
 
 
 def refuse(
-    request: ClientGet | ClientPut,
+    request: ClientGet | ClientWrite,
     *,
     in_flight: int,
     limits: Limits,
@@ -35,14 +35,14 @@ def refuse(
     return None
 
 
-def refuse_late(request: ClientGet | ClientPut, text: str) -> Failure:
+def refuse_late(request: ClientGet | ClientWrite, text: str) -> Failure:
     """Return the failure for an operation that was not started before its deadline."""
     is_read = isinstance(request, ClientGet)
     return refused(request, ErrorCode.TIMEOUT if is_read else ErrorCode.UNAVAILABLE, text)
 
 
 def refuse_skew(
-    request: ClientPut, clock: HybridClock, *, wall_ms: int, limits: Limits
+    request: ClientWrite, clock: HybridClock, *, wall_ms: int, limits: Limits
 ) -> Failure | None:
     """Return the failure for a write whose timestamp is too far in the future, or None.
 
@@ -60,7 +60,7 @@ def refuse_skew(
 
 
 def refused(
-    request: ClientGet | ClientPut, code: ErrorCode, text: str, *, retry_after_ms: int = 0
+    request: ClientGet | ClientWrite, code: ErrorCode, text: str, *, retry_after_ms: int = 0
 ) -> Failure:
     """Return the failure for an operation that had no effect. A write is `not applied`."""
     outcome = Outcome.NONE if isinstance(request, ClientGet) else Outcome.NOT_APPLIED

@@ -6,17 +6,11 @@ counter is consumed only once its write is stored. No dot ever identifies two wr
 
 from __future__ import annotations
 
-import struct
-
 from kvnode.core.keys import Partition
-from kvnode.core.messages import ClientPut
-from kvnode.core.versions.dvvset import Dot, Version
-from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import make_version
-from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.dvvset import Dot
 
 _CHANCE_BITS = 37
-_NAME = struct.Struct(">QQ")
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 def new_actor(wall_ms: int, chance: int) -> int:
@@ -37,42 +31,6 @@ class DotIssuer:
         self.actor = actor
         self._counters: dict[Partition, int] = {}
 
-    def seal_next(self, request: ClientPut, partition: Partition, *, memory: bytes) -> Version:
-        """Build the version for a client's write, using the partition's next version id (dot).
-
-        The dot is not consumed until `spend` is called. `memory` lists the writes that this one
-        replaces (kvnode.core.versions.duplicates).
-        """
-        return make_version(
-            request.key,
-            dot=Dot(self.actor, self._counters.get(partition, 0) + 1),
-            timestamp=Timestamp(request.timestamp),
-            write_id=request.write_id,
-            value=request.value,
-            expires_ms=request.expires_ms,
-            is_tombstone=request.is_delete,
-            is_explicit=request.is_explicit,
-            extension=memory,
-        )
-
-    def seal_count(self, request: ClientPut, partition: Partition, state: bytes) -> Version:
-        """Build the version that holds a counter's new state, using the partition's next dot.
-
-        The dot (the version's id) is not consumed until `spend` is called. The version's write id
-        is derived from the dot instead of the request, because a retried increment can produce a
-        different state.
-        """
-        dot = Dot(self.actor, self._counters.get(partition, 0) + 1)
-        return make_version(
-            request.key,
-            dot=dot,
-            timestamp=Timestamp(request.timestamp),
-            write_id=_NAME.pack(*dot),
-            value=state,
-            is_explicit=True,
-            type_tag=COUNTER.tag,
-        )
-
     def last(self, partition: Partition) -> Dot:
         """Return the id (dot) of this actor's last stored write in a partition; its counter is 0 if
         there is none.
@@ -81,7 +39,7 @@ class DotIssuer:
 
     def next(self, partition: Partition) -> Dot:
         """Return the id (dot) that the partition's next write will get, without consuming it."""
-        return Dot(self.actor, self._counters.get(partition, 0) + 1)
+        return _new(Dot, (self.actor, self._counters.get(partition, 0) + 1))
 
     def spend(self, partition: Partition, dot: Dot) -> None:
         """Mark a version id (dot) as consumed, because its write is stored.

@@ -1,25 +1,26 @@
-"""The owner's part: what this node holds, through one turn.
+"""The replica role: applies clients' writes, and merges the records that other nodes send.
 
-It decides what becomes of what is held (kvnode.core.replica.changes) when clients and other nodes
-write. What is written but not yet synced is *dirty*: a reply that shows it waits for the log, so
-nothing is shown that a crash could take back.
+This module holds the rules that decide a key's new record. kvnode.core.replica.record_store stores
+the result, and kvnode.core.handoff.fallback handles the keys that this node does not replicate.
 
-Laws: a record that cannot be read is never taken for an absent one; a merge never overwrites; a
-vote is cast only for a version that came straight from its coordinator, in time; floors and records
-change in one batch; no dot is issued twice (an actor is one life, its counters rise). Tests:
-tests/unit/core/replica/test_replica.py; as whole clusters: tests/sim/. Left out: hints
-(kvnode.core.handoff.fallback), what is compared with others (kvnode.core.background).
+Invariants:
+- A merge never overwrites: it keeps every version that the other side has not superseded.
+- A replica votes only for a version that came directly from its coordinator, before its deadline.
+- No dot is issued twice.
+- A reply that shows a dirty record is held until the log is synced, so a crash cannot take back
+  anything that another node has seen.
 """
 
 from __future__ import annotations
 
-from functools import partial
-from typing import assert_never
+from contextlib import suppress
+from typing import NamedTuple, assert_never
 
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Instant,
     NodeNumber,
     ReplicaRead,
@@ -29,30 +30,21 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.changes import RecordLimitExceeded as RecordLimitExceeded
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
-from kvnode.core.replica.fast_path.apply import FastPath
-from kvnode.core.replica.fetched import UnreadableRecord as UnreadableRecord
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
-from kvnode.core.replica.local_write import LocalWrite, named_by, touch
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.replica.record_store import RecordLimitExceeded as RecordLimitExceeded
+from kvnode.core.replica.record_store import RecordStore
+from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecord
 from kvnode.core.replica.sibling_limit import log_given_up, make_room
 from kvnode.core.replica.tombstones import superseded
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
-from kvnode.core.versions.counter_update import count_on, counts, require_heard
-from kvnode.core.versions.duplicates import (
-    drop_duplicates,
-    encode_replaced,
-    has_replaced,
-    identity_of,
-    latest_of,
-)
+from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import (
-    NOTHING_SEEN,
     Context,
     Dot,
     Record,
@@ -62,29 +54,62 @@ from kvnode.core.versions.dvvset import (
     cover_superseded,
     covers,
     find,
-    find_write,
     join,
     with_vote,
 )
-from kvnode.core.versions.hlc import HybridClock, Timestamp
-from kvnode.core.versions.merge import accept, merge_hint, put, replaced_at_put, survivor, sync
+from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock
+from kvnode.core.versions.merge import accept, merge_hint, survivor, sync
 from kvnode.core.versions.payloads import with_payloads
-from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, metadata_of
+from kvnode.core.versions.record import (
+    DamagedRecord,
+    Encoded,
+    EncodedChange,
+    compiled,
+    decode,
+    encode,
+    metadata_of,
+)
+from kvnode.core.versions.record_size import fits, measure
 from kvnode.core.versions.resolve import is_open
+from kvnode.core.writes.operation import Change, Site
 
 _NOTHING = Encoded(b"")
+_DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
+_accept_encoded = compiled("taken")
 
 
-class Replica(FastPath):
-    """The local records, floors and counters of one node in one life."""
+class AppliedWrite(NamedTuple):
+    """A client's write after its coordinator has stored it."""
+
+    encoded: Encoded
+    """The record to send to the other replicas."""
+    kind: WriteKind
+    index_of_version: int
+    change: Change | None
+    """None if the record was built without decoding it. It then has only the new version."""
+
+    @staticmethod
+    def of(change: Change, encoded: Encoded) -> AppliedWrite:
+        """Return the applied write for a change and the encoding of its record."""
+        index = change.record.versions.index(change.version)
+        return AppliedWrite(encoded, change.kind, index, change)
+
+    def decoded(self, key: StorageKey) -> Change:
+        """Return the change, decoding the record if necessary."""
+        if self.change is not None:
+            return self.change
+        record = decode(key, self.encoded, is_verified=True)
+        return Change(record, record.versions[0])
+
+
+class Replica(RecordStore):
+    """One node's replica of its partitions, for one run of the process."""
 
     __slots__ = (
-        "early",
-        "has_reserve",
-        "narrow",
-        "peer_levels",
-        "topology",
-    )
+        "_issuer", "_partition_shift", "clock", "early", "has_reserve", "narrow", "number",
+        "peer_levels", "refuses", "topology",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -99,7 +124,7 @@ class Replica(FastPath):
         conflicts: ConflictLog | None = None,
         peer_levels: PeerLevels | None = None,
     ) -> None:
-        """Begin a life with what earlier ones saved; none: a store that never held anything."""
+        """Start with the state that earlier runs saved. The defaults describe an empty store."""
         trees, proving = (
             trees or trees_of(topology),
             proving or UnprovenPartitions(number, topology),
@@ -110,39 +135,40 @@ class Replica(FastPath):
         self.clock = clock
         self.peer_levels = peer_levels or PeerLevels(number)
         self._issuer = DotIssuer(actor)
-        self.refuses = None
+        self.refuses: Status | None = None
+        """The status with which writes are refused because the disk is full, or None."""
         self.has_reserve = True
-        """Whether there is room for deletes where there is none for puts."""
+        """Whether a full disk still has its reserve, which only deletes may use."""
         self.early = 0
-        """Writes that were taken though others hold their keys, by the topology that was in force:
-        who sent them went by a later one (kvnode.core.turns.misrouted_writes)."""
+        """The number of writes accepted for keys that this node does not replicate yet, from
+        senders with a newer topology (kvnode.core.turns.misrouted_writes).
+        """
 
     @property
     def actor(self) -> int:
-        """This life as an issuer of writes."""
+        """The id under which this process issues dots."""
         return self._issuer.actor
 
     @property
     def is_proven(self) -> bool:
-        """Whether no partition is in doubt."""
+        """Whether all of this node's partitions are proven."""
         return self.proving.is_whole
 
     def last_own(self, partition: Partition) -> Dot:
-        """Return the last dot that this life has spent in a partition; counter 0: none."""
+        """Return the last dot that this process issued in a partition. Its counter is 0 if none."""
         return self._issuer.last(partition)
 
     def follow(self, topology: Topology) -> None:
-        """Decide under this topology from here on."""
+        """Use this topology from now on."""
         super().follow(topology)
         self.topology = topology
         most = topology.replicas
         self.narrow = frozenset(each.stored for each in topology.keyspaces if each.copies < most)
-        """What records of keyspaces are stored under that have fewer copies than others."""
-        self._partition_bits = topology.partition_bits
+        """The stored names of the keyspaces that have fewer replicas than others."""
+        self._partition_shift = 64 - topology.partition_bits
 
     def is_stray(self, key: StorageKey) -> bool:
-        """Say whether others hold all copies of a key in whose partition this node has a part.
-        Costs next to nothing where all keyspaces have as many copies."""
+        """Return whether this node owns the key's partition, but not for the key's keyspace."""
         name, topology = keyspace_of(key), self.topology
         keyspace = topology.stored(name) if name in self.narrow else None
         if keyspace is None:
@@ -154,63 +180,97 @@ class Replica(FastPath):
         )
 
     def note_room(self, *, is_full: bool, is_exhausted: bool) -> None:
-        """Refuse from here on what finds no room on the disk; `is_exhausted`: nothing does."""
+        """Record whether the disk is full, and whether its reserve is used up too."""
         self.has_reserve = not is_exhausted
         self.refuses = Status.REFUSED_FULL if is_full or is_exhausted else None
 
     def refusal(self, *, is_delete: bool) -> Status | None:
-        """Return why a write is refused at present. Deletes pass a full disk: they help."""
+        """Return why a write is refused now, or None. A delete may use the reserve."""
         passes = is_delete and self.has_reserve and self.refuses is Status.REFUSED_FULL
         return None if passes else self.refuses
 
-    def coordinate(self, request: ClientPut, now: Instant) -> LocalWrite:
-        """Apply a client's write here, under a new dot, or find that of an earlier attempt. Raises:
-        Unreadable, RecordLimitExceeded, Unheard, NotCountable: nothing was changed."""
-        if not (request.is_increment or request.is_touch):
-            kept = self.renew(request, now)
-            if kept is not None:
-                record = decode(request.key, kept.record, is_verified=True)
-                return LocalWrite(record.versions[0], record, kept.record, 0)
-        return self._coordinate_among(request, now)
+    # ---- as the coordinator --------------------------------------------------------------
 
-    def _coordinate_among(self, request: ClientPut, now: Instant) -> LocalWrite:
-        """The general case: siblings, an earlier attempt of the same write, a newer version."""
-        if request.is_touch:
-            return touch(self, request, now)
-        mine = self._load(request.key)
-        earlier = find_write(mine, request.write_id)
-        if earlier is None and has_replaced(mine, named_by(request)):
-            # A late attempt: the write was here, and was superseded. It is done.
-            encoded = self._store(request.key, mine, was_open=is_open(mine))
-            latest = latest_of(mine, named_by(request))
-            return LocalWrite(mine.versions[0], mine, encoded, 0, is_replaced=True, latest=latest)
-        if earlier is None:
-            require_heard(mine, request, self._wall_ms)
-            record, version = self.put_over(mine, request)
-        else:
-            version, record = earlier, mine
-        return self._finish_write(request, now, record, version, was_open=is_open(mine))
+    def coordinate(self, write: ClientWrite, now: Instant) -> AppliedWrite | None:
+        """Apply a client's write to this node's record, and store the result.
 
-    def _finish_write(
-        self, request: ClientPut, now: Instant, record: Record, version: Version, *, was_open: bool
-    ) -> LocalWrite:
-        if now < request.deadline_us:
+        Returns:
+            The applied write, or None if the other replicas must be read first.
+
+        Raises:
+            InvalidWrite, RecordLimitExceeded, UnreadableRecord: The write was not applied.
+        """
+        key, operation = write.key, write.operation
+        if now < write.deadline_us and self._may_skip_decoding(key):
+            partition = self._partition(key)
+            apply, dot = operation.apply_encoded, self._issuer.next(partition)
+            if self.ahead.done:
+                encoded = self.ahead.call(apply, write, self._records[key], dot, self.number)
+            else:
+                encoded = apply(write, self._records[key], dot, self.number)
+            if encoded is not None:
+                self.floors.add(partition, dot)
+                self._issuer.spend(partition, dot)
+                self._commit_encoded(key, encoded)
+                return _new(AppliedWrite, (encoded[0], _WRITE, 0, None))
+        mine = self.peek(key)
+        if (change := operation.earlier_attempt(write, mine)) is None:
+            if write.remote is None:
+                if operation.should_read(write, mine, self.wall_ms):
+                    return None
+            elif operation.requires_read and write.remote.record != mine:
+                self._repair_own(write, write.remote.record, now)
+                mine = self.peek(key)
+            if (change := operation.apply(write, mine, self.site(key))) is None:
+                return None
+        if change.kind is _WRITE:
+            return self._store_own(write, change, now, was_open=is_open(mine))
+        if change.record is not mine:
+            self._repair_own(write, change.record, now)
+        return AppliedWrite.of(change, Encoded(self.held(key) or b""))
+
+    def site(self, key: StorageKey, *, holds_all: bool = True) -> Site:
+        """Return what an operation needs to know in order to write this key on this node now."""
+        future = self.clock.latest_ms(self.wall_ms) << LOGICAL_BITS
+        return Site(self._issuer.next(self._partition(key)), self.wall_ms, future, holds_all)
+
+    def note_hint(self, key: StorageKey, version: Version) -> None:
+        """Account for a version that is stored as a hint, which does not enter the node clock."""
+        self._issuer.spend(self._partition(key), version.dot)
+        self.clock.observe(version.timestamp, self.wall_ms)
+
+    def _store_own(
+        self, write: ClientWrite, change: Change, now: Instant, *, was_open: bool
+    ) -> AppliedWrite:
+        """Vote for a write that this node coordinates, and store it."""
+        key, record, version = write.key, change.record, change.version
+        if now < write.deadline_us:
             record = with_vote(record, Vote(self.number, version.dot))
-        kept = make_room(self, request.key, record, version)
-        encoded = self._store(request.key, kept, was_open=was_open)
+        kept = make_room(self, key, record, version)
+        encoded = self.store(key, kept, was_open=was_open)
         if kept is not record:
-            encoded = encode(request.key, record)  # the others are to log what has to go, too
-        self.clock.observe(version.timestamp, self._wall_ms)
-        self._count(request.key, version.dot)
-        return LocalWrite(version, record, encoded, record.versions.index(version))
+            encoded = encode(key, record)  # The other replicas must log the excess siblings too.
+        self._note_version(key, version)
+        return AppliedWrite.of(Change(record, version), encoded)
+
+    def _repair_own(self, write: ClientWrite, state: Record, now: Instant) -> None:
+        """Merge a state into this node's record, exactly as if a peer had sent it as a repair."""
+        if not fits(state):
+            raise RecordLimitExceeded(measure(state))
+        data = encode(write.key, state)
+        repair = ReplicaWrite(0, write.key, data, write.deadline_us, WriteKind.REPAIR, 0)
+        if self.on_write(repair, now).status is not _DONE:
+            raise UnreadableRecord
+
+    # ---- as another replica --------------------------------------------------------------
 
     def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
-        """Merge a state that another node sent; the reply waits for the log."""
+        """Merge a record that another node sent. The caller holds the reply while it is dirty."""
         if now > request.deadline_us:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
+        if not (request.kind or request.version) and self._accept_without_decoding(request):
+            return _new(ReplicaWriteReply, (request.id, _DONE, _NOTHING, 0))
         try:
-            if self.take(request):
-                return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)
             return self._merge(request)
         except UnreadableRecord:
             return ReplicaWriteReply(request.id, Status.ABSTAINED, _NOTHING)
@@ -219,11 +279,11 @@ class Replica(FastPath):
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
     def on_read(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
-        """Say what is held; damage is an abstention."""
+        """Return this node's record of a key, or abstain if it cannot be read."""
         if now > request.deadline_us:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         try:
-            data = self._read(request.key)
+            data = self.held(request.key)
         except UnreadableRecord:
             return ReplicaReadReply(request.id, Status.ABSTAINED, _NOTHING, False)
         passed = bool(request.watermark) and self.floors.has_passed(
@@ -240,14 +300,14 @@ class Replica(FastPath):
         theirs = self.decoded(key, request.record)
         if (refusal := self.refusal_of(request, theirs)) is not None:
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
-        mine = held = self._load(key)
+        mine = held = self.peek(key)
         if clashing := clashes(held, theirs):
             self.alarms.append(f"{clashing[0]} has two different payloads")
             if request.kind is not WriteKind.OVERRULE:
                 self.disputed[key] = None
                 return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
             mine = with_payloads(held, {each.dot: each for each in theirs.versions})
-        mine = self._filled(request, mine, theirs)
+        mine = self._covering_superseded(request, mine, theirs)
         merged = drop_duplicates(self._merged(request, mine, theirs), mine, theirs)
         log_given_up(self, key, held, theirs, merged)
         kept = merged
@@ -256,39 +316,44 @@ class Replica(FastPath):
         if kept == held and held.versions:
             encoded = encode(key, kept)
         else:
-            encoded = self._store(key, kept, was_open=is_open(held))
-        # Only now: a dot that was refused has not been here, and must not pass for superseded. One
-        # that goes with its record must, though its floor may have been dropped in a doubt.
+            encoded = self.store(key, kept, was_open=is_open(held))
+        # Dots enter the node clock only now, because a refused version must not look superseded.
+        # The versions of a removed record must, even if their node clock was dropped since.
         gone = held.versions if not merged.versions else ()
         for version in (*theirs.versions, *gone):
-            self._count(key, version.dot)
-            self.clock.observe(version.timestamp, self._wall_ms)
-        self._pass_single_dots(key, merged.context)
-        self._pass_single_dots(key, theirs.context)
-        if (told := cover_superseded(merged, theirs)) is not kept:
-            encoded = encode(key, told)
-        # Who hands over forgets what it had: it has no use for ours.
+            self._note_version(key, version)
+        self._note_single_dots(key, merged.context)
+        self._note_single_dots(key, theirs.context)
+        if (returned := cover_superseded(merged, theirs)) is not kept:
+            encoded = encode(key, returned)
+        # A node that hands a record off deletes its copy, so it has no use for the merged one.
         is_same = request.kind is WriteKind.HANDOFF or metadata_of(encoded) == metadata_of(
             request.record
         )
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
-    def _pass_single_dots(self, key: StorageKey, context: Context) -> None:
-        """Single dots of a context name writes of this key that were superseded before they came:
-        by a stand-in that had issued them, or where all floors that knew them were dropped. Nothing
-        else would ever raise a floor past them."""
+    def _note_single_dots(self, key: StorageKey, context: Context) -> None:
+        """Add a context's single dots to the node clock, which would otherwise never pass them.
+
+        They name writes that were superseded before they arrived here, for example on the fallback
+        node that issued them.
+        """
         for dot in sorted(context.dots):
             self.floors.add(self._partition(key), dot)
 
     def refusal_of(self, request: ReplicaWrite, theirs: Record) -> Status | None:
-        """Return why a node's write is refused at present, if it is. Raises: DamagedRecord."""
+        """Return why another node's write is refused now, or None.
+
+        Raises:
+            DamagedRecord: The request names a version that its record does not have.
+        """
         if request.kind is not WriteKind.WRITE:
-            # Nothing but tombstones, or nothing at all: it frees what it finds, as a delete does.
+            # A record without live versions frees space, as a delete does.
             return self.refusal(is_delete=all(each.is_tombstone for each in theirs.versions))
         if request.version >= len(theirs.versions):
             raise DamagedRecord("the write names a version that its record does not have")
         written = theirs.versions[request.version]
-        if self.clock.is_too_far(written.timestamp, self._wall_ms):
+        if self.clock.is_too_far(written.timestamp, self.wall_ms):
             return Status.REFUSED_SKEW
         return self.refusal(is_delete=written.is_tombstone)
 
@@ -305,21 +370,24 @@ class Replica(FastPath):
                 return merge_hint(mine, theirs)
         assert_never(request.kind)
 
-    def _filled(self, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
-        """Add what the floor says: a dot that was here and is here no more was superseded. So is
-        what a reaped record outranks; but a client's write is newer than any of these."""
+    def _covering_superseded(self, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
+        """Return the local record, with a context that covers the sender's superseded versions.
+
+        A version is superseded if the node clock has seen it but the record no longer holds it. It
+        is also superseded if it is older than a reaped record, unless it is a client's new write.
+        """
         partition = self._partition(request.key)
-        unmet = [
+        unknown = [
             version
             for version in theirs.versions
             if not covers(mine.context, version.dot) and find(mine, version.dot) is None
         ]
-        gone = [version for version in unmet if self.floors.has_seen(partition, version.dot)]
-        if len(gone) < len(unmet) and request.kind is not WriteKind.WRITE:
-            past_ms = self.clock.past_ms(self._wall_ms)
-            gone = superseded(mine.versions, unmet, gone, self.reaped(request.key), past_ms)
+        gone = [version for version in unknown if self.floors.has_seen(partition, version.dot)]
+        if len(gone) < len(unknown) and request.kind is not WriteKind.WRITE:
+            past_ms = self.clock.past_ms(self.wall_ms)
+            gone = superseded(mine.versions, unknown, gone, self.reaped(request.key), past_ms)
         elif gone and self._would_forget(request, mine, theirs):
-            past_ms = self.clock.past_ms(self._wall_ms)
+            past_ms = self.clock.past_ms(self.wall_ms)
             gone = [version for version in gone if not version.is_absence(past_ms)]
         if not gone:
             return mine
@@ -327,8 +395,11 @@ class Replica(FastPath):
         return mine._replace(context=join(mine.context, Context({}, dots)))
 
     def _would_forget(self, request: ReplicaWrite, mine: Record, theirs: Record) -> bool:
-        """Say whether a repair would leave nothing here of a record that covers more than floors
-        do. Another owner has it for that: absence is taken back, and reaped as all other."""
+        """Return whether a repair would remove a record that covers more than the node clock.
+
+        The sender keeps its tombstone for that reason. This node then stores the tombstone again,
+        and reaps it later like any other.
+        """
         if request.kind is not WriteKind.REPAIR:
             return False
         for version in mine.versions:
@@ -337,39 +408,61 @@ class Replica(FastPath):
         partition, vector = self._partition(request.key), theirs.context.vector
         return bool(self.floors.lacks(partition, Context(vector)))
 
-    def put_over(
-        self, mine: Record, request: ClientPut, *, holds_all: bool = True
-    ) -> tuple[Record, Version]:
-        """Return a state after a client's write, and that write, under the next dot, which is not
-        spent yet. `holds_all`: as `put` has it."""
-        if counts(mine, request):
-            seal = partial(self._issuer.seal_count, request, self._partition(request.key))
-            return count_on(mine, request, seal, self._wall_ms, holds_all=holds_all)
-        stamp, explicit = Timestamp(request.timestamp), request.is_explicit
-        seen = request.seen if explicit else join(request.seen, self._mistimed(mine))
-        replaced = replaced_at_put(mine, stamp, seen=seen, is_explicit=explicit)
-        older = [old.extension for old in replaced]
-        version = self._seal(
-            request, encode_replaced(named_by(request), map(identity_of, replaced), older)
-        )
-        return put(mine, version, seen=seen, holds_all=holds_all), version
-
-    def _mistimed(self, mine: Record) -> Context:
-        """Return what is held under stamps that no write may have now: clocks were wrong when it
-        came. It is older than any plain put, which would lose to it until that time has come."""
-        far = [v.dot for v in mine.versions if self.clock.is_too_far(v.timestamp, self._wall_ms)]
-        return Context({}, frozenset(far)) if far else NOTHING_SEEN
-
-    def _seal(self, request: ClientPut, memory: bytes) -> Version:
-        partition = self._partition(request.key)
-        return self._issuer.seal_next(request, partition, memory=memory)
-
-    def note_hint(self, key: StorageKey, version: Version) -> None:
-        """A write is kept for another node. No floor rises: nothing of the key is owned here."""
-        self._issuer.spend(self._partition(key), version.dot)
-        self.clock.observe(version.timestamp, self._wall_ms)
-
-    def _count(self, key: StorageKey, dot: Dot) -> None:
+    def _note_version(self, key: StorageKey, version: Version) -> None:
+        """Add a stored version to the node clock, and advance the hybrid clock to its timestamp."""
         partition = self._partition(key)
-        self.floors.add(partition, dot)
-        self._issuer.spend(partition, dot)
+        self.floors.add(partition, version.dot)
+        self._issuer.spend(partition, version.dot)
+        self.clock.observe(version.timestamp, self.wall_ms)
+
+    def _partition(self, key: StorageKey) -> Partition:
+        # Calling Partition() would double the cost of this method.
+        return int.from_bytes(key[:8]) >> self._partition_shift  # type: ignore[return-value]
+
+    # ---- single-version records, which the C extension edits without decoding them -------
+
+    def foresee_put(self, write: ClientWrite, stored: bytes | None) -> None:
+        """Precompute a client's write for this stored record. Any thread may call this."""
+        dot = self._issuer.next(self._partition(write.key))
+        self.ahead.work(write.operation.apply_encoded, write, stored, dot, self.number)
+
+    def foresee_write(self, write: ReplicaWrite, stored: bytes | None) -> None:
+        """Precompute a peer's write for this stored record. Any thread may call this."""
+        arguments = (stored, write.record, self.number, CONTEXT_ENTRIES_MAX)
+        is_direct = not (write.kind or write.version or write.stand_in_for)
+        if is_direct and self.ahead.work(_accept_encoded, write.key, *arguments):
+            return
+        with suppress(DamagedRecord):  # The turn will find the damage too.
+            for data in filter(None, (write.record, stored)):
+                self.ahead.work(decode, write.key, data)
+
+    def _may_skip_decoding(self, key: StorageKey) -> bool:
+        """Return whether a write of this key depends on nothing but the stored bytes."""
+        if self.refuses is not None or key not in self._records or key in self._unreadable:
+            return False
+        return not (self._dropped and self.is_dropped(key))
+
+    def _accept_without_decoding(self, request: ReplicaWrite) -> bool:
+        """Store a write that supersedes the whole record, as `_merge` would. Return False if the
+        write is of any other kind.
+        """
+        key = request.key
+        if not self._may_skip_decoding(key):
+            return False
+        arguments = (key, self._records[key], request.record, self.number, CONTEXT_ENTRIES_MAX)
+        change: EncodedChange | None = (
+            self.ahead.call(_accept_encoded, *arguments)
+            if self.ahead.done
+            else _accept_encoded(*arguments)
+        )
+        if change is None or self.clock.is_too_far(change[3], self.wall_ms):
+            return False
+        if not self.floors.add_new(self._partition(key), _new(Dot, change[1:3])):
+            return False
+        self._commit_encoded(key, change)
+        return True
+
+    def _commit_encoded(self, key: StorageKey, change: EncodedChange) -> None:
+        record, _, _, timestamp, before, after, is_permanent = change
+        self.commit(key, record, fingerprints=(before, after), is_permanent=is_permanent)
+        self.clock.observe(timestamp, self.wall_ms)

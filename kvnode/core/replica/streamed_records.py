@@ -1,30 +1,37 @@
 """Stores the records that another owner streams to this node.
 
 Almost all are single versions of keys that this node does not have. They are stored unchanged,
-including their votes, which takes a third of the time of a merge. All others are merged as in a
-repair. The result is the same either way, except that the node clock is raised only by the exchange
-that follows. A damaged record is not stored.
+including their votes, which is much faster than a merge. All others are merged as in a repair. The
+result is the same either way, except that the node clock is raised only by the exchange that
+follows. A damaged record is not stored.
 """
 
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, ReplicaWrite, Status, WriteKind
-from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.layout import TOMBSTONE
-from kvnode.core.versions.record import Encoded
+from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.record import DamagedRecord, Encoded
 
 
 def take_copy(replica: Replica, key: StorageKey, record: Encoded) -> bool:
     """Store a streamed record. Return False if the disk is full."""
-    ahead = replica.ahead
-    lone = ahead.call(read, key, record) if ahead.done else read(key, record)
-    if lone is None or not replica.is_new(key, lone.dot):
+    version = _only_version(replica, key, record)
+    if version is None or not replica.is_new(key, version.dot):
         merge = ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0)
         return replica.on_write(merge, Instant(0)).status is not Status.REFUSED_FULL
-    if replica.refusal(is_delete=lone.flags & TOMBSTONE != 0) is not None:
+    if replica.refusal(is_delete=version.is_tombstone) is not None:
         return False
-    replica.adopt(key, record)
-    replica.clock.observe(lone.timestamp, replica.wall_ms)
+    replica.commit(key, record)
+    replica.clock.observe(version.timestamp, replica.wall_ms)
     return True
+
+
+def _only_version(replica: Replica, key: StorageKey, data: Encoded) -> Version | None:
+    """Return the version of a valid record that has just one, and no single dots."""
+    try:
+        record = replica.decoded(key, data)
+    except DamagedRecord:
+        return None
+    return record.versions[0] if len(record.versions) == 1 and not record.context.dots else None

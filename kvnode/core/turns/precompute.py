@@ -13,9 +13,14 @@ from contextlib import suppress
 from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, Event, PeerRequests
-from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.record import DamagedRecord, verified_digest, verify, visible_value
+from kvnode.core.versions.record import (
+    DamagedRecord,
+    decode,
+    verified_digest,
+    verify,
+    visible_value,
+)
 
 PRECOMPUTE_FROM = 64 << 10
 """The size in bytes from which a value's results are precomputed. For a smaller value, the cache
@@ -43,7 +48,7 @@ def precompute(
             _precompute_reads(replica, event, key, held)
         if isinstance(event, ClientOps | PeerRequests):
             for put in event.puts if isinstance(event, ClientOps) else event.forwards:
-                if put.key == key and max(size, len(put.value)) >= least:
+                if put.key == key and max(size, len(put.operation.value)) >= least:
                     replica.foresee_put(put, held)
         if isinstance(event, PeerRequests):
             for write in event.writes:
@@ -61,7 +66,8 @@ def _precompute_streamed(
             at = bisect_left(response.keys, key)
             is_there = at < len(response.records) and response.keys[at] == key
             if is_there and len(response.records[at]) >= least:
-                replica.ahead.work(read, key, response.records[at])
+                with suppress(DamagedRecord):
+                    replica.ahead.work(decode, key, response.records[at])
 
 
 def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:

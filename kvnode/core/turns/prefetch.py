@@ -63,6 +63,8 @@ class PrefetchPlanner:
                 self._plan_operations(event, keys, hints)
             elif isinstance(event, PeerReplies):
                 others += event.reads
+                for key in filter(None, map(self._coordinator.key_awaiting, event.reads)):
+                    keys[key] = tombstones[key] = None
             elif isinstance(event, BackgroundRequests):
                 others += event.requests
             elif isinstance(event, BackgroundResponses):
@@ -116,7 +118,7 @@ class PrefetchPlanner:
         for put in event.forwards:
             if self._coordinator.owns(put.key, put.keyspace.copies):
                 keys[put.key] = None
-                if put.found is not None:
+                if put.remote is not None:
                     tombstones[put.key] = None
             else:
                 hints.update(dict.fromkeys(self._fallback.names_of(put.key)))

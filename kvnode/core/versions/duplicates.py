@@ -94,27 +94,6 @@ def encode_replaced(
     return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
 
 
-def encode_replaced_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> bytes:
-    """Like `encode_replaced`, for the common case of one replaced version, in a third of the time.
-
-    An empty write id in `held` means that nothing is replaced.
-    """
-    if not held.write_id:
-        return b""
-    is_plain = not (new.is_explicit or held.is_explicit)
-    if not is_plain or (extension and not _is_all_plain(extension)):
-        return encode_replaced(new, (held,), (extension,))
-    own, other = new.write_id[:CLIENT_BYTES], held.write_id[:CLIENT_BYTES]
-    if not extension:
-        return b"" if own == other else _pack([held.write_id], [])
-    ids = [] if own == other else [held.write_id]
-    for at in range(_HEAD_BYTES, len(extension), _ID):
-        client = extension[at : at + CLIENT_BYTES]
-        if client not in (own, other):
-            ids.append(extension[at : at + _ID])
-    return _pack(ids[:CLIENTS_MAX], [])
-
-
 def decode_replaced(extension: bytes) -> ReplacedWrites:
     """Decode the ids of replaced writes from a version's `extension` field.
 
@@ -229,10 +208,6 @@ def _collect_superseded(
         client = end[:CLIENT_BYTES]
         if bounds.get(client, b"") < end:
             bounds[client] = end
-
-
-def _is_all_plain(extension: bytes) -> bool:
-    return extension[0] == _TAG and len(extension) == _HEAD_BYTES + _ID * extension[1]
 
 
 def _is_earlier(write: WriteIdentity, end: bytes) -> bool:

@@ -78,6 +78,15 @@ HAS_EXTENSION = _fast_record is not None
 """Whether the C extension is loaded."""
 
 
+EncodedChange = tuple[Encoded, int, int, Timestamp, int, int, bool]
+"""A write as the C extension applies it to an encoded record.
+
+The fields are the new record; the actor, counter and timestamp of its only version; the hash tree
+fingerprints of the old record (0 if there was none) and the new one; and whether neither record is
+a tombstone or has an expiry.
+"""
+
+
 def compiled(name: str) -> Any:
     """Return a function of the C extension.
 

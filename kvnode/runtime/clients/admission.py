@@ -156,10 +156,10 @@ class AdmissionGate:
 
     def _enter_bulk(self, share: Hashable, ops: ClientOps, now: Instant) -> ClientOps:
         """Queue a request frame's writes of large values, and return its other operations."""
-        large = [put for put in ops.puts if len(put.value) > self._bulk_bytes]
+        large = [put for put in ops.puts if len(put.operation.value) > self._bulk_bytes]
         if not large:
             return ops
-        small = [put for put in ops.puts if len(put.value) <= self._bulk_bytes]
+        small = [put for put in ops.puts if len(put.operation.value) <= self._bulk_bytes]
         self._resize_bulk(now)
         self._apply_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientGet, ClientPut
+from kvnode.core.messages import ClientGet, ClientWrite
 
 STRIDE = 8
 _KEYS_MAX = 4_096
@@ -25,7 +25,7 @@ class HotKeys:
         self._before: dict[StorageKey, int] = {}
         self._skip = 0
 
-    def note(self, operations: Sequence[ClientGet] | Sequence[ClientPut]) -> None:
+    def note(self, operations: Sequence[ClientGet] | Sequence[ClientWrite]) -> None:
         """Count every eighth of these operations."""
         place, count = self._skip, len(operations)
         while place < count:

@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from kvnode.core.messages import ClientPut, Failure, Outcome, PutResult, Result
+from kvnode.core.messages import ClientWrite, Failure, Outcome, PutResult, Result
 from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.writes.increment import Increment
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 from kvproto.traces import Trace
 
@@ -28,7 +29,7 @@ _COUNTERS = 65_536
 class Caller(NamedTuple):
     """One call that waits."""
 
-    put: ClientPut
+    put: ClientWrite
     """An increment by what it adds, checked."""
     share: object
     """Whose turn it takes."""
@@ -36,7 +37,7 @@ class Caller(NamedTuple):
     result: asyncio.Future[Result]
 
 
-Begin = Callable[[ClientPut, object, Sequence[Trace]], asyncio.Future[Result]]
+Begin = Callable[[ClientWrite, object, Sequence[Trace]], asyncio.Future[Result]]
 """Hands a write to the core, in the turn of a share and as a part of these traces."""
 
 
@@ -58,7 +59,7 @@ class Increments:
         self._tallies: CounterWriters[Caller] = CounterWriters(most=_COUNTERS)
 
     async def add(
-        self, put: ClientPut, by: int, share: object, trace: Trace | None = None
+        self, put: ClientWrite, by: int, share: object, trace: Trace | None = None
     ) -> Result:
         """Add to a counter: return the result of the write with which it left."""
         caller = Caller(put, share, trace, asyncio.get_running_loop().create_future())
@@ -74,11 +75,11 @@ class Increments:
 
     def _send(self, tally: CounterWriter[Caller], leaving: PendingIncrement[Caller]) -> None:
         last = max(leaving.riders, key=lambda caller: caller.put.deadline_us)
+        expires_ms = max(caller.put.operation.expires_ms for caller in leaving.riders)
         put = last.put._replace(
-            value=leaving.value,
+            operation=Increment(leaving.value, expires_ms),
             write_id=leaving.write_id,
             timestamp=self._clock.tick(self._wall_ms()),
-            expires_ms=max(caller.put.expires_ms for caller in leaving.riders),
         )
         traces = [caller.trace for caller in leaving.riders if caller.trace is not None]
         self._begin(put, last.share, traces).add_done_callback(partial(self._on_done, tally))

@@ -21,7 +21,7 @@ from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.features import FeatureLevel
 from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.keys import called, decode_key, sort_part_at
-from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId
+from kvnode.core.messages import ClientWrite, ErrorCode, Event, Failure, Outcome, SessionId
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import (
     ClientList,
@@ -189,7 +189,7 @@ def _add_rows(
 
 def writes_of(
     validator: Validator, request: kv_pb2.RestoreRequest, timeout_ms: int, *, now_ms: int
-) -> tuple[Sequence[ClientPut], int]:
+) -> tuple[Sequence[ClientWrite], int]:
     """Return the writes for a RestoreRequest, and the number of its keys that have expired.
 
     Raises:

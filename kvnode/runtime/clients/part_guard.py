@@ -23,7 +23,7 @@ from kvnode.core.keys import StorageKey, decode_key, is_part
 from kvnode.core.messages import (
     ClientGet,
     ClientOps,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     ErrorCode,
     GetResult,
@@ -33,6 +33,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Role, User
+from kvnode.core.writes.put import Delete
+from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import PartStore, adopt
@@ -40,7 +42,7 @@ from kvnode.runtime.clients.rights.permits import denied, limited_user
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto.parts import MANIFEST_MARK, Card, card_key_of, card_of, first_part_of, is_card_key
 
-Operation = ClientGet | ClientPut
+Operation = ClientGet | ClientWrite
 
 
 class PartGuard:
@@ -148,7 +150,7 @@ class PartGuard:
         begin: Callable[[ClientOps], None],
     ) -> None:
         access = PartAccess(self._store, user)
-        gets, puts, failures = list[ClientGet](), list[ClientPut](), list[Result]()
+        gets, puts, failures = list[ClientGet](), list[ClientWrite](), list[Result]()
         for op in held:
             try:
                 await access.require(op)
@@ -188,7 +190,7 @@ class PartAccess:
         cards = [card for card in map(card_of, stored) if card is not None]
         if len(cards) < len(stored):
             is_allowed = False
-        elif isinstance(op, ClientPut) and is_card_key(key) and not op.is_touch:
+        elif isinstance(op, ClientWrite) and is_card_key(key) and type(op.operation) is not Touch:
             is_allowed = await self._may_write_card(op, key, cards)
         elif cards:
             is_allowed = all(self._user.may(role, keyspace.name, card.key) for card in cards)
@@ -198,13 +200,13 @@ class PartAccess:
         if not is_allowed:
             raise denied(self._user, role, keyspace.name)
 
-    async def _may_write_card(self, put: ClientPut, key: bytes, cards: Sequence[Card]) -> bool:
+    async def _may_write_card(self, put: ClientWrite, key: bytes, cards: Sequence[Card]) -> bool:
         user, keyspace = self._user, put.keyspace.name
         writes_all = user.may(Role.WRITE, keyspace)
-        if put.is_delete:
+        if isinstance(put.operation, Delete):
             # Restoring a backup also writes the tombstones of deleted cards.
             return writes_all and not cards
-        new = card_of(put.value)
+        new = card_of(put.operation.value)
         if new is None or not user.may(Role.WRITE, keyspace, new.key):
             return False
         if cards:

@@ -22,7 +22,7 @@ from kvnode.core.constants import FRAME_OPERATIONS_MAX, OVERLOADED_RETRY_MS
 from kvnode.core.messages import (
     ClientGet,
     ClientOps,
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     Instant,
@@ -51,7 +51,7 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
 
-OpT = TypeVar("OpT", ClientGet, ClientPut)
+OpT = TypeVar("OpT", ClientGet, ClientWrite)
 SERVICE = "kvnode.v1.KV"
 
 _STOPPING = "this node is stopping"
@@ -320,7 +320,7 @@ class ClientService:
         if self.gate.waiting and (count := self._refuse_unread(stream, request)):
             return count
         gets: list[ClientGet] = []
-        puts: list[ClientPut] = []
+        puts: list[ClientWrite] = []
         failures: list[Failure] = []
         if request.HasField("gets"):
             gets, failures = self.validator.decode_gets(

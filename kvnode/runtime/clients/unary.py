@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.messages import (
     ClientOps,
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     GetResult,
@@ -256,10 +256,10 @@ class UnaryCalls:
         return kv_pb2.IncrementResponse(value=value, acked_by=acked).SerializeToString()
 
     def _begin_increment(
-        self, put: ClientPut, share: object, traces: Sequence[Trace]
+        self, put: ClientWrite, share: object, traces: Sequence[Trace]
     ) -> asyncio.Future[Result]:
         call, tracing = UnaryCall(), self._latencies.tracing
-        size = len(put.key) + len(put.value)
+        size = len(put.key) + len(put.operation.value)
         session = self._host.begin(call, share, ClientOps(SessionId(0), (), (put,)), size)
         # Of the batched increments, only the first one's trace is propagated to peers.
         for number, trace in enumerate(traces, put.id):

@@ -24,7 +24,7 @@ from kvnode.core.keys import StorageKey, decode_key, encode_key, split_stored
 from kvnode.core.messages import (
     ClientDigest,
     ClientGet,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     ErrorCode,
     Failure,
@@ -36,6 +36,10 @@ from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.operation import Operation
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, columns_of, named
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.cursors import CursorCipher
@@ -49,6 +53,7 @@ _INCREMENT, _TOUCH = int(kv_pb2.PUT_INCREMENT), int(kv_pb2.PUT_TOUCH)
 _NO_INCREMENT = kv_pb2.PUT_DELETE | kv_pb2.PUT_EXPLICIT | _TOUCH
 _DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
 _DELETE, _EXPLICIT = int(kv_pb2.PUT_DELETE), int(kv_pb2.PUT_EXPLICIT)
+_FLAG_OF = {Put: 0, Delete: _DELETE, Increment: _INCREMENT, Touch: _TOUCH}
 _new = tuple.__new__  # makes a named tuple in half the time of its own name
 _FLAGS = _DIRECT | _INCREMENT | _NO_INCREMENT | kv_pb2.GET_EXPLAIN | _IN_COLLECTION
 
@@ -141,7 +146,7 @@ class Validator:
 
     def decode_puts(
         self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
-    ) -> tuple[list[ClientPut], list[Failure]]:
+    ) -> tuple[list[ClientWrite], list[Failure]]:
         """Return the writes of a frame, and a failure for each that is wrong.
 
         The expiry of a forwarded write is final: its sender has applied the default TTL.
@@ -192,7 +197,7 @@ class Validator:
         timestamp: int,
         begun_ms: int,
         flags: int = 0,
-    ) -> ClientPut:
+    ) -> ClientWrite:
         """Return the write of a unary call. Its ttl counts from `begun_ms`, and `flags` makes it
         an increment or a touch. Raises: Refused."""
         is_put = isinstance(request, kv_pb2.PutRequest)
@@ -209,15 +214,14 @@ class Validator:
             flags | (kv_pb2.PUT_EXPLICIT if request.context else 0),
         )  # fmt: skip
 
-    def encode_puts(self, message: peer_pb2.Forwards, puts: Sequence[ClientPut]) -> None:
+    def encode_puts(self, message: peer_pb2.Forwards, puts: Sequence[ClientWrite]) -> None:
         """Fill a frame with writes that an owner shall coordinate."""
         now, columns = self._now_us(), message.puts
         table: dict[str, int] = {}
         collections: list[bytes] = []
         for put in puts:
             columns.keyspace.append(table.setdefault(put.keyspace.name, len(table)))
-            flags = put.is_delete * kv_pb2.PUT_DELETE | put.is_explicit * kv_pb2.PUT_EXPLICIT
-            flags |= put.is_increment * _INCREMENT | put.is_touch * _TOUCH
+            flags = _FLAG_OF[type(put.operation)] | put.operation.is_explicit * _EXPLICIT
             _, collection, key = decode_key(put.key)
             if key:
                 flags |= _IN_COLLECTION
@@ -233,12 +237,13 @@ class Validator:
         columns.id.extend([put.id for put in puts])
         if any(collections):
             columns.collection.extend(collections)
-        columns.value.extend([put.value for put in puts])
+        columns.value.extend([put.operation.value for put in puts])
         columns.write_id.extend([put.write_id for put in puts])
         columns.timestamp.extend([put.timestamp for put in puts])
         columns.expires_ms.extend([_forwarded_expiry(put) for put in puts])
         columns.w.extend([put.w for put in puts])
-        if any(put.is_increment for put in puts):  # a writer's total is valid in one generation
+        # A writer's total is valid in only one generation of its keyspace.
+        if any(type(put.operation) is Increment for put in puts):
             columns.generation.extend([put.keyspace.life + 1 for put in puts])
 
     def _get(
@@ -262,7 +267,7 @@ class Validator:
         self, op_id: int, space: Keyspace, key: bytes, collection: bytes, value: bytes,
         context: bytes, write_id: bytes, timestamp: int, expires_ms: int, w: int,
         until_us: Instant, flags: int,
-    ) -> ClientPut:  # fmt: skip
+    ) -> ClientWrite:  # fmt: skip
         storage_key = _storage_key(space, key, collection, flags)
         _check_numbers("w", w, space, flags)
         limit = self._limits.value_bytes
@@ -287,10 +292,18 @@ class Validator:
             expires_ms = (timestamp >> 16) + 1_000 * space.ttl_s
         if expires_ms and not collection and is_part_key(key):
             expires_ms = 0  # parts are removed after their manifest, whichever client wrote them
-        return _new(ClientPut, (
-            op_id, storage_key, space, w or space.w, until_us, seen,
-            flags & _EXPLICIT != 0, is_delete, b"" if is_delete else value, write_id,
-            timestamp, expires_ms, flags & _INCREMENT != 0, flags & _TOUCH != 0, None, None,
+        operation: Operation
+        if flags & _INCREMENT:
+            operation = Increment(value, expires_ms)
+        elif flags & _TOUCH:
+            operation = Touch(expires_ms)
+        elif is_delete:
+            operation = Delete(flags & _EXPLICIT != 0)
+        else:
+            operation = Put(value, expires_ms, flags & _EXPLICIT != 0)
+        return _new(ClientWrite, (
+            op_id, storage_key, space, w or space.w, until_us, seen, write_id, timestamp, operation,
+            None,
         ))  # fmt: skip
 
     def _seen(self, space: Keyspace, key: StorageKey, context: bytes) -> Context:
@@ -379,11 +392,11 @@ def _expiry(begun_ms: int, ttl_ms: int) -> int:
     return min(begun_ms + ttl_ms, NEVER) if ttl_ms else 0
 
 
-def _forwarded_expiry(put: ClientPut) -> int:
+def _forwarded_expiry(put: ClientWrite) -> int:
     """Return the expiry for a forwarded write. Older nodes would replace 0 by the default TTL."""
-    if put.keyspace.ttl_s is None or put.is_delete:
-        return put.expires_ms
-    return requested_expiry(put.expires_ms)
+    if put.keyspace.ttl_s is None or isinstance(put.operation, Delete):
+        return put.operation.expires_ms
+    return requested_expiry(put.operation.expires_ms)
 
 
 def _unknown(keyspace: str) -> str:

@@ -21,7 +21,7 @@ from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.keys import StorageKey
-from kvnode.core.messages import ClientOps, ClientPut, Event, PeerRequests, ReplicaWrite
+from kvnode.core.messages import ClientOps, ClientWrite, Event, PeerRequests, ReplicaWrite
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
 from kvnode.runtime.clock import Clock
@@ -36,7 +36,7 @@ The main loop writes a smaller value directly, in about 0.3 ms.
 End = tuple[Family, bytes, bytes]
 """A large value to write in advance: its column family, its key and its trailing bytes."""
 
-_VALUE, _RECORD = attrgetter("value"), attrgetter("record")
+_VALUE, _RECORD = attrgetter("operation.value"), attrgetter("record")
 
 
 def has_large(events: Sequence[Event]) -> bool:
@@ -62,7 +62,7 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
     `needs` holds the keys that handling the event will read. If this node is not a replica of a
     put's key, `needs` holds the key of the hint that the put may be stored as.
     """
-    puts: Sequence[ClientPut] = ()
+    puts: Sequence[ClientWrite] = ()
     ends: list[End] = []
     if isinstance(event, ClientOps):
         puts = event.puts
@@ -75,7 +75,7 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
     for put in puts:
         is_owned = put.key in needs.records
         place = (Family.RECORDS, put.key) if is_owned else (Family.HINTS, needs.hints[0])
-        ends.append((*place, put.value))
+        ends.append((*place, put.operation.value))
     return [end for end in ends if len(end[2]) >= STAGED_FROM]
 
 

@@ -16,7 +16,7 @@ import grpc
 from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Failure,
     NodeNumber,
     PeerMessage,
@@ -86,7 +86,7 @@ _FLUSH_S = 0.1
 _REQUESTS = (
     ReplicaWrite,
     ReplicaRead,
-    ClientPut,
+    ClientWrite,
     Ballot,
     MemberStatus,
     *EXCHANGE_REQUESTS,

@@ -25,7 +25,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.keys import is_storage_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Failure,
     Instant,
     PeerMessage,
@@ -225,7 +225,7 @@ class PeerCodec:
             _encode_reads(frame.reads, group, self._now_us())
         elif kind is ReplicaReadReply:
             _encode_read_replies(frame.read_replies, group)
-        elif kind is ClientPut:
+        elif kind is ClientWrite:
             self._validator.encode_puts(frame.forwards, group)
         elif kind is PutResult:
             fill_put_results(frame.forward_results, group)

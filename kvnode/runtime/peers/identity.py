@@ -213,10 +213,7 @@ class NodeIdentity:
         if self._membership is not None and frame.epoch == PLANNED_EPOCH:
             self._membership.on_new(hello.node)
         if member is not None:
-            level = level_of(hello)
-            self._node.peer_levels.record(member.number, level)
-            is_able = level >= FeatureLevel.COUNTERS
-            self._node.coordinator.on_able_to_count(member.number, is_able=is_able)
+            self._node.peer_levels.record(member.number, level_of(hello))
 
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return the handshake message (hello) that this node sends to the peer `to`."""

@@ -24,7 +24,7 @@ from kvnode.core.background_messages import (
     BackgroundResponses,
 )
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     NodeNumber,
     PeerMessage,
     PeerReplies,
@@ -76,8 +76,8 @@ def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a lar
         return 64 + len(message.record)
     if kind is ReplicaRead:
         return 32 + len(message.key)
-    if kind is ClientPut:
-        return 128 + len(message.key) + len(message.value)
+    if kind is ClientWrite:
+        return 128 + len(message.key) + len(message.operation.value)
     if kind in _EXCHANGED:
         return 64 + exchanged(message)
     if kind in _SETTLING:

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     Instant,
@@ -438,7 +438,7 @@ def _shortened(message: PeerMessage) -> PeerMessage:
     return ReplicaReadReply(message.id, Status.REFUSED_LOAD, Encoded(b""), False)
 
 
-def _refused_by_drain(put: ClientPut) -> Failure:
+def _refused_by_drain(put: ClientWrite) -> Failure:
     return refused(put, ErrorCode.UNAVAILABLE, "this node is stopping")
 
 

@@ -13,10 +13,10 @@ from kvnode.core.messages import (
 )
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum import put_op
+from kvnode.core.quorum import write_quorums
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.put_op import Rows
-from kvnode.core.replica.changes import Changes
+from kvnode.core.quorum.write_quorums import JointQuorum
+from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
 from kvnode.core.ring.topology import TransferStage
 from kvnode.core.versions import resolve
@@ -28,9 +28,9 @@ from tests.sim.planted import Place, everywhere, mutant
 @mutant("a write that the old row alone took is ok", breaks="1-a-slot-counts-once", seed=24)
 def _old_row_alone() -> Sequence[Place]:
     """While copies move, a write waits for those that reads ask, and for nobody else."""
-    lacking = put_op.lacking
+    lacking = write_quorums.lacking
 
-    def broken(rows: Rows, slots: Collection[NodeNumber], w: int) -> int:
+    def broken(rows: JointQuorum, slots: Collection[NodeNumber], w: int) -> int:
         return lacking(rows[:1], slots, w)
 
     return everywhere(lacking, broken)
@@ -46,11 +46,11 @@ def _old_rows_count() -> Sequence[Place]:
 def _newcomers_believed() -> Sequence[Place]:
     """Who gets a partition counts there before it was compared."""
 
-    def broken(self: Changes, began: Iterable[tuple[Partition, int]]) -> None:
+    def broken(self: RecordStore, began: Iterable[tuple[Partition, int]]) -> None:
         for partition, epoch in began:
             self.floors.begin_term(partition, epoch)
 
-    return [(Changes, "_begin_terms", broken)]
+    return [(RecordStore, "_begin_terms", broken)]
 
 
 @mutant("a copy goes as it is handed over", breaks="10-former-owners-keep", seed=14)

@@ -17,14 +17,14 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.node import Node
-from kvnode.core.replica.changes import Changes
-from kvnode.core.replica.fast_path import encoded
-from kvnode.core.replica.fetched import Fetched
+from kvnode.core.replica import replica
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.core.writes import put
 from kvnode.runtime.lifecycle import store_completeness
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage import rebuild
@@ -37,7 +37,7 @@ from tests.sim.planted import Place, everywhere, mutant
 @mutant("acknowledged before it is durable", breaks="1-ok-is-durable", seed=1)
 def _acknowledged_early() -> Sequence[Place]:
     """Owners acknowledge writes that a loss of power can still take back."""
-    return [(Changes, "is_dirty", lambda self, key: False)]
+    return [(RecordStore, "is_dirty", lambda self, key: False)]
 
 
 @mutant("hint acknowledged before it is durable", breaks="1-ok-is-durable", seed=2)
@@ -63,14 +63,14 @@ def _hint_acknowledged_early() -> Sequence[Place]:
 @mutant("read error taken for absence", breaks="1-error-is-not-absence", seed=8)
 def _error_is_absence() -> Sequence[Place]:
     """What a disk cannot read is taken for not there."""
-    return [(Fetched, "_read_raw", lambda self, key: self._records.get(key))]
+    return [(RecordStore, "_read_raw", lambda self, key: self._records.get(key))]
 
 
 @mutant("damage taken for absence", breaks="1-nothing-vanishes", seed=51)
 def _damage_is_absence() -> Sequence[Place]:
     """A record whose checksum is wrong is taken for not there."""
 
-    def read(self: Fetched, key: StorageKey) -> bytes | None:
+    def read(self: RecordStore, key: StorageKey) -> bytes | None:
         data = self._read_raw(key)
         try:
             if data:
@@ -79,16 +79,20 @@ def _damage_is_absence() -> Sequence[Place]:
             return None
         return data
 
-    def load(self: Fetched, key: StorageKey) -> Record:
+    def load(self: RecordStore, key: StorageKey) -> Record:
         data = read(self, key)
         return decode(key, data) if data else EMPTY
 
-    return [(Fetched, "_read", read), (Fetched, "_load", load)]
+    return [(RecordStore, "held", read), (RecordStore, "peek", load)]
 
 
 _IN_TEXT = [
     (module, name, lambda *_: None)
-    for module, name in ((encoded, "_taken"), (encoded, "_renewed"), (records, "_is_valid"))
+    for module, name in (
+        (replica, "_accept_encoded"),
+        (put, "_put_encoded"),
+        (records, "_is_valid"),
+    )
 ]
 """Patches that disable the C fast paths, which a mutant cannot modify."""
 
@@ -96,13 +100,13 @@ _IN_TEXT = [
 @mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)
 def _no_checksums() -> Sequence[Place]:
     """Whatever bytes a disk gives are believed."""
-    return [(records, "_hash", lambda *_: 0), *_IN_TEXT, (encoded, "_checksum", lambda *_: 0)]
+    return [(records, "_hash", lambda *_: 0), *_IN_TEXT]
 
 
 @mutant("a node never doubts itself", breaks="5-damage-is-doubted", seed=2)
 def _no_doubt() -> Sequence[Place]:
     """A store that is restored, wiped or damaged counts as if nothing were missing."""
-    return [(Changes, "doubt", lambda self, partitions: None)]
+    return [(RecordStore, "doubt", lambda self, partitions: None)]
 
 
 @mutant("an unproven owner counts towards r", breaks="5-unproven-says-so", seed=2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core import keys
-from kvnode.core.replica.fetched import Fetched
+from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.identity import NodeIdentity
@@ -24,7 +24,7 @@ def _lives_alike() -> Sequence[Place]:
     unmarked = everywhere(keys.stored_name, lambda keyspace, life: keyspace)
     # The encoder caches names, and its cache would outlive the mutant.
     unmarked += everywhere(keys._stored_bytes, lambda keyspace, life: keyspace.encode() + keys._END)
-    return [*unmarked, (Fetched, "is_dropped", lambda self, key: False)]
+    return [*unmarked, (RecordStore, "is_dropped", lambda self, key: False)]
 
 
 @mutant("a copy of a folder is let in", breaks="one-life-an-identity", seed=5)

@@ -11,17 +11,16 @@ from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Instant,
     NodeNumber,
     Outbox,
-    PutResult,
 )
-from kvnode.core.quorum.put_coordinator import PutCoordinator
-from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.reaping.reaper import ReapBlocker, ReapProof
-from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.hash_trees import HashTrees
+from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import absent_from, decode
 from tests.sim.planted import Place, mutant
@@ -51,13 +50,14 @@ def _is_deleted(key: StorageKey, data: bytes) -> bool:
 @mutant("a deletion leaves no tombstone", breaks="1-nothing-vanishes", seed=1)
 def _no_tombstone() -> Sequence[Place]:
     """What is deleted is removed at once, with all that was known of it."""
-    keep = Changes._keep
+    commit = RecordStore.commit
 
-    def broken(self: Changes, key: StorageKey, encoded: Any) -> None:
-        is_deleted = encoded is not None and _is_deleted(key, encoded)
-        keep(self, key, None if is_deleted else encoded)
+    def broken(self: RecordStore, key: StorageKey, new: Any, **known: Any) -> None:
+        if new is not None and _is_deleted(key, new):
+            new, known["fingerprints"] = None, None
+        commit(self, key, new, **known)
 
-    return [(Changes, "_keep", broken)]
+    return [(RecordStore, "commit", broken)]
 
 
 @mutant("trees skip tombstones", breaks="8-owners-equal", seed=2)
@@ -129,36 +129,34 @@ def _hints_unbounded() -> Sequence[Place]:
     return [(Hints, "keep", broken)]
 
 
+def _with_sloppy(*, sloppy: bool) -> Sequence[Place]:
+    start = WriteCoordinator.start
+
+    def broken(self: WriteCoordinator, origin: int, writes: Sequence[ClientWrite]) -> None:
+        changed = [dataclasses.replace(write.keyspace, sloppy=sloppy) for write in writes]
+        start(self, origin, [a._replace(keyspace=b) for a, b in zip(writes, changed, strict=True)])
+
+    return [(WriteCoordinator, "start", broken)]
+
+
 @mutant("a hint counts in a strict keyspace", breaks="1-ok-is-durable", seed=6)
 def _hint_counts_strictly() -> Sequence[Place]:
     """With `sloppy` off stand-ins fill the slots of owners all the same."""
-    begin = PutCoordinator.begin
-
-    def broken(self: PutCoordinator, origin: int, request: ClientPut) -> None:
-        sloppy = dataclasses.replace(request.keyspace, sloppy=True)
-        begin(self, origin, request._replace(keyspace=sloppy))
-
-    return [(PutCoordinator, "begin", broken)]
+    return _with_sloppy(sloppy=True)
 
 
 @mutant("nobody stands in", breaks="liveness-core-serves", seed=4)
 def _nobody_stands_in() -> Sequence[Place]:
     """Sloppy keyspaces are served as if they were strict."""
-    begin = PutCoordinator.begin
-
-    def broken(self: PutCoordinator, origin: int, request: ClientPut) -> None:
-        strict = dataclasses.replace(request.keyspace, sloppy=False)
-        begin(self, origin, request._replace(keyspace=strict))
-
-    return [(PutCoordinator, "begin", broken)]
+    return _with_sloppy(sloppy=False)
 
 
 @mutant("an owner and its stand-in count as two", breaks="1-a-slot-counts-once", seed=14)
 def _two_of_one_slot() -> Sequence[Place]:
     """`ok` is said once w nodes hold a write, though they fill one slot."""
 
-    def broken(self: PutOp) -> PutResult | None:
-        counted = [n for n in self._acked if not (self._merges and n == self._merging_at)]
-        return self._result() if len(counted) >= self.request.w else None
+    def broken(self: WriteOp) -> bool:
+        counted = [n for n in self.acked if not (self._merges and n == self._merging_at)]
+        return len(counted) >= self.writes[0].w
 
-    return [(PutOp, "_result_if_met", broken)]
+    return [(WriteOp, "_is_met", broken)]

@@ -19,7 +19,7 @@ from kvnode.core.messages import (
     Outcome,
 )
 from kvnode.core.quorum.direct import DirectReader
-from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.write_op import WriteOp
 from tests.sim.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------
@@ -28,13 +28,13 @@ from tests.sim.planted import Place, mutant
 @mutant("uncertain called not applied by the node", breaks="6-not-applied-unseen", seed=2)
 def _node_says_not_applied() -> Sequence[Place]:
     """A write that some owners may hold is said to be nowhere."""
-    uncertain = PutOp._uncertain
+    uncertain = WriteOp.uncertain
 
-    def broken(self: PutOp, why: str, now: Instant) -> Failure:
+    def broken(self: WriteOp, why: str, now: Instant) -> Failure:
         failure = uncertain(self, why, now)
         return failure._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NOT_APPLIED)
 
-    return [(PutOp, "_uncertain", broken)]
+    return [(WriteOp, "uncertain", broken)]
 
 
 @mutant("a retry turns uncertain into not applied", breaks="6-not-applied-unseen", seed=3)

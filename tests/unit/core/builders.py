@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientGet, ClientPut, Instant, ReplicaWrite, WriteKind
+from kvnode.core.messages import ClientGet, ClientWrite, Instant, ReplicaWrite, WriteKind
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.record import encode, make_version
+from kvnode.core.writes.put import Delete, Put
 
 NOW = Instant(1_000_000_000)
 WALL_MS = 1_700_000_000_000
@@ -133,21 +134,27 @@ def get(**changes: Any) -> ClientGet:
     return request._replace(**changes)
 
 
-def put(name: str = "put", value: bytes = b"v", ms: int = 0, **changes: Any) -> ClientPut:
-    """Return a plain put whose write id is derived from its name."""
-    request = ClientPut(
+def put(
+    name: str = "put",
+    value: bytes = b"v",
+    ms: int = 0,
+    *,
+    expires_ms: int = 0,
+    is_explicit: bool = False,
+    is_delete: bool = False,
+    **changes: Any,
+) -> ClientWrite:
+    """Return a put or a delete whose write id is derived from its name."""
+    request = ClientWrite(
         id=8,
         key=KEY,
         keyspace=DEFAULT,
         w=2,
         deadline_us=at(5 * SECOND_US),
         seen=Context({}),
-        is_explicit=False,
-        is_delete=False,
-        value=value,
         write_id=write_id(name),
         timestamp=stamp(ms),
-        expires_ms=0,
+        operation=Delete(is_explicit) if is_delete else Put(value, expires_ms, is_explicit),
     )
     return request._replace(**changes)
 

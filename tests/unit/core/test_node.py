@@ -20,7 +20,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ClientOps,
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Event,
     Failure,
@@ -342,7 +342,7 @@ def test_write_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() 
     turn = life.turn(PeerUp(2), PeerUp(3), TopologyChanged(small), ops(puts=[put(key=key)]))
     [(to, [forwarded])] = turn.out.peers.items()
     assert to == ME
-    assert isinstance(forwarded, ClientPut)
+    assert isinstance(forwarded, ClientWrite)
     assert forwarded._replace(id=8) == put(key=key)
     assert not turn.batch
 

@@ -21,9 +21,9 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
-from kvnode.core.replica import fetched
-from kvnode.core.replica.fast_path import apply
+from kvnode.core.replica import record_store
 from kvnode.core.turns import precompute
+from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
@@ -109,7 +109,7 @@ def test_exhausted_disk_refuses_deletes_but_serves_reads() -> None:
         await turns()
         driven.engine.faults.is_full = True
         delete = write(number=9)
-        delete.puts = [one._replace(is_delete=True, value=b"") for one in delete.puts]
+        delete.puts = [one._replace(operation=Delete()) for one in delete.puts]
         driven.pump.submit(delete)
         driven.pump.submit(read())
         await turns()
@@ -317,9 +317,10 @@ def test_large_values_are_hashed_and_copied_on_reader_threads(
 
         return call
 
-    monkeypatch.setattr(apply, "apply_at_coordinator", noting(apply.apply_at_coordinator))
-    visible = noting(fetched.visible_value)
-    monkeypatch.setattr(fetched, "visible_value", visible)
+    pytest.importorskip("kvnode.core.versions._fast_record", reason="the C extension is not built")
+    monkeypatch.setattr(Put, "apply_encoded", staticmethod(noting(Put.apply_encoded)))
+    visible = noting(record_store.visible_value)
+    monkeypatch.setattr(record_store, "visible_value", visible)
     monkeypatch.setattr(precompute, "visible_value", visible)
     large = b"v" * STAGED_FROM
 
@@ -340,7 +341,7 @@ def test_large_values_are_hashed_and_copied_on_reader_threads(
         result = driven.post.to_clients[-1][1]
         assert isinstance(result, GetResult)
         assert result.value == large
-        assert calls == [("apply_at_coordinator", False)] * 2 + [("visible_value", False)]
+        assert calls == [("apply_encoded", False)] * 2 + [("visible_value", False)]
         driven.pump.close()
 
     run(test)

@@ -201,14 +201,6 @@ class CounterState(NamedTuple):
         return CounterState(base, self.totals.fold(horizon))
 
 
-class RemoteCounterState(NamedTuple):
-    """The counter state that a put has read from the other replicas."""
-
-    held: CounterState
-    is_sure: bool
-    """Whether r replicas responded."""
-
-
 def merge(left: CounterState, right: CounterState) -> CounterState:
     """Merge two counter states (the CRDT join)."""
     return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))

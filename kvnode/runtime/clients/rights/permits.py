@@ -19,7 +19,7 @@ from kvnode.core.keys import decode_key, is_part
 from kvnode.core.messages import (
     ClientDigest,
     ClientGet,
-    ClientPut,
+    ClientWrite,
     DigestResult,
     ErrorCode,
     Failure,
@@ -34,7 +34,7 @@ from kvnode.runtime.clients.lists import list_of
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 
-Op = TypeVar("Op", ClientGet, ClientPut)
+Op = TypeVar("Op", ClientGet, ClientWrite)
 
 _FLUSH_S = 0.5
 
@@ -82,7 +82,7 @@ class AuthorizingValidator(Validator):
 
     def decode_puts(
         self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
-    ) -> tuple[list[ClientPut], list[Failure]]:
+    ) -> tuple[list[ClientWrite], list[Failure]]:
         """Return the valid and permitted puts of a frame, and a failure for each of the others."""
         puts, failures = super().decode_puts(columns, keyspaces, is_forwarded=is_forwarded)
         return _authorize_all(puts, failures, Outcome.NOT_APPLIED)
@@ -105,7 +105,7 @@ class AuthorizingValidator(Validator):
         timestamp: int,
         begun_ms: int,
         flags: int = 0,
-    ) -> ClientPut:
+    ) -> ClientWrite:
         """Return the put of a unary call.
 
         Raises:
@@ -158,13 +158,13 @@ def _disconnect(caller: Principal) -> None:
     asyncio.get_running_loop().call_later(_FLUSH_S, caller.hang_up)
 
 
-def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation | None:
+def _refusal(user: User | None, op: ClientGet | ClientWrite) -> InvalidOperation | None:
     """Return the error if the user may not run the operation, else None."""
     if user is None:
         return _user_removed()
     keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
     roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
-    if isinstance(op, ClientPut) and op.is_increment:
+    if isinstance(op, ClientWrite) and op.operation.reveals_value:
         roles.append(Role.READ)  # the response reveals the counter's value
     for role in roles:
         if not is_part(op.key):

@@ -23,9 +23,8 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.hlc import HybridClock
@@ -98,7 +97,7 @@ class FallbackRig:
         self.end()
         return reply
 
-    def coordinate(self, name: str, ms: int = 0, *, slot: int = 0, **changes: Any) -> LocalWrite:
+    def coordinate(self, name: str, ms: int = 0, *, slot: int = 0, **changes: Any) -> AppliedWrite:
         self.begin()
         request = put(name, ms=ms, key=THEIRS, **changes)
         local = self.stand_in.coordinate(request, self.owners[slot])

@@ -16,7 +16,7 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     GetResult,
@@ -415,9 +415,9 @@ def test_write_beyond_the_sibling_limit_is_refused_with_an_explanation() -> None
 # ---- forwarded writes ----------------------------------------------------------------------------
 
 
-def sent_on(desk: Desk) -> tuple[NodeNumber, ClientPut]:
+def sent_on(desk: Desk) -> tuple[NodeNumber, ClientWrite]:
     [(owner, [message])] = desk.out.peers.items()
-    assert isinstance(message, ClientPut)
+    assert isinstance(message, ClientWrite)
     return owner, message
 
 

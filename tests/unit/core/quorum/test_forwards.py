@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     NodeNumber,
@@ -16,7 +16,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.put_op import ForwardOp
+from kvnode.core.quorum.write_op import ForwardOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
@@ -34,7 +34,7 @@ class Desk:
         self.ops = Operations(self.replica, first_id=0)
         self.ops.reachable |= {2, 3}
         self.ops.begin(Outbox(), NOW, WALL_MS)
-        self.begun: list[tuple[int, ClientPut]] = []
+        self.begun: list[tuple[int, ClientWrite]] = []
         self.forwards = Forwards(self.ops, begin=lambda *write: self.begun.append(write))
         self.forwards.send_on(SESSION, put(), 2)
         [op] = self.ops.table.values()

@@ -14,7 +14,7 @@ import pytest
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     GetResult,
@@ -241,8 +241,8 @@ def test_current_or_pending_replica_is_never_used_as_a_fallback() -> None:
 
 def test_write_is_forwarded_to_a_pending_replica_if_no_current_one_is_healthy() -> None:
     desk = writing(filling())
-    assert desk.asked(ClientPut) == [2]
-    assert writing(filling(), away=[2, 3, 4]).asked(ClientPut) == [5]
+    assert desk.asked(ClientWrite) == [2]
+    assert writing(filling(), away=[2, 3, 4]).asked(ClientWrite) == [5]
 
 
 def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() -> None:
@@ -251,7 +251,7 @@ def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() 
     desk.replica.begin({}, frozenset(), WALL_MS)
     desk.desk.on_put(-3, put())
     desk.end()
-    assert desk.asked(ClientPut) == [ME]
+    assert desk.asked(ClientWrite) == [ME]
     desk.begin().on_forward_reply(ME, PutResult(desk.last, b"", (ME, 3), 0))
     desk.end()
     assert desk.out.peers[3] == [PutResult(8, b"", (ME, 3), 0)]
@@ -351,7 +351,7 @@ def test_write_forwarded_under_an_older_topology_is_restarted() -> None:
     desk.begin().on_forward_reply(2, refusal)
     desk.end()
     assert desk.answers == []
-    assert desk.asked(ClientPut) == [5]
+    assert desk.asked(ClientWrite) == [5]
 
 
 # ---- reads --------------------------------------------------------------------------------------

@@ -19,8 +19,8 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
-from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.quorum.replies import UNREACHED
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
@@ -189,7 +189,7 @@ def test_acknowledgements_from_before_a_replication_change_do_not_count() -> Non
     ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.renewed(put())
     message = ReplicaWrite(1, KEY, Encoded(b""), at(9), WriteKind.WRITE, 0)
-    sent = PutOp(
+    sent = WriteOp(
         request, message, version("a1"), record(version("a1")),
         origin=0, holders=(1, 2, 3), started_us=NOW, epoch=4,
     )  # fmt: skip

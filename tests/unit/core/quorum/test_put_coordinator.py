@@ -16,7 +16,7 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, decode_hint, hint_key
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     ErrorCode,
     Failure,
     NodeNumber,
@@ -33,8 +33,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.put_coordinator import PutCoordinator
-from kvnode.core.quorum.put_op import PutOp
+from kvnode.core.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
@@ -153,7 +153,7 @@ class Desk:
             node: message.id
             for node, messages in self.out.peers.items()
             for message in messages
-            if isinstance(message, ClientPut)
+            if isinstance(message, ClientWrite)
         }
 
     @property
@@ -743,14 +743,14 @@ def test_forwarded_write_keeps_waiting_if_its_target_responds_again() -> None:
 def test_write_woken_before_its_deadline_schedules_another_wakeup() -> None:
     desk, out = Desk(), Outbox()
     ops = Operations(desk.replica, first_id=100)
-    writes = PutCoordinator(
+    writes = WriteCoordinator(
         ops, desk.replica, desk.stand_in, Limits(), cluster_key=CLUSTER_KEY, read=lambda *_: None
     )
     desk.replica.begin({OURS: None}, frozenset(), WALL_MS)
     ops.begin(out, at(0), WALL_MS)
     writes.begin(SESSION, put(key=OURS, w=1))
     [(op_id, op)] = ops.table.items()
-    assert isinstance(op, PutOp)
+    assert isinstance(op, WriteOp)
     ops.wheel.take_due(at(2 * SECOND_US))
     ops.begin(out, at(2 * SECOND_US), WALL_MS)
     writes.on_wake(op_id, op)

@@ -15,7 +15,7 @@ from kvnode.core.messages import (
     ReplyReport,
     WriteKind,
 )
-from kvnode.core.quorum.put_op import PutOp, WriteQuorum, by_need, lacking, latest
+from kvnode.core.quorum.write_op import WriteOp, WriteQuorum, by_need, lacking, latest
 from kvnode.core.versions.dvvset import Context, Dot, Record, covers
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
@@ -35,9 +35,9 @@ OWNERS = (1, 2, 3)
 MINE = version("a1", ms=5)
 
 
-def write(w: int = 2, state: Record | None = None, **request: Any) -> PutOp:
+def write(w: int = 2, state: Record | None = None, **request: Any) -> WriteOp:
     held = record(MINE) if state is None else state
-    return PutOp(
+    return WriteOp(
         put(w=w, **request),
         ReplicaWrite(8, KEY, encode(KEY, held), at(5_000_000), WriteKind.WRITE, 0),
         MINE,
@@ -247,7 +247,7 @@ def test_older_sibling_and_duplicate_are_not_reported_as_newer() -> None:
 def test_explicit_write_does_not_report_newer_siblings() -> None:
     mine = version("a1", ms=5, is_explicit=True)
     state = record(mine, version("b4", ms=9))
-    op = PutOp(
+    op = WriteOp(
         put(w=1, is_explicit=True),
         ReplicaWrite(8, KEY, encode(KEY, state), at(5_000_000), WriteKind.WRITE, 0),
         mine,
@@ -273,10 +273,10 @@ def test_write_waits_until_all_returned_states_are_merged() -> None:
     assert op.on_merged() == PutResult(8, b"", (1, 2, 3), 0)
 
 
-def replaced(**request: Any) -> PutOp:
+def replaced(**request: Any) -> WriteOp:
     """Return a retry of an already superseded write, which replicates the newer version."""
     newer = record(version("b4", ms=9), seen=context("a1", "b4"))
-    return PutOp(
+    return WriteOp(
         put(w=2, **request),
         ReplicaWrite(8, KEY, encode(KEY, newer), at(5_000_000), WriteKind.REPAIR, 0),
         newer.versions[0],

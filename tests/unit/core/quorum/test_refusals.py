@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Outcome
+from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, Failure, Outcome
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
@@ -17,13 +17,13 @@ LIMITS = replace(Limits(), operations_in_flight=1_600)
 CLOCK = HybridClock(max_skew_ms=LIMITS.max_skew_ms)
 
 
-def ask(request: ClientGet | ClientPut, **changes: Any) -> Failure | None:
+def ask(request: ClientGet | ClientWrite, **changes: Any) -> Failure | None:
     state: dict[str, Any] = {"in_flight": 0, "now": NOW, "clock_is_off": False}
     return refuse(request, limits=LIMITS, **(state | changes))
 
 
 @pytest.mark.parametrize("request_", [get(), put()], ids=["get", "put"])
-def test_request_just_within_the_limits_is_accepted(request_: ClientGet | ClientPut) -> None:
+def test_request_just_within_the_limits_is_accepted(request_: ClientGet | ClientWrite) -> None:
     assert ask(request_, in_flight=1_599) is None
     assert ask(request_, now=at(5_000_000 - 1)) is None
 

@@ -8,12 +8,11 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key, partition_of_key
-from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.hash_trees import fingerprint, trees_of
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
+from kvnode.core.replica.record_store import RecordStore, UnreadableRecord
 from kvnode.core.replica.tombstones import due_at, key_at, reaped_of
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import (
@@ -45,9 +44,9 @@ ALIVE = record(version("a1"))
 GRAVE = record(tombstone("a1"))
 
 
-def shelf() -> Changes:
+def shelf() -> RecordStore:
     conflicts = ConflictLog(bytes_max=0)
-    return Changes(
+    return RecordStore(
         TOPOLOGY,
         NodeClock(),
         trees_of(TOPOLOGY),
@@ -58,7 +57,7 @@ def shelf() -> Changes:
 
 
 def turn(
-    each: Changes, before: Record | None, *after: Record
+    each: RecordStore, before: Record | None, *after: Record
 ) -> dict[tuple[Family, bytes], bytes | None]:
     """Store the records of KEY in order in one turn, and return the resulting batch changes."""
     data = encode(KEY, before) if before else None
@@ -240,12 +239,12 @@ def moved(epoch: int, *, to: int = 1) -> Topology:
     return replace(TOPOLOGY, epoch=epoch, terms=(OwnerTerm(partition, to, epoch),))
 
 
-def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
+def reopened(engine: MemoryEngine, followed: Topology) -> RecordStore:
     """Simulate a restart with the topology that the node last applied."""
     floors, proving = NodeClock(), UnprovenPartitions(1, followed)
     floors.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
-    each = Changes(followed, floors, trees, proving, log, RequestIdAllocator(10))
+    each = RecordStore(followed, floors, trees, proving, log, RequestIdAllocator(10))
     proving.load(dict(scan_all(engine, Family.META)).get(UNPROVEN))
     return each
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.replica.fetched import Fetched, UnreadableRecord
+from kvnode.core.replica.record_store import RecordStore, UnreadableRecord
 from kvnode.core.versions.dvvset import EMPTY
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, record, version
@@ -13,8 +13,8 @@ SOUND = encode(KEY, record(version("a1")))
 SPOILT = SOUND[:-1] + b"?"
 
 
-def held(data: bytes | None, *, is_readable: bool = True) -> Fetched:
-    one = Fetched()
+def held(data: bytes | None, *, is_readable: bool = True) -> RecordStore:
+    one = RecordStore()
     one.begin_records({KEY: data}, frozenset() if is_readable else frozenset((KEY,)))
     return one
 
@@ -28,7 +28,7 @@ def test_valid_record_is_returned_and_absent_record_is_empty() -> None:
     assert (one.damaged, nothing.damaged) == ({}, {})
 
 
-@pytest.mark.parametrize("read", [Fetched._load, Fetched._read])
+@pytest.mark.parametrize("read", [RecordStore._load, RecordStore._read])
 def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
     one = held(SPOILT)
     for _ in range(2):
@@ -39,7 +39,7 @@ def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
     assert one.is_damaged(KEY)
 
 
-@pytest.mark.parametrize("read", [Fetched._load, Fetched._read])
+@pytest.mark.parametrize("read", [RecordStore._load, RecordStore._read])
 def test_unreadable_record_raises_but_is_not_marked_damaged(read: object) -> None:
     one = held(None, is_readable=False)
     with pytest.raises(UnreadableRecord):

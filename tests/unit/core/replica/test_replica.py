@@ -13,9 +13,8 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import Instant, ReplicaRead, ReplicaWriteReply, Status, WriteKind
-from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, Record, Version, Vote, is_same_state, with_vote
 from kvnode.core.versions.hlc import HybridClock
@@ -90,7 +89,7 @@ class Owner:
         self.end()
         return reply
 
-    def coordinate(self, name: str = "put", now: Instant = NOW, **changes: Any) -> LocalWrite:
+    def coordinate(self, name: str = "put", now: Instant = NOW, **changes: Any) -> AppliedWrite:
         self.begin()
         local = self.replica.coordinate(put(name, **changes), now)
         self.end()

@@ -12,7 +12,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientDigest,
     ClientOps,
-    ClientPut,
+    ClientWrite,
     Event,
     PeerRequests,
     ReplicaRead,
@@ -159,7 +159,7 @@ def test_precomputed_result_is_redone_after_an_intervening_write(
 
 
 @pytest.mark.parametrize("brought", [[put()], [put(), put()]])
-def test_small_records_are_not_precomputed(replica: Replica, brought: list[ClientPut]) -> None:
+def test_small_records_are_not_precomputed(replica: Replica, brought: list[ClientWrite]) -> None:
     events: list[Event] = [ClientOps(SESSION, [get(epoch=1)], [one]) for one in brought]
     precompute(replica, [*events, *events], KEY, HELD[:9])
     precompute(replica, events[:1], KEY, HELD[:9])

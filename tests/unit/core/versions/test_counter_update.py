@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import COUNTER_WRITER_MS
-from kvnode.core.messages import ClientPut
+from kvnode.core.messages import ClientWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.counter_update import NeedsRemoteState, after, increment_result
@@ -32,7 +32,7 @@ class Owner:
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         self.held: bytes | None = None
 
-    def take(self, request: ClientPut) -> Record:
+    def take(self, request: ClientWrite) -> Record:
         self.replica.begin({KEY: self.held}, frozenset(), WALL_MS)
         try:
             return self.replica.coordinate(request, NOW).record
@@ -45,7 +45,7 @@ class Owner:
         return COUNTER.state_of(self.replica.peek(KEY).versions).value(now_ms)
 
 
-def increment(number: int, total: int, writer: int = WRITER, **changes: object) -> ClientPut:
+def increment(number: int, total: int, writer: int = WRITER, **changes: object) -> ClientWrite:
     name = writer.to_bytes(8) + number.to_bytes(8)
     return put(value=b"%d" % total, write_id=name, is_increment=True, **changes)
 

@@ -8,9 +8,10 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import ClientPut, ErrorCode, Failure, Outcome, PutResult, Result
+from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.increments import Increments
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, put, topology
@@ -23,18 +24,18 @@ class Desk:
     """Plays the core, and records the writes that are submitted."""
 
     def __init__(self) -> None:
-        self.sent: list[tuple[ClientPut, asyncio.Future[Result]]] = []
+        self.sent: list[tuple[ClientWrite, asyncio.Future[Result]]] = []
         self.failed: list[BaseException] = []
         clock = HybridClock(max_skew_ms=60_000)
         self.increments = Increments(self.begin, clock, lambda: WALL_MS, self.failed.append)
 
-    def begin(self, request: ClientPut, *_: object) -> asyncio.Future[Result]:
+    def begin(self, request: ClientWrite, *_: object) -> asyncio.Future[Result]:
         result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self.sent.append((request, result))
         return result
 
     def add(self, by: int) -> asyncio.Task[Result]:
-        asked = put(value=b"%d" % by, is_increment=True)
+        asked = put(operation=Increment(b"%d" % by))
         return asyncio.get_running_loop().create_task(self.increments.add(asked, by, "me"))
 
 
@@ -45,10 +46,10 @@ def test_increments_that_arrive_during_a_write_are_combined() -> None:
         await turns()
         calls += [desk.add(1), desk.add(2)]
         await turns()
-        assert [request.value for request, _ in desk.sent] == [b"5"]
+        assert [request.operation.value for request, _ in desk.sent] == [b"5"]
         desk.sent[0][1].set_result(PutResult(1, b"", (1,), 0, 0, b"5"))
         await turns()
-        assert [request.value for request, _ in desk.sent] == [b"5", b"8"]
+        assert [request.operation.value for request, _ in desk.sent] == [b"5", b"8"]
         desk.sent[1][1].set_result(PutResult(1, b"", (1,), 0, 0, b"8"))
         results: Any = await asyncio.gather(*calls)
         assert [each.number for each in results] == [b"5", b"8", b"8"]
@@ -72,7 +73,7 @@ def test_uncertain_increment_stays_in_the_total_and_a_rejected_one_does_not(
         assert await first == failure
         last = desk.add(2)
         await turns()
-        assert desk.sent[1][0].value == next_total
+        assert desk.sent[1][0].operation.value == next_total
         last.cancel()
 
     run(test)

@@ -14,6 +14,7 @@ from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDet
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
+from kvnode.core.writes.put import Delete
 from kvnode.runtime.clients.lists import encode_page, list_of, writes_of
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
@@ -118,13 +119,13 @@ def test_listed_records_are_restored_unchanged() -> None:
     writes, expired = writes_of(validator(), request, 1_000, now_ms=WALL_MS)
 
     assert expired == 0
-    assert [(one.key, one.value, one.is_delete) for one in writes] == [
+    assert [(one.key, one.operation.value, type(one.operation) is Delete) for one in writes] == [
         (encode_key("siblings", b"k"), b"a1", False),
         (encode_key("siblings", b"k"), b"b1", False),
         (encode_key("siblings", b"room", b"entry"), b"", True),
     ]
     assert [one.timestamp for one in writes[:2]] == [one.timestamp for one in several.versions]
-    assert all(one.is_explicit and one.seen == NOTHING_SEEN for one in writes)
+    assert all(one.operation.is_explicit and one.seen == NOTHING_SEEN for one in writes)
 
 
 def test_restore_skips_expired_values_and_rejects_invalid_records() -> None:
@@ -132,7 +133,7 @@ def test_restore_skips_expired_values_and_rejects_invalid_records() -> None:
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=packed([old]))])
     assert writes_of(validator(), request, 1_000, now_ms=WALL_MS) == ([], 1)
     [write], _ = writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
-    assert not write.is_explicit
+    assert not write.operation.is_explicit
     request.keyspace = "none"
     with pytest.raises(InvalidOperation, match="does not exist"):
         writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
@@ -184,7 +185,7 @@ def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:
     lasting = packed([SavedVersion(1, bytes(16), 0, False, b"v")])
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=lasting)])
     [write], _ = writes_of(known, request, 1_000, now_ms=WALL_MS)
-    assert write.expires_ms == 0
+    assert write.operation.expires_ms == 0
 
 
 def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:

@@ -14,6 +14,8 @@ from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyRepo
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.validation import (
     InvalidOperation,
     decode_failure,
@@ -75,19 +77,19 @@ def test_put_is_decoded_with_all_its_fields() -> None:
     (found,), failures = validator(WIDE).decode_puts(columns, ["default", "mortal"])
     assert failures == []
     assert (found.keyspace, found.w, found.seen) == (MORTAL, 3, seen)
-    assert (found.value, found.write_id, found.timestamp) == (b"v", bytes(16), STAMP)
-    assert (found.is_explicit, found.is_delete, found.expires_ms) == (True, False, 9)
+    assert (found.write_id, found.timestamp) == (bytes(16), STAMP)
+    assert found.operation == Put(b"v", 9, is_explicit=True)
 
 
 def test_default_ttl_starts_at_the_writes_timestamp() -> None:
     (found,), _ = validator(WIDE).decode_puts(puts(keyspace=[0]), ["mortal"])
-    assert found.expires_ms == (STAMP >> 16) + 60_000
+    assert found.operation.expires_ms == (STAMP >> 16) + 60_000
 
 
 def test_a_delete_has_no_value_and_never_expires() -> None:
     columns = puts(keyspace=[0], flags=[kv_pb2.PUT_DELETE])
     (found,), _ = validator(WIDE).decode_puts(columns, ["mortal"])
-    assert (found.is_delete, found.value, found.expires_ms) == (True, b"", 0)
+    assert found.operation == Delete()
 
 
 @pytest.mark.parametrize(
@@ -263,14 +265,14 @@ def test_unary_put_expires_after_its_ttl_or_never_if_the_ttl_overflows() -> None
         found = validator(WIDE).put(
             1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=begun_ms
         )
-        assert found.expires_ms == expires_ms
+        assert found.operation.expires_ms == expires_ms
 
 
 def test_unary_delete_with_a_context_is_explicit() -> None:
     sealed = sign_context(CLUSTER_KEY, KEY, context("a1"))
     request = kv_pb2.DeleteRequest(key=b"k", context=sealed)
     found = validator().put(1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=0)
-    assert (found.is_delete, found.is_explicit, found.seen) == (True, True, context("a1"))
+    assert (found.operation, found.seen) == (Delete(is_explicit=True), context("a1"))
 
 
 def test_unary_get_uses_the_default_keyspace_if_none_is_given() -> None:
@@ -341,7 +343,7 @@ def test_a_node_that_left_is_named_by_its_number() -> None:
 
 def test_a_write_that_never_expires_ignores_the_default_ttl() -> None:
     (found,), _ = validator(WIDE).decode_puts(puts(expires_ms=[EXPIRES_MS_MAX]), ["mortal"])
-    assert found.expires_ms == 0
+    assert found.operation.expires_ms == 0
 
 
 def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
@@ -350,7 +352,7 @@ def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
     assert list(message.puts.expires_ms) == [EXPIRES_MS_MAX]  # older nodes would replace 0
     for columns in (message.puts, puts()):  # the second sender did not know of the TTL yet
         (found,), _ = known.decode_puts(columns, ["mortal"], is_forwarded=True)
-        assert found.expires_ms == 0
+        assert found.operation.expires_ms == 0
 
 
 @pytest.mark.parametrize("expires_ms", [0, 9])
@@ -359,7 +361,7 @@ def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -
     keys = [b"k", manifest.card(b"k"), *manifest.keys(b"k")]
     columns = puts(4, key=keys, expires_ms=[expires_ms] * 4)
     found, _ = validator(WIDE).decode_puts(columns, ["mortal"])
-    assert [bool(one.expires_ms) for one in found] == [True, False, False, False]
+    assert [bool(one.operation.expires_ms) for one in found] == [True, False, False, False]
 
 
 def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
@@ -373,7 +375,7 @@ def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
 
 def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
     message = peer_pb2.Forwards()
-    validator().encode_puts(message, [put(value=b"51", is_increment=True)])
+    validator().encode_puts(message, [put(operation=Increment(b"51"))])
     recreated = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
     found, (failure,) = recreated.decode_puts(message.puts, ["default"], is_forwarded=True)
     assert (found, failure.code) == ([], ErrorCode.UNKNOWN_KEYSPACE)

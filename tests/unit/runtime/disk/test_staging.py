@@ -12,14 +12,14 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
-from kvnode.core.replica.fast_path.encoded import apply_at_coordinator, apply_at_replica
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, has_large
 from kvnode.storage.port import StorageFenced
 from tests.support.memory_engine import MemoryEngine
-from tests.unit.core.builders import KEY, dot, put, record, replica_write, version
+from tests.unit.core.builders import KEY, NOW, put, record, replica_write, version
+from tests.unit.core.replica.test_replica import Owner
 from tests.unit.runtime.builders import run, turns
 
 LARGE = b"v" * STAGED_FROM
@@ -38,15 +38,16 @@ def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
     """This holds at the coordinator, and at the other replicas, which add their votes."""
     owned = PrefetchKeys([KEY], [], [])
     ((family, key, end),) = ends_of(ClientOps(SESSION, (), [put(value=LARGE)]), owned)
-    kept = apply_at_coordinator(put(value=LARGE), None, dot("a1"), 1)
+    owner = Owner()
+    owner.coordinate(value=LARGE)
     assert (family, key) == (Family.RECORDS, KEY)
-    assert kept is not None
-    assert kept.record.endswith(end)
+    assert owner.replica.held(KEY).endswith(end)
     ((family, key, end),) = ends_of(PeerRequests(1, writes=[sent()]), owned)
-    kept = apply_at_replica(KEY, None, sent().record, 2)
+    owner = Owner()
+    owner.begin()
+    owner.replica.on_write(sent(), NOW)
     assert (family, key) == (Family.RECORDS, KEY)
-    assert kept is not None
-    assert kept.record.endswith(end)
+    assert owner.replica.held(KEY).endswith(end)
     assert len(end) >= len(LARGE)
 
 

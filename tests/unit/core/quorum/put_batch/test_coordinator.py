@@ -12,7 +12,7 @@ from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import (
-    ClientPut,
+    ClientWrite,
     Outbox,
     Outcome,
     PutResult,
@@ -46,7 +46,7 @@ FIRST = 101
 """The first operation id that the coordinator assigns."""
 
 
-def puts(**changes: Any) -> list[ClientPut]:
+def puts(**changes: Any) -> list[ClientWrite]:
     return [
         put(str(number), id=number, key=key, ms=5, **changes) for number, key in enumerate(KEYS)
     ]
@@ -81,7 +81,7 @@ class Desk:
                 self.store[name] = value
         return self.out.clients.get(SESSION, [])
 
-    def write(self, requests: Sequence[ClientPut]) -> list[Any]:
+    def write(self, requests: Sequence[ClientWrite]) -> list[Any]:
         return self.turn(lambda desk: desk.on_puts(SESSION, requests))
 
     def hear(self, node: int, number: int = FIRST, more: int = 3, **changes: Any) -> list[Any]:

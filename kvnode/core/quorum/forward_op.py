@@ -1,0 +1,53 @@
+"""The state of a write that this node has forwarded to another coordinator."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvnode.core.messages import ClientWrite, ErrorCode, Failure, NodeNumber, Outcome, PutResult
+
+
+@dataclass(slots=True)
+class ForwardOp:
+    """A write that another node coordinates for one of this node's clients.
+
+    If that node is suspected, the write is also sent to a second one. Its write id keeps it one
+    write, but one node's `not applied` then no longer decides the outcome.
+    """
+
+    request: ClientWrite
+    origin: int
+    sent_to: list[NodeNumber]
+    epoch: int
+    """The epoch of the topology with which the write was last forwarded."""
+    failed: dict[NodeNumber, Outcome] = field(default_factory=dict)
+    """The outcome of each node that has failed. It is UNCERTAIN if the response was lost."""
+    late_until_us: int = 0
+    """When the wait for suspected nodes ends, once no other node is left. Otherwise 0."""
+
+    def is_awaiting(self, node: NodeNumber) -> bool:
+        """Return whether this node's response is outstanding."""
+        return node in self.sent_to and node not in self.failed
+
+    def on_answer(self, node: NodeNumber, reply: PutResult | Failure) -> PutResult | Failure | None:
+        """Handle a node's result. Return the client's result, or None to wait for other nodes."""
+        if isinstance(reply, Failure):
+            self.failed[node] = reply.outcome
+            if len(self.failed) < len(self.sent_to):
+                return None
+            may_be_applied = any(each is not Outcome.NOT_APPLIED for each in self.failed.values())
+            if reply.outcome is Outcome.NOT_APPLIED and may_be_applied:
+                return self.uncertain(
+                    "an earlier replica that stopped responding may have applied it"
+                )
+        return reply._replace(id=self.request.id)
+
+    def on_unreachable(self, node: NodeNumber, why: str) -> Failure | None:
+        """Handle a lost link. Return the client's result, or None to wait for other nodes."""
+        self.failed[node] = Outcome.UNCERTAIN
+        return None if len(self.failed) < len(self.sent_to) else self.uncertain(why)
+
+    def uncertain(self, why: str) -> Failure:
+        """Return the failure of a write that the other node may have applied."""
+        text = f"the write was forwarded to a replica of the key, but {why}"
+        return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, ())

@@ -1,1 +1,0 @@
-"""Writes that the same owners are to hold, carried out together."""

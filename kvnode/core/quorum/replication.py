@@ -1,0 +1,229 @@
+"""The write pipeline, from the moment a batch of writes has been applied on its coordinator.
+
+This module sends the batch to the other replicas, passes their responses to its state machine
+(kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica that is
+down or suspected gets a fallback node: the next healthy node on the ring that has no slot yet.
+
+`start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from kvnode.core.messages import (
+    ClientWrite,
+    Instant,
+    NodeNumber,
+    PutResult,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+    WriteKind,
+)
+from kvnode.core.quorum.follow_ups import FollowUps
+from kvnode.core.quorum.operations import Operations
+from kvnode.core.quorum.replies import UNREACHED
+from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.quorum.write_quorums import by_need
+from kvnode.core.replica.replica import AppliedWrite, Replica
+from kvnode.core.settings import Limits
+from kvnode.core.versions.context import sign_context, sign_vector
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.record import DamagedRecord, Encoded, decode, vector_of
+from kvnode.core.writes.writer_context import writer_context
+
+_NODE_REFUSALS = (
+    Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,
+)  # fmt: skip
+"""The refusals that are caused by the node and not by the write, so a fallback node may help."""
+_DONE = Status.DONE  # Looked up once, because access to enum members is slow.
+_key_of = attrgetter("key")
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
+
+
+class Replication:
+    """Drives the batches of writes that this node coordinates."""
+
+    __slots__ = ("_cluster_key", "_follow_ups", "_limits", "_ops", "_replica")
+
+    def __init__(
+        self,
+        ops: Operations,
+        replica: Replica,
+        follow_ups: FollowUps,
+        limits: Limits,
+        cluster_key: bytes,
+    ) -> None:
+        self._ops = ops
+        self._replica = replica
+        self._follow_ups = follow_ups
+        self._limits = limits
+        self._cluster_key = cluster_key
+
+    def start(self, op: WriteOp) -> None:
+        """Send a batch to the other replicas. This node acknowledges it once it is durable."""
+        ops, replica = self._ops, self._replica
+        ops.add_writes(op)
+        is_hint = replica.number not in op.holders
+        is_dirty = is_hint or any(map(replica.is_dirty, map(_key_of, op.writes)))
+        own = _new(ReplicaWriteReply, (op.id, _DONE, b"", len(op.writes) - 1))
+        ops.out.send(replica.number, own, durable=is_dirty)
+        messages, unhealthy = op.messages(), []
+        for node in op.holders:
+            if node in ops.reachable and node not in ops.suspects:
+                ops.out.peers.setdefault(node, []).extend(messages)
+            elif node != replica.number:
+                unhealthy.append(node)
+        if unhealthy:
+            for single in ops.singles(op):
+                for node in by_need(op.joint, unhealthy):
+                    self._request(single, node)
+
+    # ---- events --------------------------------------------------------------------------
+
+    def on_reply(self, op: WriteOp, node: NodeNumber, reply: ReplicaWriteReply) -> None:
+        """Handle a reply to the whole batch. Only plain acknowledgements cover several writes."""
+        ops = self._ops
+        if node == self._replica.number and not op.is_awaiting(node):
+            # The write's own acknowledgement came earlier, so this is for `_merge_returned`.
+            if reply.status is _DONE and op.on_merged():
+                self._succeed(op)
+        elif reply.status is _DONE:
+            state = self._merge_returned(op, reply.record) if reply.record else None
+            if op.on_ack(node, state, ops.now):
+                self._succeed(op)
+        elif reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
+            self.follow(op)  # By now this node has the topology that the other one required.
+        else:
+            answer = f"refused: {reply.status.name.lower()}"
+            self.on_node_failed(op, node, answer, may_replace=reply.status in _NODE_REFUSALS)
+
+    def on_wake(self, op: WriteOp) -> None:
+        """Handle one of the batch's timers."""
+        ops = self._ops
+        if len(op.writes) > 1 and ops.now >= op.deadline_us:
+            for single in ops.singles(op):
+                self.on_wake(single)
+        elif ops.now >= op.deadline_us:
+            self._fail(op, "the deadline passed")
+        elif 0 < op.late_until_us <= ops.now and op.depends_on_suspects():
+            self._fail(op, "the others are not responding")  # Another coordinator may reach them.
+        else:
+            ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
+
+    def on_reconnected(self, op: WriteOp, node: NodeNumber) -> None:
+        """Send the write again to a node that acknowledged it before its link was lost."""
+        if op.on_reconnected(node):
+            self._send(op, node)
+
+    def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:
+        """Add a fallback node for the slot of a node that is now suspected."""
+        op.on_suspect(node)
+        if not self._add_fallback(op, op.slot_of(node)) and op.depends_on_suspects():
+            self._ops.wait_for_suspects(op.id, op)
+
+    def on_node_failed(
+        self, op: WriteOp, node: NodeNumber, answer: str = UNREACHED, *, may_replace: bool = True
+    ) -> None:
+        """Replace a node that will not store the write, or fail if w is now impossible."""
+        is_impossible = op.on_failure(node, answer, self._ops.now)
+        if may_replace and self._add_fallback(op, op.slot_of(node)):
+            return
+        if is_impossible:
+            self._fail(op, "too few replicas can still acknowledge")
+        elif op.depends_on_suspects():
+            self._ops.wait_for_suspects(op.id, op)
+
+    def follow(self, op: WriteOp) -> None:
+        """Continue a write with the replicas of the current topology.
+
+        The write gets a new id, because a node that responds to the old one may have given up its
+        copy since.
+        """
+        ops = self._ops
+        op.writes = [ops.with_current_keyspace(op.request)]
+        route = ops.route(op.request)
+        is_met = op.follow(route.holders, route.joint, ops.lasting_holders(op))
+        del ops.table[op.id]
+        op.epoch = ops.epoch
+        ops.add_writes(op)
+        for node in op.missing():
+            self._request(op, node)
+        if is_met:
+            self._succeed(op)
+
+    # ---- requests ------------------------------------------------------------------------
+
+    def _request(self, op: WriteOp, node: NodeNumber) -> None:
+        """Send the write to a node, and to a fallback node too if the first is not healthy."""
+        if node not in self._ops.reachable and node != self._replica.number:
+            self.on_node_failed(op, node)
+            return
+        self._send(op, node)
+        if node in self._ops.suspects:
+            self.on_suspect(op, node)
+
+    def _send(self, op: WriteOp, node: NodeNumber) -> None:
+        self._ops.out.peers.setdefault(node, []).extend(op.messages(node))
+
+    def _add_fallback(self, op: WriteOp, slot: NodeNumber) -> bool:
+        """Send the write to a fallback node if the slot needs one. Return whether it was sent."""
+        if not op.request.keyspace.sloppy or not op.needs_fallback(slot):
+            return False
+        for node in self._ops.fallbacks(op.request.key, op.holders):
+            if not op.takes_part(node) and node != self._replica.number:
+                op.add_fallback(slot, node)
+                self._send(op, node)
+                return True
+        return False
+
+    def _merge_returned(self, op: WriteOp, data: Encoded) -> Record | None:
+        """Decode a record that a replica returned, and have this node merge it in its next turn."""
+        key, number = op.request.key, self._replica.number
+        try:
+            state = decode(key, data)
+        except DamagedRecord:
+            return None
+        if op.takes_part(number):  # Otherwise this node no longer replicates the key.
+            deadline = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
+            slot = op.slot_of(number)
+            hint_for = 0 if slot == number else slot
+            repair = ReplicaWrite(op.id, key, data, deadline, WriteKind.REPAIR, 0, hint_for)
+            self._ops.out.send(number, repair)
+            op.expect_merge(number)
+        return state
+
+    # ---- results -------------------------------------------------------------------------
+
+    def _succeed(self, op: WriteOp) -> None:
+        if not self._ops.remove_writes(op):
+            return
+        acked, results = tuple(op.acked), []
+        for write, applied in zip(op.writes, op.applied, strict=True):
+            if applied.change is None and not op.returned:
+                # The record has one version, so its own context is the writer's.
+                context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
+                results.append(_new(PutResult, (write.id, context, acked, 0, 0, b"")))
+            else:
+                results.append(self._result(op, write, applied))
+        self._ops.answer_writes(op.origin, results)
+
+    def _result(self, op: WriteOp, write: ClientWrite, applied: AppliedWrite) -> PutResult:
+        change, wall_ms = applied.decoded(write.key), self._ops.wall_ms
+        states = (change.record, *op.returned)
+        newer, latest, number, follow_up = write.operation.outcome(write, change, states, wall_ms)
+        if newer and self._replica.clock.is_too_far(Timestamp(newer), wall_ms):
+            # No write may have a timestamp above that one. The coordinator has merged the version
+            # by now, so a retry will supersede it as one from the future.
+            newer = write.timestamp
+        if follow_up is not None:
+            self._follow_ups.request(write, follow_up)
+        seen = writer_context(write.seen, change, states)
+        context = sign_context(self._cluster_key, write.key, seen)
+        return PutResult(write.id, context, tuple(op.acked), newer, latest, number)
+
+    def _fail(self, op: WriteOp, why: str) -> None:
+        if self._ops.remove_writes(op):
+            self._ops.answer(op.origin, op.uncertain(why, self._ops.now))

@@ -1,0 +1,270 @@
+"""The write pipeline, up to the point where a write has been applied on its coordinator.
+
+`start` takes the writes of one frame. For each it chooses the coordinator, reads the other replicas
+if the operation asks for that, and applies the operation. It then groups the applied writes into
+batches, which kvnode.core.quorum.replication replicates and answers.
+
+A replica of the key coordinates a write. Any other node forwards it to one, and a forwarded write
+is never forwarded again. If no replica is reachable and the keyspace allows sloppy quorums, a
+fallback node coordinates it.
+
+Invariants:
+- Every write gets exactly one result.
+- A write is reported as `not applied` only if it had no effect on any node.
+- A write that cannot reach w slots is refused before it is applied.
+
+See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+
+from kvnode.core.handoff.fallback import Fallback
+from kvnode.core.handoff.hints import HintsFull
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
+from kvnode.core.quorum.follow_ups import FollowUps, Read
+from kvnode.core.quorum.forwards import Forwards
+from kvnode.core.quorum.operations import Operations, Route
+from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
+from kvnode.core.quorum.replication import Replication
+from kvnode.core.quorum.write_op import WriteOp
+from kvnode.core.quorum.write_quorums import by_need, lacking
+from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.settings import Limits
+from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
+from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
+
+_Reason = tuple[ErrorCode, str]
+_NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
+_NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
+_UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
+_WRONG_NODE = (ErrorCode.STALE_EPOCH, "the key belongs to other nodes, which are reachable")
+_READ_FAILED = (
+    ErrorCode.UNAVAILABLE,
+    "read quorum not met: too few replicas returned the key's current record",
+)
+
+
+class WriteCoordinator:
+    """Starts the writes of one node."""
+
+    __slots__ = (
+        "_fallback", "_limits", "_ops", "_read", "_replica", "follow_ups", "forwards",
+        "on_required_read", "replication",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        ops: Operations,
+        replica: Replica,
+        fallback: Fallback,
+        limits: Limits,
+        *,
+        cluster_key: bytes,
+        read: Read,
+    ) -> None:
+        self._ops = ops
+        self._replica = replica
+        self._fallback = fallback
+        self._limits = limits
+        self._read = read
+        self.forwards = Forwards(ops, start=self.start)
+        self.follow_ups = FollowUps(ops, replica, read=read, start=self.start)
+        self.replication = Replication(ops, replica, self.follow_ups, limits, cluster_key)
+        self.on_required_read: Callable[[StorageKey, bytes], None] = lambda _key, _value: None
+        """Is called with each value that an operation has read and is about to store again."""
+
+    def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
+        """Start writes in their order. The results go to `origin` (see `Operations.answer`)."""
+        ops = self._ops
+        batches: dict[Hashable, WriteOp] = {}
+        future = self._replica.clock.latest_ms(ops.wall_ms) << LOGICAL_BITS
+        room = 0 if ops.clock_is_off else self._limits.operations_in_flight
+        unsent, current = 0, None
+        for write in writes:
+            in_flight = len(ops.table) + unsent
+            if in_flight >= room or ops.now >= write.deadline_us or write.timestamp >= future:
+                self._refuse_at_once(origin, write, in_flight)
+                continue
+            if write.keyspace is not current:
+                write = ops.with_current_keyspace(write)
+                current = write.keyspace
+            route = ops.route(write)
+            if (applied := self._apply(origin, write, route)) is None:
+                continue
+            if (op := batches.get(route.batch)) is None:
+                op = batches[route.batch] = self._new_batch(origin, route)
+            op.writes.append(write)
+            op.applied.append(applied)
+            unsent += 1
+        for op in batches.values():
+            self.replication.start(op)
+
+    def _new_batch(self, origin: int, route: Route) -> WriteOp:
+        epoch = route.topology.epoch
+        return WriteOp(origin, route.holders, route.joint, started_us=self._ops.now, epoch=epoch)
+
+    # ---- on a replica --------------------------------------------------------------------
+
+    def _apply(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
+        """Apply a write to this replica. Return None if it was refused, forwarded or postponed."""
+        replica, operation = self._replica, write.operation
+        if operation.feature is not None and self._refuse_unsupported(origin, write):
+            return None
+        if not route.is_holder:
+            self._forward(origin, write, route, _NO_REPLICA)
+        elif not replica.has_fetched(write.key) or (
+            write.remote and operation.requires_read and not replica.has_fetched_reaped(write.key)
+        ):
+            # The topology has changed in this turn, or a read has just ended. The next turn will
+            # fetch what the write needs.
+            self.forwards.forward(origin, write, replica.number)
+        elif replica.refuses and replica.refusal(is_delete=operation.frees_space):
+            self._forward(origin, write, route, _NO_SPACE)
+        elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
+            origin, write, route, [replica.number, *self._ops.reachable & route.peers]
+        ):
+            try:
+                if (applied := replica.coordinate(write, self._ops.now)) is None:
+                    self._read_first(origin, write)
+            except UnreadableRecord:
+                return self._on_unreadable(origin, write, route)
+            except (InvalidWrite, RecordLimitExceeded) as exc:
+                self._refuse_invalid(origin, write, exc)
+            else:
+                return applied
+        return None
+
+    def _on_unreadable(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
+        """Forward the write to another replica, or overwrite the damaged record if none exists."""
+        is_only_copy = len(route.holders) == 1
+        if is_only_copy and not write.operation.is_explicit and self._replica.is_damaged(write.key):
+            self._replica.replace_damaged(write.key, EMPTY)
+            return self._apply(origin, write, route)
+        self._forward(origin, write, route, _UNREADABLE)
+        return None
+
+    def _read_first(self, origin: int, write: ClientWrite) -> None:
+        keyspace = write.keyspace
+        seen = write.seen if write.operation.requires_read else NOTHING_SEEN
+        get = ClientGet(0, write.key, keyspace, keyspace.r, write.deadline_us, seen, b"", False)
+        self._read(get, partial(self._on_read, origin, write))
+
+    def _on_read(
+        self, origin: int, write: ClientWrite, record: Record | None, is_complete: bool
+    ) -> None:
+        """Continue a write with the result of its read, which is None if that failed."""
+        operation = write.operation
+        if record is None:
+            if operation.requires_read:
+                self._refuse(origin, write, _READ_FAILED)
+                return
+            record = EMPTY
+        elif (outcome := operation.outcome_without_write(record, self._ops.wall_ms)) is not None:
+            self._ops.answer(origin, PutResult(write.id, b"", (), *outcome[:3]))
+            return
+        elif operation.requires_read:
+            for version in record.versions:
+                self.on_required_read(write.key, version.value)
+        self.start(origin, (write._replace(remote=RemoteRecord(record, is_complete)),))
+
+    # ---- on other nodes ------------------------------------------------------------------
+
+    def _forward(self, origin: int, write: ClientWrite, route: Route, why: _Reason) -> None:
+        """Find another coordinator for a write that this node cannot apply as a replica.
+
+        The order of preference is a healthy replica, a fallback node (which may be this one), and a
+        suspected replica. If there is none, the write is refused for the reason `why`.
+        """
+        ops, number = self._ops, self._replica.number
+        write, may_forward = write._replace(remote=None), origin >= 0
+        near = [node for node in ops.nearest_holders(write, route.holders) if node != number]
+        has_healthy = bool(near) and ops.is_healthy(near[0])
+        if not route.is_holder and not (may_forward and has_healthy):
+            fallbacks = ops.fallbacks(write.key, route.holders)[: write.keyspace.copies]
+            if may_forward and write.keyspace.sloppy and fallbacks and number not in fallbacks:
+                near = fallbacks
+            elif self._apply_as_fallback(origin, write, route):
+                return
+            elif has_healthy:
+                why = _WRONG_NODE
+        if may_forward and near:
+            self.forwards.forward(origin, write, near[0])
+        else:
+            self._refuse(origin, write, why)
+
+    def _apply_as_fallback(self, origin: int, write: ClientWrite, route: Route) -> bool:
+        """Coordinate a write in an unreachable replica's slot. Return False if not allowed."""
+        healthy = [node for node in route.holders if self._ops.is_healthy(node)]
+        away = [node for node in by_need(route.joint, route.holders) if node not in healthy]
+        if not away or not write.keyspace.sloppy or write.operation.requires_read:
+            return False
+        if not self._fallback.can_coordinate(away[0], write.key):
+            return False
+        if self._replica.refusal(is_delete=write.operation.frees_space) is not None:
+            self._refuse(origin, write, _NO_SPACE)
+        elif self._has_quorum(origin, write, route, healthy):
+            try:
+                applied = self._fallback.coordinate(write, away[0])
+            except UnreadableRecord:
+                self._refuse(origin, write, _UNREADABLE)
+            except HintsFull:
+                self._refuse(origin, write, _NO_SPACE)
+            except (InvalidWrite, RecordLimitExceeded) as exc:
+                self._refuse_invalid(origin, write, exc)
+            else:
+                op = self._new_batch(origin, route)
+                op.writes, op.applied = [write], [applied]
+                op.add_fallback(away[0], self._replica.number)
+                self.replication.start(op)
+        return True
+
+    # ---- refusals ------------------------------------------------------------------------
+
+    def _has_quorum(
+        self, origin: int, write: ClientWrite, route: Route, near: list[NodeNumber]
+    ) -> bool:
+        """Return whether the replicas `near` and the fallback nodes can meet w, or else refuse."""
+        away = [node for node in by_need(route.joint, route.holders) if node not in near]
+        missing = lacking(route.joint, near, write.w)
+        if missing and write.keyspace.sloppy:
+            spare = len(self._ops.fallbacks(write.key, route.holders))
+            missing = lacking(route.joint, near + away[:spare], write.w)
+        if missing:
+            count = f"{max(0, write.w - missing)} of {write.w}"
+            text = f"write quorum not met: {count} required replicas are reachable"
+            self._refuse(origin, write, (ErrorCode.UNAVAILABLE, self._ops.naming_down(text, away)))
+        return not missing
+
+    def _refuse_unsupported(self, origin: int, write: ClientWrite) -> bool:
+        """Refuse an operation that some member's version does not know. Return whether it did."""
+        replica, operation = self._replica, write.operation
+        assert operation.feature is not None
+        if not (older := replica.peer_levels.lacking(operation.feature, replica.topology.members)):
+            return False
+        text = f"{older[0]} runs a version that does not support {operation.feature_name}"
+        self._refuse(origin, write, (ErrorCode.UNAVAILABLE, f"{text}: upgrade it first"))
+        return True
+
+    def _refuse_at_once(self, origin: int, write: ClientWrite, in_flight: int) -> None:
+        ops, limits = self._ops, self._limits
+        failure = refuse(
+            write, in_flight=in_flight, limits=limits, now=ops.now, clock_is_off=ops.clock_is_off
+        ) or refuse_skew(write, self._replica.clock, wall_ms=ops.wall_ms, limits=limits)
+        assert failure is not None
+        ops.answer(origin, failure)
+
+    def _refuse_invalid(
+        self, origin: int, write: ClientWrite, exc: InvalidWrite | RecordLimitExceeded
+    ) -> None:
+        text = str(exc)
+        if isinstance(exc, RecordLimitExceeded):
+            text = f"the write would give the key {exc}: read the key and merge its siblings first"
+        self._refuse(origin, write, (ErrorCode.INVALID_REQUEST, text))
+
+    def _refuse(self, origin: int, write: ClientWrite, why: _Reason) -> None:
+        self._ops.answer(origin, refused(write, *why))

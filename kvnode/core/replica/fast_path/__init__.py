@@ -1,1 +1,0 @@
-"""What nearly every write is, and the short way that it goes at an owner."""

@@ -1,0 +1,443 @@
+"""This node's records as one turn sees and changes them.
+
+A turn starts with the records that the runtime has fetched for it. Every change goes through
+`commit`, which is visible to the rest of the turn, and adds the record to the turn's write batch
+together with everything that must agree with it: the hash trees, the tombstone index and the index
+of open conflicts. A record that is written but not yet synced is *dirty*.
+
+Invariants:
+- A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
+  for repair (kvnode.core.integrity.damaged).
+- Records, indexes, hash trees and the node clock change in one batch.
+- A record without versions is never stored. The node clock knows what it has superseded.
+- A dropped keyspace has no records, whatever the store still holds. A write to it is acknowledged
+  and enters the node clock, but is not stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping, Set
+
+from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.keys import Partition, StorageKey, keyspace_of
+from kvnode.core.precompute import Precomputed
+from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
+from kvnode.core.replica.unsynced import UnsyncedKeys
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.ring.topology import Durability, Topology
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record
+from kvnode.core.versions.merge import prune
+from kvnode.core.versions.record import (
+    DamagedRecord,
+    Encoded,
+    VisibleValue,
+    decode,
+    digest_of,
+    encode,
+    verified_digest,
+    verify,
+    visible_value,
+)
+from kvnode.core.versions.record_size import fits, measure
+from kvnode.core.versions.resolve import is_open
+
+_RECORDS = Family.RECORDS  # Looked up once, because access to enum members is slow.
+_PARTITIONED = (Family.RECORDS, Family.CONFLICTS, Family.TOMBSTONES)
+"""The column families in which a partition is one range of keys."""
+
+
+class UnreadableRecord(Exception):
+    """The key's record cannot be read, so this node must abstain."""
+
+
+class RecordLimitExceeded(Exception):
+    """A record would have more siblings or context entries than the format allows."""
+
+
+class RecordStore:
+    """The records of one node during a turn, and the indexes that depend on them."""
+
+    __slots__ = (
+        "_dropped", "_periodic", "_reaped", "_records", "_unreadable", "_unsynced", "ahead",
+        "alarms", "batch", "conflicts", "damaged", "disputed", "floors", "proving", "questions",
+        "tombstones", "trees", "turn", "wall_ms",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        topology: Topology,
+        floors: NodeClock,
+        trees: HashTrees,
+        proving: UnprovenPartitions,
+        conflicts: ConflictLog,
+        questions: RequestIdAllocator,
+    ) -> None:
+        self.floors = floors
+        self.trees = trees
+        self.proving = proving
+        self.conflicts = conflicts
+        self.questions = questions
+        self.tombstones = Tombstones(topology.partition_bits)
+        self.ahead = Precomputed()
+        self.turn = 0
+        self.wall_ms = 0
+        """The physical time of this turn."""
+        self.batch = WriteBatch()
+        self.alarms: list[str] = []
+        """Warnings for the operator, which the runtime takes after each turn."""
+        self.damaged: dict[StorageKey, None] = {}
+        """The keys whose records failed their checksums in this turn."""
+        self.disputed: dict[StorageKey, None] = {}
+        """The keys for which another node has sent different bytes under a dot stored here."""
+        self._records: dict[StorageKey, bytes | None] = {}
+        self._reaped: dict[StorageKey, bytes | None] = {}
+        """The fetched traces of reaped records (kvnode.core.replica.tombstones)."""
+        self._unreadable: Set[bytes] = frozenset()
+        self._unsynced = UnsyncedKeys()
+        self._dropped: DroppedKeyspaces | None = None
+        self._periodic: frozenset[str] = frozenset()
+        """The stored names of the keyspaces that acknowledge writes before they are synced."""
+        self.follow(topology)
+
+    def follow(self, topology: Topology) -> None:
+        """Use this topology from now on."""
+        periodic = [k.stored for k in topology.keyspaces if k.durability is Durability.PERIODIC]
+        self._periodic = frozenset(periodic)
+        self._dropped = dropped_in(topology)
+        self.trees.follow(topology)
+        self.proving.follow(topology)
+        began = [
+            (partition, epoch)
+            for partition, epoch in self.proving.terms(topology)
+            if epoch > self.floors.term(partition)
+        ]
+        if began:
+            self._begin_terms(began)
+        for partition, epoch in self.proving.gains(topology):
+            # The node now replicates another keyspace in this partition. Its node clock describes
+            # only the other keyspaces, so it must start again.
+            if epoch > self.floors.term(partition):
+                self.floors.begin_term(partition, epoch)
+
+    def _begin_terms(self, began: Iterable[tuple[Partition, int]]) -> None:
+        """Mark partitions that this node has just come to own as unproven.
+
+        This is saved with the next turn's batch. If that is lost, the node reaches the same result
+        after its restart. Records left from an earlier term are kept, because other replicas may
+        still lack them.
+        """
+        for partition, epoch in began:
+            self.floors.begin_term(partition, epoch)
+        self.proving.doubt(partition for partition, _ in began)
+
+    # ---- turns ---------------------------------------------------------------------------
+
+    def begin(
+        self,
+        records: Mapping[StorageKey, bytes | None],
+        unreadable: Set[bytes],
+        wall_ms: int,
+        *,
+        tombstones: Mapping[StorageKey, bytes | None] | None = None,
+    ) -> None:
+        """Start a turn with the records and tombstone entries that were fetched for it."""
+        self.turn += 1
+        self.wall_ms = wall_ms
+        if self.ahead.done:
+            self.ahead.begin_turn()
+        self._records = dict(records)
+        self._reaped = dict(tombstones) if tombstones else {}
+        self._unreadable = unreadable
+        self.damaged, self.disputed = {}, {}
+        self.batch = WriteBatch()
+
+    def end(self) -> WriteBatch:
+        """End the turn, and return all its changes."""
+        self.save(self.batch)
+        return self.batch
+
+    def save(self, batch: WriteBatch) -> None:
+        """Add the changes of the node clock, the hash trees and the proofs to a batch."""
+        self.floors.save(batch)
+        self.trees.save(batch)
+        self.proving.save(batch)
+
+    def on_synced(self, turn: int) -> None:
+        """Record that the write-ahead log is durable up to and including this turn."""
+        self._unsynced.on_synced(turn)
+
+    # ---- reading -------------------------------------------------------------------------
+
+    def is_dirty(self, key: StorageKey) -> bool:
+        """Return whether the key's record could still be lost in a crash."""
+        return key in self._unsynced
+
+    def is_dropped(self, key: StorageKey) -> bool:
+        """Return whether the key's keyspace has been dropped."""
+        return self._dropped is not None and keyspace_of(key) in self._dropped
+
+    def has_fetched(self, key: StorageKey) -> bool:
+        """Return whether the key was fetched for this turn, successfully or not."""
+        return key in self._records or key in self._unreadable
+
+    def has_fetched_reaped(self, key: StorageKey) -> bool:
+        """Return whether the trace of the key's reaped record was fetched, as a repair requires."""
+        return key in self._reaped
+
+    def size_of(self, key: StorageKey) -> int:
+        """Return the size of the key's record in bytes, or 0 if it was not fetched."""
+        return len(self._records.get(key) or b"")
+
+    def is_damaged(self, key: StorageKey) -> bool:
+        """Return whether the key's fetched record fails its checksums."""
+        data = self._records.get(key)
+        if not data or self.is_dropped(key):
+            return False
+        try:
+            verify(key, data)
+        except DamagedRecord:
+            return True
+        return False
+
+    def is_new(self, key: StorageKey, dot: Dot) -> bool:
+        """Return whether this node has never stored the key, and has never seen this version."""
+        if key in self._unreadable or self._records[key] or self.reaped(key):
+            return False
+        return not self.floors.has_seen(self.trees.partition_of(key), dot)
+
+    def peek(self, key: StorageKey) -> Record:
+        """Return the key's record, which is empty if the key is absent.
+
+        Raises:
+            UnreadableRecord: The record is damaged, or the disk failed to read it.
+        """
+        data = self._read_raw(key)
+        if not data:
+            return EMPTY
+        try:
+            return self.decoded(key, data)
+        except DamagedRecord as exc:
+            raise self._note_damage(key, exc) from exc
+
+    def held(self, key: StorageKey) -> bytes | None:
+        """Return the key's encoded record after verifying it. Raises as `peek` does."""
+        data = self._read_raw(key)
+        if data:
+            try:
+                self.ahead.call(verify, key, data) if self.ahead.done else verify(key, data)
+            except DamagedRecord as exc:
+                raise self._note_damage(key, exc) from exc
+        return data
+
+    def visible_value(self, key: StorageKey) -> VisibleValue | None:
+        """Return the value of a valid record with one ordinary version, or None for any other.
+
+        Raises:
+            UnreadableRecord: The disk failed to read the record.
+        """
+        data = self._read_raw(key)
+        if not data:
+            return None
+        ahead = self.ahead
+        return ahead.call(visible_value, key, data) if ahead.done else visible_value(key, data)
+
+    def digest(self, key: StorageKey) -> int | None:
+        """Return the digest of the key's record, or None if it is absent. Raises as `peek` does."""
+        data = self._read_raw(key)
+        if not data:
+            return None
+        ahead = self.ahead
+        found = ahead.call(verified_digest, key, data) if ahead.done else verified_digest(key, data)
+        return digest_of(self.held(key) or b"") if found is None else found
+
+    def reaped(self, key: StorageKey) -> ReapedRecord | None:
+        """Return the fetched trace of a record that was reaped here, or None."""
+        return reaped_of(self._reaped.get(key))
+
+    def decoded(self, key: StorageKey, data: bytes) -> Record:
+        """Decode a record, using a precomputed result if there is one.
+
+        Raises:
+            DamagedRecord: The bytes fail their checksums.
+        """
+        return self.ahead.call(decode, key, data) if self.ahead.done else decode(key, data)
+
+    def _read_raw(self, key: StorageKey) -> bytes | None:
+        if self._dropped and self.is_dropped(key):
+            return None
+        if key in self._unreadable:
+            raise UnreadableRecord
+        return self._records[key]
+
+    def _note_damage(self, key: StorageKey, why: DamagedRecord) -> UnreadableRecord:
+        self.alarms.append(f"a local record is damaged: {why}")
+        self.damaged[key] = None
+        return UnreadableRecord()
+
+    # ---- writing -------------------------------------------------------------------------
+
+    def commit(
+        self,
+        key: StorageKey,
+        new: Encoded | None,
+        *,
+        was_open: bool = False,
+        is_open: bool = False,
+        fingerprints: tuple[int, int] | None = None,
+        is_permanent: bool = False,
+    ) -> None:
+        """Store or remove a fetched key's record, and update the hash trees and both indexes.
+
+        Args:
+            key: The key.
+            new: The new record, or None to remove the old one.
+            was_open: Whether the old record was an open conflict.
+            is_open: Whether the new record is one.
+            fingerprints: The hash tree fingerprints of the old and the new record, if known.
+            is_permanent: True if neither record is a tombstone or has an expiry, if known.
+        """
+        if self._dropped and self.is_dropped(key):
+            # The sender forgets the write once it is acknowledged, so that must still wait until
+            # the node clock is durable.
+            self._unsynced.add(key, self.turn)
+            return
+        old, batch = self._records[key], self.batch
+        self._records[key] = new
+        batch.changes.append((_RECORDS, key, new))
+        if fingerprints is None:
+            self.trees.note(key, old, new)
+        else:
+            self.trees.change(key, *fingerprints)
+        if not is_permanent:
+            self.tombstones.note(key, old, new, batch)
+        if is_open or was_open:
+            batch.changes.append((Family.CONFLICTS, key, b"" if is_open else None))
+            self.conflicts.note_open(is_open - was_open)
+        if not self._periodic or keyspace_of(key) not in self._periodic:
+            self._unsynced.add(key, self.turn)
+
+    def store(
+        self, key: StorageKey, record: Record, *, was_open: bool, leaves_trace: bool = True
+    ) -> Encoded:
+        """Encode and commit a record, and return its bytes.
+
+        A record without versions removes the key. With `leaves_trace`, the old record's timestamp
+        and write ids are then kept, so that older versions that arrive later are not stored again.
+
+        Raises:
+            RecordLimitExceeded: Nothing was changed.
+        """
+        if not fits(record):
+            raise RecordLimitExceeded(measure(record))
+        encoded = encode(key, record)
+        if leaves_trace and not record.versions and not self.is_dropped(key):
+            self._leave_trace(key)
+        new = encoded if record.versions else None
+        self.commit(key, new, was_open=was_open, is_open=is_open(record))
+        return encoded
+
+    def _leave_trace(self, key: StorageKey) -> None:
+        if not (old := self._records[key]):
+            return
+        trace = memory_of(decode(key, old), self.questions.last, self.reaped(key))
+        self._reaped[key] = trace
+        self.batch.put(Family.TOMBSTONES, key, trace)
+        self.tombstones.remembered[self.trees.partition_of(key)] = None
+
+    def remove(self, key: StorageKey, record: Record, *, is_known_everywhere: bool) -> None:
+        """Reap a record that is deleted or expired, and that all replicas' node clocks cover.
+
+        No trace is left if `is_known_everywhere`, which means that no older version can arrive.
+        """
+        empty = Record(record.context, (), ())
+        self.store(key, empty, was_open=is_open(record), leaves_trace=not is_known_everywhere)
+
+    def prune(self, key: StorageKey, losers: Container[Dot]) -> None:
+        """Remove siblings that are in the conflict log from a record. Raises as `peek` does."""
+        mine = self.peek(key)
+        self.store(key, prune(mine, losers), was_open=is_open(mine))
+
+    def clean(self, key: StorageKey, data: bytes) -> None:
+        """Delete a scanned record that this node no longer replicates, with its index entries.
+
+        Nothing else writes such a key, so it need not be fetched, and `data` is still current.
+        """
+        try:
+            verify(key, data)
+            was_open = data[1] > 1 and is_open(decode(key, data))
+            self.trees.note(key, data, None)
+        except DamagedRecord:
+            was_open = True  # It may have been.
+            self.trees.doubt(self.trees.partition_of(key))
+            self.trees.census.change(-1)
+        self.tombstones.note(key, data, None, self.batch)
+        self.batch.delete(Family.RECORDS, key)
+        if key in self._records:
+            self._records[key] = None
+        if was_open:
+            self.batch.delete(Family.CONFLICTS, key)
+            self.conflicts.note_open(-1)
+
+    def clear(self, partition: Partition) -> None:
+        """Delete a partition's records, node clock and indexes, in constant time."""
+        start, end = self.trees.leaf_bounds(partition, 0, LEAVES - 1)
+        for family in _PARTITIONED:
+            self.batch.delete_range(family, start, end)
+        self.floors.end_term(partition)
+        self.trees.clear(partition)
+        self.tombstones.clear(partition)
+
+        def is_gone(key: bytes) -> bool:
+            return self.trees.partition_of(StorageKey(key)) == partition
+
+        # A batch applies its range deletes first, so this turn's earlier writes would survive them.
+        self.batch.changes = [
+            change
+            for change in self.batch.changes
+            if change[0] not in _PARTITIONED or not is_gone(change[1])
+        ]
+        fetched = (*self._records, *map(StorageKey, self._unreadable))
+        self._records.update((key, None) for key in fetched if is_gone(key))
+        self._unreadable = {key for key in self._unreadable if not is_gone(key)}
+        self._reaped = {key: None if is_gone(key) else it for key, it in self._reaped.items()}
+
+    # ---- damage --------------------------------------------------------------------------
+
+    def doubt(self, partitions: Iterable[Partition]) -> None:
+        """Mark partitions as unproven and drop their node clocks, because records may be lost.
+
+        This is saved with the next turn's batch. Anti-entropy proves the partitions again.
+        """
+        doubted = list(partitions)
+        owned = frozenset(self.proving.owned())
+        for partition in doubted:
+            self.floors.drop(partition)
+        self.proving.doubt(partition for partition in doubted if partition in owned)
+
+    def note_lost(self, key: StorageKey) -> None:
+        """Drop the node clock of a damaged record's partition, which may claim writes now lost."""
+        self.floors.drop(self.trees.partition_of(key))
+
+    def replace_damaged(self, key: StorageKey, state: Record) -> None:
+        """Replace a damaged record with the other replicas' state. A valid record is left alone.
+
+        Raises:
+            RecordLimitExceeded: Nothing was changed.
+        """
+        if not self.is_damaged(key):
+            return
+        if not fits(state):
+            raise RecordLimitExceeded(measure(state))
+        self.note_lost(key)
+        # The damaged record's fingerprint is unknown, so the partition's tree must be rebuilt.
+        self.trees.doubt(self.trees.partition_of(key))
+        self.trees.census.change(-1)
+        self._records[key] = None
+        # It is also unknown whether it was an open conflict. Settling recounts those periodically.
+        self.batch.delete(Family.CONFLICTS, key)
+        self.store(key, state, was_open=is_open(state))

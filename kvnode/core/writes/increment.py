@@ -1,0 +1,169 @@
+"""Increment, and the folding of writers that have stopped incrementing.
+
+An increment carries its writer's new total, not a difference, so applying it twice changes nothing.
+Its write id consists of the writer and the increment's sequence number, 8 bytes each, big-endian.
+
+Most increments need only the coordinator's own record. An increment reads r replicas first if it
+restarts an expired or deleted counter, because that cancels the earlier increments as a put does.
+It also reads first if it gives the counter an expiry, because the coordinator may have missed the
+write that set an earlier one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvnode.core.constants import (
+    COUNTER_GONE_MS,
+    COUNTER_WRITER_MS,
+    COUNTER_WRITERS_KEPT,
+    EXPIRES_MS_MAX,
+)
+from kvnode.core.features import FeatureLevel
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.types.counter import (
+    COUNTER,
+    CounterBase,
+    CounterState,
+    NotCountable,
+    WriterTotal,
+    first_writer_id,
+    merge,
+)
+from kvnode.core.versions.types.table import type_of
+from kvnode.core.writes.counters import known_count, merged_count, with_count
+from kvnode.core.writes.operation import (
+    Change,
+    ClientWrite,
+    InvalidWrite,
+    Operation,
+    Site,
+    WriteOutcome,
+)
+
+_MINUTE_MS = 60_000
+
+
+@dataclass(slots=True)
+class Increment(Operation):
+    """Raises or lowers one writer's share of a counter."""
+
+    value: bytes
+    """The writer's new total, in decimal digits."""
+    expires_ms: int = 0
+    """The expiry to give the counter if it has none."""
+
+    reveals_value = True
+    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+
+    def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
+        """Return whether the increment restarts the counter or sets its expiry."""
+        if type_of(record) is not COUNTER:
+            return self.expires_ms > 0  # Other replicas may hold a counter that has expired.
+        count = COUNTER.state_of(record.versions)
+        return self._restarts(count, now_ms) or self._sets_expiry(write, count)
+
+    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        """Store the writer's new total, unless the counter already has a later one."""
+        writer, number = _split(write.write_id)
+        if writer < first_writer_id((site.now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
+            raise InvalidWrite("this counter writer id is more than a day old: use a new one")
+        count = self._rebased(write, record, site.now_ms)
+        try:
+            count = count.add(writer, WriterTotal(number, int(self.value)))
+        except NotCountable as exc:
+            raise InvalidWrite(str(exc)) from exc
+        return with_count(write, record, count, site)
+
+    def outcome(
+        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
+    ) -> WriteOutcome:
+        """Return the counter's value, and whether another total has overtaken this one."""
+        count = merged_count(change, states)
+        assert count is not None
+        writer, number = _split(write.write_id)
+        known = count.totals.of.get(writer)
+        is_overtaken = known is not None and known != (number, int(self.value))
+        return WriteOutcome(
+            latest=known.number if known is not None and is_overtaken else 0,
+            number=b"%d" % (0 if count.is_expired(now_ms) else count.number()),
+            follow_up=_fold_for(count, now_ms),
+        )
+
+    def _rebased(self, write: ClientWrite, record: Record, now_ms: int) -> CounterState:
+        """Return the state to which the increment is added, with a new base or expiry if needed."""
+        count, is_complete = known_count(write, record)
+        base = count.base
+        if base is not None and self._restarts(count, now_ms):
+            ended = max(timestamp(base.expires_ms), base.stamp + 1)
+            return count.put(
+                CounterBase(ended, base.write_id, None, self.expires_ms, is_sure=is_complete)
+            )
+        if self.expires_ms and count == CounterState():
+            return CounterState(CounterBase(write.timestamp, write.write_id, None, self.expires_ms))
+        if self._sets_expiry(write, count):
+            # The increment comes after everything in the record, even if its clock is behind.
+            latest = max(base.stamp, base.touched) if base else 0
+            return count.touch(max(write.timestamp, latest + 1), self.expires_ms)
+        return count
+
+    def _restarts(self, count: CounterState, now_ms: int) -> bool:
+        """Return whether the counter has expired, or was deleted and now gets an expiry."""
+        return count.is_expired(now_ms) or bool(
+            self.expires_ms and count.base is not None and count.value(now_ms) is None
+        )
+
+    def _sets_expiry(self, write: ClientWrite, count: CounterState) -> bool:
+        """Return whether the increment gives its expiry to a counter that has none.
+
+        A late attempt of an increment that is already counted does not, because a put or a touch
+        may have removed the expiry since.
+        """
+        # Nodes up to 0.2.0 store a client's "never" as the largest expiry.
+        has_expiry = count.base is not None and 0 < count.base.expires_ms < EXPIRES_MS_MAX
+        if has_expiry or not self.expires_ms:
+            return False
+        writer, number = _split(write.write_id)
+        known = count.totals.of.get(writer)
+        return known is None or known.number < number
+
+
+@dataclass(slots=True)
+class Fold(Operation):
+    """Replaces the totals of a counter's oldest writers by their sum, which keeps the state small.
+
+    Those writers are too old to increment again, so their totals are final once all n replicas have
+    been read. Only a node starts this operation, as the follow-up of an increment.
+    """
+
+    horizon: int
+    """Writers with lower ids are folded."""
+
+    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+
+    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        """Add the sum of the old writers' totals, as all replicas know them."""
+        assert write.remote is not None
+        folded = COUNTER.state_of(write.remote.record.versions).fold(self.horizon)
+        return with_count(write, record, merge(COUNTER.state_of(record.versions), folded), site)
+
+    def outcome(
+        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
+    ) -> WriteOutcome:
+        """Return nothing, because no client waits for a fold."""
+        return WriteOutcome()
+
+
+def _fold_for(count: CounterState, now_ms: int) -> Fold | None:
+    """Return a fold if the counter has many writers, and some of them are old enough."""
+    if len(count.totals.of) < COUNTER_WRITERS_KEPT:
+        return None
+    horizon = first_writer_id((now_ms - COUNTER_GONE_MS) // _MINUTE_MS)
+    return Fold(horizon) if min(count.totals.of) < horizon else None
+
+
+def _split(write_id: bytes) -> tuple[int, int]:
+    """Return an increment's writer and sequence number."""
+    return int.from_bytes(write_id[:8], "big"), int.from_bytes(write_id[8:], "big")

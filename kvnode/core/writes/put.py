@@ -1,0 +1,135 @@
+"""Put and delete: the operations that replace a key's value.
+
+A plain put supersedes the versions that its session has seen, and all versions with older
+timestamps. A put with an explicit context supersedes only the versions that the context covers. A
+delete is a put of a tombstone.
+
+A put over a counter must cancel everything that was counted before it began. Its coordinator may
+have missed some of those increments, so it reads r replicas first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kvnode.core.codes import WriteKind
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
+from kvnode.core.versions.duplicates import (
+    WriteIdentity,
+    encode_replaced,
+    has_replaced,
+    identity_of,
+    latest_of,
+)
+from kvnode.core.versions.dvvset import Context, Dot, Record, find_write, join
+from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.merge import newest_rival, put, replaced_at_put
+from kvnode.core.versions.record import EncodedChange, compiled, make_version
+from kvnode.core.versions.types.counter import COUNTER, CounterBase
+from kvnode.core.versions.types.table import type_of
+from kvnode.core.writes.counters import known_count, merged_count, with_count
+from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
+
+_put_encoded = compiled("renewed")
+
+
+class _Overwrite(Operation):
+    """The behaviour that put and delete share."""
+
+    __slots__ = ()
+
+    is_tombstone: ClassVar[bool] = False
+
+    def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
+        return type_of(record) is COUNTER
+
+    def earlier_attempt(self, write: ClientWrite, record: Record) -> Change | None:
+        if (version := find_write(record, write.write_id)) is not None:
+            return Change(record, version)
+        if has_replaced(record, self._identity(write)):
+            return Change(record, record.versions[0], WriteKind.REPAIR, is_superseded=True)
+        return None
+
+    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        if type_of(record) is COUNTER:
+            return self._reset_counter(write, record, site)
+        timestamp, seen = Timestamp(write.timestamp), write.seen
+        # A version from the future was written while a clock was wrong. It counts as older than any
+        # plain put, which would otherwise lose to it until that time has come.
+        mistimed = frozenset([old.dot for old in record.versions if old.timestamp >= site.future])
+        if mistimed and not self.is_explicit:
+            seen = join(seen, Context({}, mistimed))
+        replaced = replaced_at_put(record, timestamp, seen=seen, is_explicit=self.is_explicit)
+        inherited = [old.extension for old in replaced]
+        version = make_version(
+            write.key,
+            dot=site.dot,
+            timestamp=timestamp,
+            write_id=write.write_id,
+            value=self.value,
+            expires_ms=self.expires_ms,
+            is_tombstone=self.is_tombstone,
+            is_explicit=self.is_explicit,
+            extension=encode_replaced(self._identity(write), map(identity_of, replaced), inherited),
+        )
+        return Change(put(record, version, seen=seen, holds_all=site.holds_all), version)
+
+    @staticmethod
+    def apply_encoded(
+        write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
+    ) -> EncodedChange | None:
+        operation = write.operation
+        if operation.is_explicit or write.seen.dots:
+            return None
+        change: EncodedChange | None = _put_encoded(
+            write.key, stored, write.seen.vector, write.write_id, write.timestamp,
+            operation.expires_ms, type(operation) is Delete, operation.value, *dot, voter,
+            CONTEXT_ENTRIES_MAX,
+        )  # fmt: skip
+        return change
+
+    def outcome(
+        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
+    ) -> WriteOutcome:
+        if change.is_superseded:
+            return WriteOutcome(latest=latest_of(change.record, self._identity(write)))
+        if (count := merged_count(change, states)) is not None:
+            if count.base is None or count.base.write_id == write.write_id:
+                return WriteOutcome()
+            return WriteOutcome(newer=count.base.stamp)
+        if self.is_explicit:
+            return WriteOutcome()
+        return WriteOutcome(newer=max(newest_rival(state, change.version) for state in states))
+
+    def _identity(self, write: ClientWrite) -> WriteIdentity:
+        return WriteIdentity(write.write_id, self.is_explicit)
+
+    def _reset_counter(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        count, is_complete = known_count(write, record)
+        # If the base is this write's already, a retry must not cancel what was counted since.
+        if count.base is None or count.base.write_id != write.write_id:
+            value = None if self.is_tombstone else self.value
+            base = CounterBase(write.timestamp, write.write_id, value, self.expires_ms)
+            count = count.put(base._replace(is_sure=is_complete))
+        return with_count(write, record, count, site)
+
+
+@dataclass(slots=True)
+class Put(_Overwrite):
+    """Sets a key's value."""
+
+    value: bytes
+    expires_ms: int = 0
+    is_explicit: bool = False
+
+
+@dataclass(slots=True)
+class Delete(_Overwrite):
+    """Replaces a key's value with a tombstone."""
+
+    is_explicit: bool = False
+
+    is_tombstone = True
+    frees_space = True

@@ -1,0 +1,97 @@
+"""Touch: gives a key a new expiry without changing its value.
+
+A touch renews every live sibling, because a client that merges siblings would otherwise lose some.
+Each renewed version is a copy under a new dot (kvnode.core.versions.touch_note). Replicas merge the
+result as a repair, so it supersedes no other write and gets no votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvnode.core.codes import WriteKind
+from kvnode.core.features import FeatureLevel
+from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
+from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.merge import sync
+from kvnode.core.versions.record import make_version
+from kvnode.core.versions.touch_note import (
+    TouchNote,
+    is_touched,
+    note_of,
+    touched_after,
+    touched_at,
+    with_note,
+)
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import is_absence, type_of
+from kvnode.core.writes.counters import merged_count, with_count
+from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
+
+NO_SUCH_KEY = WriteOutcome(number=b"0")
+
+
+@dataclass(slots=True)
+class Touch(Operation):
+    """Sets the expiry of a key's current value."""
+
+    expires_ms: int
+
+    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+    requires_read = True
+
+    def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
+        """Report that the key does not exist, if it has no live value."""
+        return NO_SUCH_KEY if is_absence(remote, now_ms) else None
+
+    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change | None:
+        """Renew the live versions.
+
+        A version that is newer than the touch, or was touched later, stays as it is, because this
+        may be a late attempt. The outcome reports it, and the client then retries with a higher
+        timestamp (docs/internals/write-path.md).
+        """
+        if type_of(record) is COUNTER:
+            count = COUNTER.state_of(record.versions).touch(write.timestamp, self.expires_ms)
+            return with_count(write, record, count, site)._replace(kind=WriteKind.REPAIR)
+        alive = [version for version in record.versions if not version.is_absence(site.now_ms)]
+        if not alive:
+            return None  # The key was deleted, or has expired, since it was read.
+        renewed, dot = {}, site.dot
+        for version in alive:
+            if touched_at(version) < write.timestamp:
+                renewed[version.dot] = self._renewed(write, version, dot)
+                dot = Dot(dot.actor, dot.counter + 1)
+        if renewed:
+            own = Context({dot.actor: dot.counter - 1})
+            versions = sorted([renewed.get(version.dot, version) for version in record.versions])
+            record = sync(record, Record(join(record.context, own), tuple(versions), ()))
+        newest = max(alive, key=lambda version: (version.timestamp, version.dot))
+        version = next(one for one in record.versions if one.write_id == newest.write_id)
+        return Change(record, version, WriteKind.REPAIR)
+
+    def outcome(
+        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
+    ) -> WriteOutcome:
+        """Report the timestamp of any later write or touch that kept this one from applying."""
+        if (count := merged_count(change, states)) is not None:
+            latest = max(count.base.stamp, count.base.touched) if count.base else 0
+            return WriteOutcome(newer=latest if latest > write.timestamp else 0)
+        later = [touched_after(one.versions, change.version, write.timestamp) for one in states]
+        return WriteOutcome(newer=max(later))
+
+    def _renewed(self, write: ClientWrite, old: Version, dot: Dot) -> Version:
+        original = note_of(old.extension)[:2] if is_touched(old.extension) else old.dot
+        return make_version(
+            write.key,
+            dot=dot,
+            timestamp=Timestamp(old.timestamp),
+            write_id=old.write_id,
+            value=old.value,
+            expires_ms=self.expires_ms,
+            is_explicit=old.is_explicit,
+            type_tag=old.type_tag,
+            compression=old.compression,
+            extension=with_note(old.extension, TouchNote(*original, write.timestamp)),
+        )
