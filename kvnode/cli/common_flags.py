@@ -10,6 +10,10 @@ DEFAULT_DATA = Path(".kvnode")
 NODES_MAX = 200
 
 
+class DefaultTimeout(float):
+    """The value of --timeout if the user has not passed the option."""
+
+
 def local(parser: Parser) -> None:
     """Add --data, which selects a cluster on this machine."""
     parser.add_argument(
@@ -54,7 +58,7 @@ def quorum(parser: Parser, letter: str, what: str) -> None:
 def timeout(parser: Parser, default: float) -> None:
     """Add --timeout."""
     parser.add_argument(
-        "--timeout", type=seconds, default=default, metavar="SECONDS",
+        "--timeout", type=seconds, default=DefaultTimeout(default), metavar="SECONDS",
         help="give up after this long (default: %(default)s)",
     )  # fmt: skip
 

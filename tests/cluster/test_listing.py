@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvproto import kv_pb2
-from tests.support.nodes import PATIENT, Nodes
+from tests.support.nodes import PATIENT, Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -55,3 +55,16 @@ def test_cli_lists_and_counts_keys_by_prefix(cluster: Callable[..., Nodes]) -> N
     status, said = nodes.run("ls", "told:2")
     assert status == 0
     assert sorted(said.split()) == sorted(["told:2", *(f"told:2{digit}" for digit in range(10))])
+
+
+def test_count_and_backup_name_the_dead_nodes_instead_of_waiting_for_a_quorum(cluster, tmp_path):
+    nodes = cluster()
+    with nodes.client() as db:
+        db.put("k", b"v", w=3)
+    nodes.kill("n2", "n3")
+    until(lambda: {peer.state for peer in nodes.status("n1").peers} == {"down"})
+    for words in (["count"], ["backup", str(tmp_path / "backups")]):
+        status, output = nodes.run(*words)
+        assert (status, "(down: n2, n3)" in output) == (1, True), output
+    status, output = nodes.run("count", "--r", "1")
+    assert (status, output.splitlines()[-1]) == (0, "1")

@@ -27,7 +27,7 @@ from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, count_keys
-from kvnode.cli.cluster import target
+from kvnode.cli.cluster import read_quorum, target
 from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
 
@@ -109,6 +109,7 @@ async def _read_cluster(
         if unknown := [name for name in named if name not in topology.keyspaces]:
             there = ", ".join(topology.keyspaces)
             raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
+        await asyncio.to_thread(_require_quorums, arguments, named or [*topology.keyspaces])
         spaces = []
         for name in named or topology.keyspaces:
             stored = client.keyspace(name).stored()
@@ -136,6 +137,15 @@ async def _read_cluster(
             conflicts=tuple(writer.conflicts(lost)),
         )
         return snapshot, None if named else await users.read(client)
+
+
+def _require_quorums(arguments: Arguments, keyspaces: Sequence[str]) -> None:
+    """Raise CommandError if one of the keyspaces cannot be read because replicas are down."""
+    if reasons := read_quorum.why_unreadable(arguments, keyspaces):
+        text = f"no backup was saved: {next(iter(reasons.values()))}"
+        if len(reasons) < len(keyspaces):
+            text += "; --keyspace NAME may still save the others"
+        raise CommandError(text)
 
 
 async def save_keyspace(

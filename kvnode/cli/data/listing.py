@@ -15,6 +15,7 @@ import kvclient
 from kvclient._calls.scan_iterators import Listing
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
+from kvnode.cli.cluster import read_quorum
 from kvnode.cli.data import notes
 from kvnode.cli.data.requests import opened
 from kvnode.cli.errors import INTERRUPTED, CommandError
@@ -85,6 +86,10 @@ def _add_notes(
 def count(arguments: Arguments) -> int:
     """Print how many keys begin with a prefix."""
     with opened(arguments) as place:
+        if reasons := read_quorum.why_unreadable(
+            arguments, [arguments.keyspace], r=arguments.r, collection=arguments.collection
+        ):
+            raise CommandError(reasons[arguments.keyspace])
         began = time.monotonic()
         total = _count(place, arguments)
         print(total, flush=True)
