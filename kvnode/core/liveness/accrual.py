@@ -54,10 +54,10 @@ class RoundTripWindow:
         The longest sample is ignored, so that a single outlier has no effect.
         """
         if self._longest_us is None:
-            self._longest_us = self._reckon()
+            self._longest_us = self._estimate()
         return self._longest_us
 
-    def _reckon(self) -> int:
+    def _estimate(self) -> int:
         n = len(self._window) - 1
         if n < _FEWEST:
             return 0

@@ -24,38 +24,38 @@ NEWS_MS = 50
 class PeerClockReport:
     """Remembers the last reported offset of one peer's clock."""
 
-    __slots__ = ("_node", "_told_ms")
+    __slots__ = ("_node", "_reported_ms")
 
     def __init__(self, node: NodeNumber) -> None:
         self._node = node
-        self._told_ms: int | None = None
+        self._reported_ms: int | None = None
 
     def on_clock(self, wall_ms: int, now: Instant) -> PeerClock | None:
         """Handle a reading of the peer's wall clock, in ms since 1970.
 
         Returns an event if the clock's offset has changed since the last event, and otherwise None.
         """
-        at_zero_ms, told_ms = _at_zero(wall_ms, now), self._told_ms
-        if told_ms is not None and abs(at_zero_ms - told_ms) <= NEWS_MS:
+        offset_ms, reported_ms = _offset_ms(wall_ms, now), self._reported_ms
+        if reported_ms is not None and abs(offset_ms - reported_ms) <= NEWS_MS:
             return None
-        self._told_ms = at_zero_ms
+        self._reported_ms = offset_ms
         return PeerClock(self._node, wall_ms, now)
 
     def forget(self) -> None:
         """Forget the offset of a peer that has gone down, so that its next reading is reported."""
-        self._told_ms = None
+        self._reported_ms = None
 
 
 class ClockSkews:
     """Compares this node's clock with those of its peers."""
 
-    __slots__ = ("_agreeing", "_max_skew_ms", "_own_ms", "_told_ms", "_up", "is_off")
+    __slots__ = ("_agreeing", "_max_skew_ms", "_offsets_ms", "_own_ms", "_up", "is_off")
 
     def __init__(self, *, max_skew_ms: int) -> None:
         self._max_skew_ms = max_skew_ms
         self._own_ms = 0
         """This node's clock offset: its wall-clock time minus its monotonic time, in ms."""
-        self._told_ms: dict[NodeNumber, int] = {}
+        self._offsets_ms: dict[NodeNumber, int] = {}
         """Each peer's clock offset: its wall-clock time minus this node's monotonic time, in ms."""
         self._up: set[NodeNumber] = set()
         self._agreeing = 0
@@ -64,10 +64,10 @@ class ClockSkews:
 
     def begin(self, now: Instant, wall_ms: int) -> None:
         """Check whether this node's wall clock has jumped, and if so re-evaluate the clock skew."""
-        own_ms = _at_zero(wall_ms, now)
+        own_ms = _offset_ms(wall_ms, now)
         if abs(own_ms - self._own_ms) > NEWS_MS:
             self._own_ms = own_ms
-            self._judge()
+            self._evaluate()
 
     def is_confirmed(self, members: int) -> bool:
         """Return whether a majority of the members, counting this node, agree with its clock."""
@@ -77,27 +77,27 @@ class ClockSkews:
         """Record a reading of a peer's wall clock. It can arrive before the peer is marked as
         up.
         """
-        self._told_ms[clock.node] = _at_zero(clock.wall_ms, clock.at)
-        self._judge()
+        self._offsets_ms[clock.node] = _offset_ms(clock.wall_ms, clock.at)
+        self._evaluate()
 
     def on_up(self, node: NodeNumber) -> None:
         """Include a peer that has come up in the comparison of clocks."""
         self._up.add(node)
-        self._judge()
+        self._evaluate()
 
     def on_down(self, node: NodeNumber) -> None:
         """Exclude a peer that has gone down from the comparison of clocks."""
         self._up.discard(node)
-        self._told_ms.pop(node, None)
-        self._judge()
+        self._offsets_ms.pop(node, None)
+        self._evaluate()
 
-    def _judge(self) -> None:
-        told = [at_zero for node, at_zero in self._told_ms.items() if node in self._up]
-        off = sum(abs(at_zero - self._own_ms) > self._max_skew_ms for at_zero in told)
-        self.is_off = 2 * off > len(told)
-        self._agreeing = len(told) - off
+    def _evaluate(self) -> None:
+        offsets = [offset_ms for node, offset_ms in self._offsets_ms.items() if node in self._up]
+        off = sum(abs(offset_ms - self._own_ms) > self._max_skew_ms for offset_ms in offsets)
+        self.is_off = 2 * off > len(offsets)
+        self._agreeing = len(offsets) - off
 
 
-def _at_zero(wall_ms: int, now: Instant) -> int:
+def _offset_ms(wall_ms: int, now: Instant) -> int:
     """Return a wall clock's offset from this node's monotonic time, in ms."""
     return wall_ms - now // 1_000

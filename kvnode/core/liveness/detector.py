@@ -34,7 +34,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
-from kvnode.core.liveness.peer import UNASKED, UNHEARD, PeerHealth, PeerState
+from kvnode.core.liveness.peer import NOT_RESPONDING, NOT_WAITING, PeerHealth, PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerResponsive, PeerSuspect, PeerUp
 from kvnode.core.settings import Limits
 
@@ -92,10 +92,10 @@ class FailureDetector:
         self._silence_us = 1_000 * limits.silence_ms
         self._failover_us = 1_000 * limits.failover_ms
         self._beat_us = 1_000 * limits.heartbeat_ms
-        self._patience_us = min(self._failover_us, self._silence_us)
+        self._grace_us = min(self._failover_us, self._silence_us)
         """A peer that has responded within this many microseconds is never suspected."""
         self._probe_us = min(self._failover_us // 4, self._beat_us)
-        self._calm_us = min(self._beat_us + self._probe_us, self._patience_us)
+        self._calm_us = min(self._beat_us + self._probe_us, self._grace_us)
         """If a peer is up, has no outstanding requests and has responded within this many
         microseconds, a poll only sends it the regular heartbeat and skips all other checks.
         """
@@ -103,7 +103,7 @@ class FailureDetector:
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
         self._peers: dict[NodeNumber, PeerHealth] = {}
         self._due_us: int = now
-        self._away_us = 0
+        self._stalled_us = 0
         """The total time in microseconds for which this process was stalled."""
 
     # ---- link events ---------------------------------------------------------------------
@@ -118,23 +118,23 @@ class FailureDetector:
         self._peers.pop(node, None)
         return changes
 
-    def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[PeerStateChange]:
+    def on_opened(self, node: NodeNumber, incarnation: int, now: Instant) -> list[PeerStateChange]:
         """Handle a completed handshake with a peer, which counts as its first response.
 
-        `life` is the peer's incarnation, which changes when the peer restarts.
+        `incarnation` changes when the peer restarts.
         """
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
         changes = self.on_lost(node, "reconnected", now) if peer.is_open else []
-        if life != peer.life:  # The peer has restarted, which is not flapping.
-            peer.life, peer.returns, peer.waits = life, -1, RoundTripWindow()
+        if incarnation != peer.incarnation:  # The peer has restarted, which is not flapping.
+            peer.incarnation, peer.returns, peer.round_trips = incarnation, -1, RoundTripWindow()
         peer.is_open, peer.is_fresh, peer.is_leaving = True, True, False
         peer.beats.clear()
-        peer.echoed = peer.said
-        peer.asked_at = UNASKED
-        peer.hearing_since = UNHEARD
-        return changes + self._hear(node, peer, at)
+        peer.last_echo = peer.last_beat
+        peer.waiting_since = NOT_WAITING
+        peer.responding_since = NOT_RESPONDING
+        return changes + self._on_response(node, peer, at)
 
     def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """Mark a peer as down because its connection is lost."""
@@ -147,39 +147,39 @@ class FailureDetector:
     def on_asked(self, node: NodeNumber, now: Instant) -> None:
         """Record that requests were sent to a peer."""
         peer = self._peers.get(node)
-        if peer is not None and peer.asked_at == UNASKED:
-            peer.asked_at = self._active_time_us(now)
+        if peer is not None and peer.waiting_since == NOT_WAITING:
+            peer.waiting_since = self._active_time_us(now)
 
     def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[PeerStateChange]:
         """Record a peer's responses. `owes` means that other requests are still outstanding."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
-        peer.asked_at = at if owes else UNASKED
-        return self._hear(node, peer, at)
+        peer.waiting_since = at if owes else NOT_WAITING
+        return self._on_response(node, peer, at)
 
     def begin_beat(self, node: NodeNumber, now: Instant) -> int:
         """Return the sequence number for a heartbeat that is sent now, or 0 for an unknown peer."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return 0
-        peer.said += 1
-        peer.beats.append((peer.said, at))
-        return peer.said
+        peer.last_beat += 1
+        peer.beats.append((peer.last_beat, at))
+        return peer.last_beat
 
     def on_echo(self, node: NodeNumber, number: int, now: Instant) -> list[PeerStateChange]:
         """Handle the echo of a heartbeat. An unknown or repeated number is ignored."""
         at, peer = self._active_time_us(now), self._peers.get(node)
-        if peer is None or not peer.echoed < number <= peer.said:
+        if peer is None or not peer.last_echo < number <= peer.last_beat:
             return []
-        peer.echoed = number
-        counted = _COUNTED[peer.standing]
+        peer.last_echo = number
+        counted = _COUNTED[peer.state]
         while peer.beats and peer.beats[0][0] <= number:
             wait_us = at - peer.beats.popleft()[1]
             if counted > 0:
                 counted -= 1
-                peer.waits.add(min(wait_us, 2 * self._failover_us))
-        return self._hear(node, peer, at)
+                peer.round_trips.add(min(wait_us, 2 * self._failover_us))
+        return self._on_response(node, peer, at)
 
     def on_leaving(self, node: NodeNumber, now: Instant) -> list[PeerStateChange]:
         """Handle a peer's announcement that it is shutting down."""
@@ -187,7 +187,7 @@ class FailureDetector:
         if peer is None or not peer.is_open:
             return []
         peer.is_leaving = True
-        silent = peer.standing is PeerState.UP
+        silent = peer.state is PeerState.UP
         return self._set(node, peer, PeerState.SILENT, "stopping", at) if silent else []
 
     # ---- polling -------------------------------------------------------------------------
@@ -195,7 +195,7 @@ class FailureDetector:
     def standing(self, node: NodeNumber) -> PeerState:
         """Return a peer's state. An unknown peer is DOWN."""
         peer = self._peers.get(node)
-        return PeerState.DOWN if peer is None else peer.standing
+        return PeerState.DOWN if peer is None else peer.state
 
     def next_look(self) -> Instant:
         """Return when `look` must be called next."""
@@ -211,22 +211,24 @@ class FailureDetector:
             if not peer.is_open:
                 continue
             if (
-                at - peer.heard_at < calm_us and peer.asked_at == UNASKED and peer.standing is up
+                at - peer.responded_at < calm_us
+                and peer.waiting_since == NOT_WAITING
+                and peer.state is up
             ):  # The usual case: the peer is healthy and idle.
                 if at - peer.beat_at >= beat_us:
                     peer.beat_at = at
                     found.beats.append(node)
                 continue
-            if at - peer.heard_at >= self._patience_us:
-                found.changes.extend(self._judge(node, peer, at, is_cut_off=is_cut_off))
+            if at - peer.responded_at >= self._grace_us:
+                found.changes.extend(self._check_timeouts(node, peer, at, is_cut_off=is_cut_off))
             pace_us = self._pace_us(peer, at)
-            if at - peer.heard_at >= _REDIAL * self._silence_us:
+            if at - peer.responded_at >= _REDIAL * self._silence_us:
                 peer.is_open = False
                 found.redials.append(node)
             elif at - peer.beat_at >= pace_us:
                 peer.beat_at = at
                 found.beats.append(node)
-            is_busy |= pace_us < beat_us or peer.asked_at != UNASKED
+            is_busy |= pace_us < beat_us or peer.waiting_since != NOT_WAITING
         self._due_us = now + (self._busy_us if is_busy else self._idle_us)
         return found
 
@@ -244,13 +246,13 @@ class FailureDetector:
         """
         late_us = now - self._due_us - _LATE_US
         if late_us > 0:
-            self._away_us += late_us
+            self._stalled_us += late_us
             self._due_us = now
             if 2 * late_us >= self._failover_us:
-                self._spare(now - self._away_us)
-        return now - self._away_us
+                self._restart_timeouts(now - self._stalled_us)
+        return now - self._stalled_us
 
-    def _spare(self, at: int) -> None:
+    def _restart_timeouts(self, at: int) -> None:
         """Restart the peers' timeouts after this process has stalled, since their responses may be
         waiting unread.
 
@@ -258,9 +260,9 @@ class FailureDetector:
         stalls often would never notice a failure.
         """
         for peer in self._peers.values():
-            if peer.standing is not PeerState.DOWN and not peer.is_spared:
-                peer.is_spared = True
-                peer.heard_at = at
+            if peer.state is not PeerState.DOWN and not peer.is_timeout_restarted:
+                peer.is_timeout_restarted = True
+                peer.responded_at = at
 
     def _is_cut_off(self, at: int) -> bool:
         """Return whether this node itself appears to be cut off from the network.
@@ -268,28 +270,30 @@ class FailureDetector:
         That is so if no peer has responded for `failover_ms`, although several have outstanding
         requests.
         """
-        since, owing = at - self._failover_us, 0
+        since, unresponsive = at - self._failover_us, 0
         for peer in self._peers.values():
-            if peer.heard_at > since:
+            if peer.responded_at > since:
                 return False  # The usual case: some peer has responded recently.
-            owing += peer.standing is not PeerState.DOWN and UNASKED < peer.asked_at <= since
-        return owing > 1
+            unresponsive += (
+                peer.state is not PeerState.DOWN and NOT_WAITING < peer.waiting_since <= since
+            )
+        return unresponsive > 1
 
-    def _judge(
+    def _check_timeouts(
         self, node: NodeNumber, peer: PeerHealth, at: int, *, is_cut_off: bool
     ) -> list[PeerStateChange]:
-        if peer.standing is PeerState.DOWN:
+        if peer.state is PeerState.DOWN:
             return []
-        silent_us = at - peer.heard_at
-        allowed_us = max(self._silence_us, 2 * self._beat_us + peer.waits.longest_us())
+        silent_us = at - peer.responded_at
+        allowed_us = max(self._silence_us, 2 * self._beat_us + peer.round_trips.longest_us())
         if silent_us >= min(allowed_us, _LONGEST * self._silence_us):
             return self._set(node, peer, PeerState.DOWN, "silent", at)
-        if peer.standing is PeerState.UP and peer.asked_at != UNASKED:
-            owed_at = min(peer.asked_at, peer.beats[0][1] if peer.beats else at)
-            owing_us = at - max(peer.heard_at, owed_at)
+        if peer.state is PeerState.UP and peer.waiting_since != NOT_WAITING:
+            sent_at = min(peer.waiting_since, peer.beats[0][1] if peer.beats else at)
+            waited_us = at - max(peer.responded_at, sent_at)
             doubled_us = min(self._failover_us << peer.alarms, self._silence_us)
             usual_us = doubled_us if is_cut_off else max(self._usual_us(peer), doubled_us)
-            if at - peer.asked_at >= self._probe_us and owing_us >= usual_us:
+            if at - peer.waiting_since >= self._probe_us and waited_us >= usual_us:
                 return self._set(node, peer, PeerState.SILENT, "requests are unanswered", at)
         return []
 
@@ -297,7 +301,7 @@ class FailureDetector:
         """Return how many microseconds can pass between this peer's responses in normal
         operation.
         """
-        learnt_us, least_us = 2 * self._probe_us + peer.waits.longest_us(), self._failover_us
+        learnt_us, least_us = 2 * self._probe_us + peer.round_trips.longest_us(), self._failover_us
         return max(least_us, min(learnt_us, 2 * least_us))
 
     def _pace_us(self, peer: PeerHealth, at: int) -> int:
@@ -306,51 +310,53 @@ class FailureDetector:
         It is shorter while the peer's state is in question, for example while it is suspected or
         has outstanding requests.
         """
-        silent_us = at - peer.heard_at
+        silent_us = at - peer.responded_at
         if silent_us >= 2 * self._silence_us:
             return self._beat_us
-        calm_us = self._beat_us if peer.asked_at == UNASKED else 0
-        if peer.standing is PeerState.UP and silent_us < calm_us + self._probe_us:
+        calm_us = self._beat_us if peer.waiting_since == NOT_WAITING else 0
+        if peer.state is PeerState.UP and silent_us < calm_us + self._probe_us:
             return self._beat_us
         # If the peer was recently suspected by mistake, probe it twice as often.
         return self._probe_us // 2 if peer.alarms else self._probe_us
 
-    def _hear(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:
-        silent_us, peer.heard_at = at - peer.heard_at, at
-        peer.is_spared = False
-        if peer.standing is PeerState.UP or not peer.is_open or peer.is_leaving:
+    def _on_response(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:
+        silent_us, peer.responded_at = at - peer.responded_at, at
+        peer.is_timeout_restarted = False
+        if peer.state is PeerState.UP or not peer.is_open or peer.is_leaving:
             return []
         if silent_us >= _QUIET_US:
             peer.forget()
-        if peer.hearing_since == UNHEARD or silent_us > self._usual_us(peer):
-            peer.hearing_since = at
-        if at - peer.hearing_since < peer.hearing_needed_us():
+        if peer.responding_since == NOT_RESPONDING or silent_us > self._usual_us(peer):
+            peer.responding_since = at
+        if at - peer.responding_since < peer.probation_us():
             return []
-        peer.returns = max(0, peer.returns if peer.is_mended else min(peer.returns + 1, _RETURNS))
+        peer.returns = max(
+            0, peer.returns if peer.skips_probation else min(peer.returns + 1, _RETURNS)
+        )
         peer.is_fresh = False
-        peer.alarms = min(peer.alarms + (peer.standing is PeerState.SILENT), _RETURNS)
+        peer.alarms = min(peer.alarms + (peer.state is PeerState.SILENT), _RETURNS)
         return self._set(node, peer, PeerState.UP, "heard", at)
 
     def _set(
-        self, node: NodeNumber, peer: PeerHealth, standing: PeerState, why: str, at: int
+        self, node: NodeNumber, peer: PeerHealth, state: PeerState, why: str, at: int
     ) -> list[PeerStateChange]:
-        was = peer.standing
-        if was is standing:
+        was = peer.state
+        if was is state:
             return []
         if was is PeerState.UP:
             peer.was_brief = at - peer.changed_at < _BRIEF_US
             if at - peer.changed_at >= _QUIET_US:
                 peer.forget()
-        peer.standing, peer.changed_at = standing, at
-        peer.hearing_since = UNHEARD
-        return [PeerStateChange(_event(node, was, standing), why)]
+        peer.state, peer.changed_at = state, at
+        peer.responding_since = NOT_RESPONDING
+        return [PeerStateChange(_event(node, was, state), why)]
 
 
 def _event(
-    node: NodeNumber, was: PeerState, standing: PeerState
+    node: NodeNumber, was: PeerState, state: PeerState
 ) -> PeerUp | PeerDown | PeerSuspect | PeerResponsive:
-    if standing is PeerState.DOWN:
+    if state is PeerState.DOWN:
         return PeerDown(node)
-    if standing is PeerState.SILENT:
+    if state is PeerState.SILENT:
         return PeerSuspect(node)
     return PeerUp(node) if was is PeerState.DOWN else PeerResponsive(node)

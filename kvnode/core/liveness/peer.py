@@ -7,10 +7,10 @@ from enum import Enum, auto
 
 from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
 
-UNASKED = -1
-UNHEARD = -1
-_FIRST_HEARING_US = 250_000
-_LONGEST_HEARING_US = 30_000_000
+NOT_WAITING = -1
+NOT_RESPONDING = -1
+_FIRST_PROBATION_US = 250_000
+_LONGEST_PROBATION_US = 30_000_000
 
 
 class PeerState(Enum):
@@ -30,36 +30,36 @@ class PeerHealth:
 
     __slots__ = (
         "alarms",
-        "asked_at",
         "beat_at",
         "beats",
         "changed_at",
-        "echoed",
-        "heard_at",
-        "hearing_since",
+        "incarnation",
         "is_fresh",
         "is_leaving",
         "is_open",
-        "is_spared",
-        "life",
+        "is_timeout_restarted",
+        "last_beat",
+        "last_echo",
+        "responded_at",
+        "responding_since",
         "returns",
-        "said",
-        "standing",
-        "waits",
+        "round_trips",
+        "state",
+        "waiting_since",
         "was_brief",
     )
 
     def __init__(self, at: int) -> None:
-        self.standing = PeerState.DOWN
+        self.state = PeerState.DOWN
         self.is_open = False
         self.is_fresh = False
         """Whether a new connection has been opened since the peer was last up."""
         self.is_leaving = False
-        self.is_spared = False
+        self.is_timeout_restarted = False
         """Whether the peer's timeout has been restarted, since its last response, because this
         process stalled.
         """
-        self.life = 0
+        self.incarnation = 0
         self.returns = -1
         """How often the peer has come back up since it was last stable for a minute. A restart of
         the peer does not count.
@@ -68,39 +68,39 @@ class PeerHealth:
         """How often the peer was suspected and then responded again without going down (false
         alarms), since it was last stable for a minute.
         """
-        self.heard_at = at
-        self.hearing_since = UNHEARD
+        self.responded_at = at
+        self.responding_since = NOT_RESPONDING
         self.changed_at = at
-        self.asked_at = UNASKED
-        """The time since which requests to the peer have gone unanswered, or UNASKED if no request
-        is outstanding.
+        self.waiting_since = NOT_WAITING
+        """The time since which requests to the peer have gone unanswered, or NOT_WAITING if no
+        request is outstanding.
         """
         self.beat_at = at
-        self.said = 0
-        self.echoed = 0
+        self.last_beat = 0
+        self.last_echo = 0
         self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
         """The number and send time of each heartbeat that has not been echoed yet."""
-        self.waits = RoundTripWindow()
+        self.round_trips = RoundTripWindow()
         self.was_brief = False
         """Whether the peer failed again within a few seconds the last time that it was up."""
 
     @property
-    def is_mended(self) -> bool:
+    def skips_probation(self) -> bool:
         """Whether the peer may count as up immediately: it has just started, or it has reconnected
         and is not flapping.
         """
         return self.returns < 0 or (self.is_fresh and not self.was_brief)
 
-    def hearing_needed_us(self) -> int:
+    def probation_us(self) -> int:
         """Return for how many microseconds the peer must keep responding before it counts as up
         again.
 
         A peer that was wrongly suspected for the first time counts as up at once. Otherwise, on an
         overloaded machine, all nodes would avoid each other for a long time.
         """
-        if self.is_mended or (self.standing is PeerState.SILENT and not self.alarms):
+        if self.skips_probation or (self.state is PeerState.SILENT and not self.alarms):
             return 0
-        return min(_FIRST_HEARING_US << self.returns, _LONGEST_HEARING_US)
+        return min(_FIRST_PROBATION_US << self.returns, _LONGEST_PROBATION_US)
 
     def forget(self) -> None:
         """Reset the flapping counters, because the peer's state has been stable for a minute."""
@@ -109,6 +109,6 @@ class PeerHealth:
 
     def check(self) -> None:
         """Assert the invariants of this state."""
-        assert self.is_open or self.standing is PeerState.DOWN
-        assert self.echoed <= self.said
-        assert self.returns >= 0 or self.standing is not PeerState.UP
+        assert self.is_open or self.state is PeerState.DOWN
+        assert self.last_echo <= self.last_beat
+        assert self.returns >= 0 or self.state is not PeerState.UP
