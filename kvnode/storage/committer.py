@@ -87,7 +87,8 @@ class Committer:
         if position > self._wanted:
             self._wanted = position
             if self._is_idle:
-                self._ring()
+                self._is_idle = False  # so that a burst of requests wakes the thread only once
+                self._bell.put(None)
 
     def request_later(self, position: Position) -> None:
         """Request a flush up to `position` within `periodic_s`."""
@@ -97,18 +98,14 @@ class Committer:
             # `_is_idle` is read after the assignment above, and the thread checks for requests
             # again after it sets `_is_idle`.
             if self._is_idle and self._later_due is None:
-                self._ring()
+                self._is_idle = False
+                self._bell.put(None)
 
     def close(self) -> None:
         """Flush all requested writes and stop the thread. Call this before closing the engine."""
         self._is_closing = True
         self._bell.put(None)
         self._thread.join()
-
-    def _ring(self) -> None:
-        # Clear the flag here, so that a burst of requests wakes the thread only once.
-        self._is_idle = False
-        self._bell.put(None)
 
     def _run(self) -> None:
         try:

@@ -55,6 +55,7 @@ _CHECK_CACHE_EVERY = 64
 """The number of calls to `cold` between checks of whether the store fits in the block cache."""
 _TIDY_EVERY_S = 5.0
 _DONE = object()
+_CLOSED = "the store is closed"
 _UNREADABLE = "Input/output error"
 """The error text that shows that the disk itself failed a read (EIO)."""
 
@@ -66,17 +67,27 @@ class RocksReader:
         """Take ownership of an open store."""
         self._store: ChunkedStore | None = store
         self.damage = damage
+        self._ahead = ReadAhead()
+        """The records that `RocksEngine.warm` has read in advance."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return the value of each key; see `Reader.multi_get`."""
-        store = self._open_store()
+        if (store := self._store) is None:
+            raise StorageFenced(_CLOSED)
         check_keys(keys)
-        wanted = keys if type(keys) is list else list(keys)
+        wanted, ready = [*keys], None
+        if self._ahead.places and family is Family.RECORDS:
+            ready = {key: self._ahead.take(key) for key in keys}
+            wanted = [key for key, record in ready.items() if record is None]
         try:
-            return store.get(family, wanted)
+            found = store.get(family, wanted)
         except StorageError:
             # One unreadable key fails the whole call, so read each key separately.
-            return [_get_one(store, family, key) for key in wanted]
+            found = [_get_one(store, family, key) for key in wanted]
+        if ready is None:
+            return found
+        both = ready | dict(zip(wanted, found, strict=True))
+        return [both[key] for key in keys]
 
     def scan(
         self,
@@ -107,7 +118,7 @@ class RocksReader:
 
     def _open_store(self) -> ChunkedStore:
         if self._store is None:
-            raise StorageFenced("the store is closed")
+            raise StorageFenced(_CLOSED)
         return self._store
 
 
@@ -137,7 +148,6 @@ class RocksEngine(RocksReader):
         self._cold_calls = 0
         self._is_resident = False
         self._is_start = is_start
-        self._ahead = ReadAhead()
         self._index = KeyspaceIndex(is_empty=_has_no_records(store))
 
     @property
@@ -162,7 +172,8 @@ class RocksEngine(RocksReader):
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that may need a disk read; see `Engine.cold`."""
-        store = self._open_store()
+        if (store := self._store) is None:
+            raise StorageFenced(_CLOSED)
         check_keys(keys)
         if self._cold_calls % _CHECK_CACHE_EVERY == 0:
             self._is_resident = store.is_resident()
@@ -182,15 +193,6 @@ class RocksEngine(RocksReader):
                 continue
             if on_read is not None and not isinstance(found, ReadFailure):
                 on_read(key, found)
-
-    def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return the value of each key; see `Reader.multi_get`."""
-        if not self._ahead.places or family is not Family.RECORDS:
-            return super().multi_get(family, keys)
-        found: dict[bytes, Found] = {key: self._ahead.take(key) for key in keys}
-        rest = [key for key, record in found.items() if record is None]
-        found |= zip(rest, super().multi_get(family, rest), strict=True)
-        return [found[key] for key in keys]
 
     def scan(
         self,
@@ -234,7 +236,7 @@ class RocksEngine(RocksReader):
         """Apply a batch atomically, without syncing it; see `Engine.write`."""
         check_changes(batch.changes, batch.ranges)
         if self.fenced is not None or self._store is None:
-            raise StorageFenced(self.fenced or "the store is closed")
+            raise StorageFenced(self.fenced or _CLOSED)
         if self.is_exhausted:
             raise StorageFull(
                 f"the disk is full: {self._free} bytes are free, and the reserve is "
@@ -262,7 +264,7 @@ class RocksEngine(RocksReader):
         """Make all earlier writes durable; see `Engine.flush`."""
         store = self._store
         if self.fenced is not None or store is None:
-            raise StorageFenced(self.fenced or "the store is closed")
+            raise StorageFenced(self.fenced or _CLOSED)
         reached = self.written
         logs = _log_lengths(self._path) if self._journal is not None else ()
         try:
