@@ -38,10 +38,12 @@ def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
         nodes.stop()
     local = add(nodes)
     try:
-        status, told = nodes.run("up", "--detach")
+        status, printed = nodes.run("up", "--detach")
         assert status == 1
-        assert all(f"kvnode: {name} rejects all requests: {name} {OUT}" in told for name in ADDED)
-        assert told.count(OUT) == len(ADDED)
+        assert all(
+            f"kvnode: {name} rejects all requests: {name} {OUT}" in printed for name in ADDED
+        )
+        assert printed.count(OUT) == len(ADDED)
         for name in ADDED:
             node = local.nodes[name]
             connection = HTTPConnection(node.host, node.http_port, timeout=10)

@@ -17,10 +17,10 @@ Cluster = Callable[..., Nodes]
 _BRISK = "\n[limits]\nsettle_after_ms = 300\nexchange_interval_ms = 500\n"
 
 
-def told(nodes: Nodes, *words: str, status: int = 0) -> str:
-    ended, said = nodes.run(*words)
-    assert ended == status, said
-    return said
+def run(nodes: Nodes, *words: str, status: int = 0) -> str:
+    ended, printed = nodes.run(*words)
+    assert ended == status, printed
+    return printed
 
 
 def held(db: kvclient.Keyspace) -> list[object]:
@@ -45,12 +45,12 @@ def test_backup_taken_with_a_dead_node_restores_fully_into_a_smaller_cluster(
         before = held(db)
     nodes.local.signal("n4", 9)
 
-    assert "saved 504 keys" in told(nodes, "backup", folder)
-    assert " 0 B written" in told(nodes, "backup", folder)
-    assert "verified 2 backups" in told(nodes, "backup", folder, "--verify")
+    assert "saved 504 keys" in run(nodes, "backup", folder)
+    assert " 0 B written" in run(nodes, "backup", folder)
+    assert "verified 2 backups" in run(nodes, "backup", folder, "--verify")
 
     smaller = cluster(2)
-    told(smaller, "restore", folder)
+    run(smaller, "restore", folder)
     with smaller.client() as db:
         assert [row for row in held(db)[0] if row[0] != b"short"] == [
             row for row in before[0] if row[0] != b"short"
@@ -61,10 +61,10 @@ def test_backup_taken_with_a_dead_node_restores_fully_into_a_smaller_cluster(
         assert carts is not None
         assert {one.value for one in carts.siblings} == {b"1", b"2"}
         db.put("k8", b"changed")
-    refusal = told(smaller, "restore", folder, status=1)
+    refusal = run(smaller, "restore", folder, status=1)
     assert "is not empty" in refusal
     assert "restored 0" not in refusal
-    told(smaller, "restore", folder, "--keyspace", "default", "--into", "old")
+    run(smaller, "restore", folder, "--keyspace", "default", "--into", "old")
     with smaller.client() as db:
         assert db.keyspace("old").get("k8") == b"8"
 
@@ -84,16 +84,16 @@ def test_restore_reproduces_the_data_and_the_conflict_log(cluster: Cluster, tmp_
         until(lambda: len(db.conflicts(state="settled")) == 2)
         log = [lost_of(one) for one in db.conflicts(state="settled")]
         before = held(db)
-    told(nodes, "backup", folder)
+    run(nodes, "backup", folder)
     nodes.kill()
 
     larger = cluster(4)
-    told(larger, "restore", folder)
+    run(larger, "restore", folder)
 
     with larger.client() as db:
         assert [lost_of(one) for one in db.conflicts(state="settled")] == log
         assert held(db) == before
-        assert " 0 B written" in told(larger, "backup", folder)
+        assert " 0 B written" in run(larger, "backup", folder)
         assert db.incr("visits") == 6
     saved = BackupFolder(Path(folder))
     first, again = map(saved.load, saved.names())

@@ -176,10 +176,10 @@ def test_compression_bomb_is_rejected_without_being_decompressed(trio: Nodes) ->
 def test_oversized_value_error_states_the_size_and_the_limit(channel: grpc.Channel) -> None:
     request = kv_pb2.PutRequest(key=b"k", value=bytes((1 << 20) + 1))
     answer = call(channel, "KV/Put", request)
-    told = check_refused(answer, StatusCode.INVALID_ARGUMENT, "1,048,576", "1,048,577")
-    assert told.failure is not None
-    assert told.failure.code == kv_pb2.INVALID_REQUEST
-    assert told.failure.outcome == kv_pb2.NOT_APPLIED
+    refusal = check_refused(answer, StatusCode.INVALID_ARGUMENT, "1,048,576", "1,048,577")
+    assert refusal.failure is not None
+    assert refusal.failure.code == kv_pb2.INVALID_REQUEST
+    assert refusal.failure.outcome == kv_pb2.NOT_APPLIED
 
 
 def test_the_largest_value_and_the_longest_key_are_stored(channel: grpc.Channel) -> None:
@@ -218,12 +218,12 @@ def test_an_unknown_method_is_unimplemented(channel: grpc.Channel, method: str) 
 
 
 @pytest.mark.parametrize(
-    "said", [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", bytes(1_000)]
+    "greeting", [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", bytes(1_000)]
 )
-def test_connection_with_another_protocol_is_closed(trio: Nodes, said: bytes) -> None:
+def test_connection_with_another_protocol_is_closed(trio: Nodes, greeting: bytes) -> None:
     node = trio.node(_NODE)
     with socket.create_connection((node.host, node.port), timeout=10) as connection:
-        connection.sendall(said)
+        connection.sendall(greeting)
         with suppress(ConnectionResetError):  # A reset also closes it.
             while connection.recv(4_096):
                 pass
@@ -275,16 +275,19 @@ def files_below(folder: Path) -> set[Path]:
 # ---- numbers -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("asked", [4, 2**31, 2**32 - 1])
+@pytest.mark.parametrize("quorum", [4, 2**31, 2**32 - 1])
 def test_quorum_out_of_range_is_rejected_with_the_allowed_range(
-    channel: grpc.Channel, asked: int
+    channel: grpc.Channel, quorum: int
 ) -> None:
-    read = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"k", r=asked))
-    check_refused(read, StatusCode.INVALID_ARGUMENT, "r must be 1 to 3", f"got {asked}")
-    for request in (kv_pb2.PutRequest(key=b"k", w=asked), kv_pb2.DeleteRequest(key=b"k", w=asked)):
+    read = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"k", r=quorum))
+    check_refused(read, StatusCode.INVALID_ARGUMENT, "r must be 1 to 3", f"got {quorum}")
+    for request in (
+        kv_pb2.PutRequest(key=b"k", w=quorum),
+        kv_pb2.DeleteRequest(key=b"k", w=quorum),
+    ):
         method = "KV/Put" if isinstance(request, kv_pb2.PutRequest) else "KV/Delete"
-        told = call(channel, method, request)
-        check_refused(told, StatusCode.INVALID_ARGUMENT, "w must be 1 to 3", f"got {asked}")
+        refusal = call(channel, method, request)
+        check_refused(refusal, StatusCode.INVALID_ARGUMENT, "w must be 1 to 3", f"got {quorum}")
 
 
 def test_quorum_of_zero_uses_the_keyspace_default(channel: grpc.Channel) -> None:
@@ -293,13 +296,13 @@ def test_quorum_of_zero_uses_the_keyspace_default(channel: grpc.Channel) -> None
     assert call(channel, "KV/Get", kv_pb2.GetRequest(key=b"zero", r=0)).value == b"v"
 
 
-@pytest.mark.parametrize("asked", [-1, 4, 2**31])
-def test_client_rejects_a_quorum_out_of_range(trio: Nodes, asked: int) -> None:
+@pytest.mark.parametrize("quorum", [-1, 4, 2**31])
+def test_client_rejects_a_quorum_out_of_range(trio: Nodes, quorum: int) -> None:
     with trio.client(_NODE) as client:
         with pytest.raises(kvclient.InvalidRequest, match="r must be 1 to"):
-            client.get("k", r=asked)
+            client.get("k", r=quorum)
         with pytest.raises(kvclient.InvalidRequest, match="w must be 1 to"):
-            client.put("k", b"v", w=asked)
+            client.put("k", b"v", w=quorum)
 
 
 @pytest.mark.parametrize("flags", [2**30, 2**31])

@@ -74,8 +74,8 @@ def hello(
     topology: kv_pb2.Topology, *, incarnation: int = 7, **fields: object
 ) -> peer_pb2.PeerFrame:
     """Return the first frame of n3."""
-    said = peer_pb2.Hello(node=_ME, incarnation=incarnation, start_number=1)
-    return frame(topology, hello=said, **fields)
+    greeting = peer_pb2.Hello(node=_ME, incarnation=incarnation, start_number=1)
+    return frame(topology, hello=greeting, **fields)
 
 
 @pytest.fixture

@@ -42,19 +42,19 @@ def test_bench_runs_every_workload_and_saves_the_results(trio: Nodes, tmp_path: 
         *("--workload", "a,d,e,f", "--keys", 300, "--seconds", 0.4, "--warm", 0.1),
         *("--processes", 2, "--in-flight", 8, "--json", kept),
     )
-    said, complaints = command.communicate(timeout=60)
-    assert command.returncode == 0, said + complaints
+    printed, complaints = command.communicate(timeout=60)
+    assert command.returncode == 0, printed + complaints
     kinds: dict[str, set[str]] = {}
-    for line in said.splitlines()[1:]:
+    for line in printed.splitlines()[1:]:
         workload, kind, *_ = line.split("\t")
         kinds.setdefault(workload, set()).add(kind)
     assert kinds.pop("load") == {"insert"}
     assert list(kinds) == list(MADE_OF)
-    for workload, told in kinds.items():  # A slow machine may never run a rare operation.
-        assert {"all"} != told <= {"all", *MADE_OF[workload]}
+    for workload, measured in kinds.items():  # A slow machine may never run a rare operation.
+        assert {"all"} != measured <= {"all", *MADE_OF[workload]}
     runs = json.loads(kept.read_text())["runs"]
-    asked = [run["job"]["workload"] for run in runs if not run["job"]["is_load"]]
-    assert asked == ["a", "d", "e", "f"]
+    workloads = [run["job"]["workload"] for run in runs if not run["job"]["is_load"]]
+    assert workloads == ["a", "d", "e", "f"]
     assert all(run["rows"][-1]["operations"] > 0 for run in runs)
     assert runs[1]["client"]["attempts"] >= runs[1]["rows"][-1]["operations"]
 
@@ -65,11 +65,11 @@ def test_interrupted_bench_prints_the_results_so_far(trio: Nodes) -> None:
     while "1 s " not in (line := command.stderr.readline()):
         assert line, "it ended by itself"
     command.send_signal(signal.SIGINT)
-    said, _ = command.communicate(timeout=30)
+    printed, _ = command.communicate(timeout=30)
     assert command.returncode == 130
-    (row,) = [line.split("\t") for line in said.splitlines() if line.startswith("a\tall")]
+    (row,) = [line.split("\t") for line in printed.splitlines() if line.startswith("a\tall")]
     assert 0 < int(row[2]) < 50 * 30
-    assert "a: interrupted after" in said
+    assert "a: interrupted after" in printed
 
 
 def test_bench_reports_bad_keyspace_or_quorum_in_one_line_before_loading(trio: Nodes) -> None:
@@ -79,7 +79,7 @@ def test_bench_reports_bad_keyspace_or_quorum_in_one_line_before_loading(trio: N
         (("--only", "run", "--value-bytes", 77), "the keys are not loaded: run with --only load"),
     ):
         command = bench(trio, *words)
-        said, complaints = command.communicate(timeout=30)
-        assert (command.returncode, said) == (1 if "--w" not in words else 2, "")
+        printed, complaints = command.communicate(timeout=30)
+        assert (command.returncode, printed) == (1 if "--w" not in words else 2, "")
         assert wanted in complaints
         assert complaints.count("\n") == 1

@@ -58,17 +58,19 @@ def test_chaos_run_reports_faults_and_a_verdict_that_its_history_confirms(tmp_pa
         *("--nodes", 3, "--seconds", 2, "--rate", 200, "--workload", "register,rewrite"),
         *("--schedule", schedule, "--history", lines, "--seed", 5, "--timeout", 20),
     )
-    said, complaints = command.communicate(timeout=60)
-    assert (command.returncode, complaints) == (0, ""), said
-    told = said.splitlines()
+    printed, complaints = command.communicate(timeout=60)
+    assert (command.returncode, complaints) == (0, ""), printed
+    printed_lines = printed.splitlines()
     acted = [
-        line for line in told if ("n3 to n1" in line or "kill" in line) and " ms: " not in line
+        line
+        for line in printed_lines
+        if ("n3 to n1" in line or "kill" in line) and " ms: " not in line
     ]
     assert [line.partition("\t")[2] for line in acted] == [
         "cut n3 to n1 begun", "cut n3 to n1 ended", "kill n2 begun", "kill n2 ended",
         "1 cut, 1 kill",
     ]  # fmt: skip
-    figures = dict(line.split("\t") for line in told if re.match(r"[a-z -]+\t", line))
+    figures = dict(line.split("\t") for line in printed_lines if re.match(r"[a-z -]+\t", line))
     assert figures["failed"] == "0"
     assert figures["lost acknowledged writes"] == "0"
     assert figures["verdict"] == "sound"
@@ -91,10 +93,10 @@ def test_failed_chaos_run_keeps_history_and_logs_and_prints_their_paths(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     short = ("--seconds", "1", "--every", "0.5", "--lasting", "0.1", "--rate", "20")
     assert main(["chaos", "--nodes", "1", "--faults", "slow", *short]) == 1
-    told = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
-    assert ["verdict", "NOT SOUND"] in told
-    (lines,) = [Path(line[1]) for line in told if line[0] == "history"]
-    (log,) = [Path(line[1]) for line in told if line[0] == "log"]
+    printed_lines = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
+    assert ["verdict", "NOT SOUND"] in printed_lines
+    (lines,) = [Path(line[1]) for line in printed_lines if line[0] == "history"]
+    (log,) = [Path(line[1]) for line in printed_lines if line[0] == "log"]
     assert tmp_path in lines.parents
     assert " ready " in log.read_text()
     assert main(["chaos", "--judge", str(lines)]) == 1
@@ -112,13 +114,13 @@ def test_interrupted_chaos_run_keeps_its_history_and_leaves_no_process(
     try:
         until(lambda: lines.exists() and lines.stat().st_size > 0, what="the first operations")
         command.send_signal(ending)
-        said, complaints = command.communicate(timeout=20)
+        printed, complaints = command.communicate(timeout=20)
     finally:
         command.kill()
         command.communicate()
     assert command.returncode == 130
     assert complaints == "kvnode: interrupted: the run is incomplete and has no verdict\n"
-    assert "verdict" not in said
+    assert "verdict" not in printed
     assert json.loads(lines.read_text().splitlines()[0])["type"] == "invoke"
     assert pids_with(str(folder)) == []
 
@@ -157,6 +159,6 @@ def pids_with(text: str) -> list[str]:
 def test_chaos_rejects_a_directory_that_already_holds_a_cluster(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_text("")
     command = chaos("--data", tmp_path)
-    said, complaints = command.communicate(timeout=30)
-    assert command.returncode == 1, said
+    printed, complaints = command.communicate(timeout=30)
+    assert command.returncode == 1, printed
     assert complaints == f"kvnode: {tmp_path} already contains a cluster\n"

@@ -40,7 +40,7 @@ def call(
     )
 
 
-def told(done: subprocess.CompletedProcess[bytes]) -> tuple[int, bytes, str]:
+def result_of(done: subprocess.CompletedProcess[bytes]) -> tuple[int, bytes, str]:
     return done.returncode, done.stdout, done.stderr.decode()
 
 
@@ -54,7 +54,7 @@ class Cluster:
     def run(
         self, *words: object, stdin: bytes | None = None, program: Sequence[str] = COMMAND
     ) -> tuple[int, bytes, str]:
-        return told(call(*words, "--data", self.data, stdin=stdin, program=program))
+        return result_of(call(*words, "--data", self.data, stdin=stdin, program=program))
 
     def states(self) -> dict[str, str]:
         shown = json.loads(self.run("status", "--json")[1])
@@ -88,8 +88,8 @@ def everyone_is_up(cluster: Cluster) -> Iterator[None]:
 def test_get_returns_exactly_the_bytes_that_put_stored(cluster: Cluster, tmp_path: Path) -> None:
     value = bytes(range(256)) * 100
     (tmp_path / "file").write_bytes(value)
-    status, out, said = cluster.run("put", "k", f"@{tmp_path / 'file'}")
-    assert (status, said) == (0, "")
+    status, out, errors = cluster.run("put", "k", f"@{tmp_path / 'file'}")
+    assert (status, errors) == (0, "")
     assert out.startswith(b"stored 25.6 kB on n")
     assert cluster.run("get", "k") == (0, value, "")
     assert cluster.run("put", "k", "-", stdin=b"from stdin\n")[0] == 0
@@ -117,8 +117,8 @@ def test_a_key_is_one_record_however_often_it_is_written(cluster: Cluster) -> No
 
 def test_keys_with_unusual_characters_can_be_written_and_read(cluster: Cluster) -> None:
     for key in ("../../etc/passwd", "a\nb", "\udcff"):
-        assert told(call("put", "--data", cluster.data, "--", key, "odd"))[0] == 0
-        assert told(call("get", "--data", cluster.data, "--", key))[:2] == (0, b"odd")
+        assert result_of(call("put", "--data", cluster.data, "--", key, "odd"))[0] == 0
+        assert result_of(call("get", "--data", cluster.data, "--", key))[:2] == (0, b"odd")
 
 
 def test_invalid_request_exits_with_the_nodes_error_in_one_line(cluster: Cluster) -> None:
@@ -128,13 +128,13 @@ def test_invalid_request_exits_with_the_nodes_error_in_one_line(cluster: Cluster
         (["get", ""], "1 to 4,096 bytes"),
         (["get", "k" * 4097], "4,097"),
     ]:
-        status, out, said = cluster.run(*words)
-        assert (status, out, said.count("\n")) == (2, b"", 1), words
-        assert line in said, words
-    status, out, said = cluster.run("get", "k", "--keyspace", "none")
-    assert (status, out, "none" in said, said.count("\n")) == (1, b"", True, 1)
-    status, _, said = cluster.run("put", "k", "-", stdin=bytes(1_048_577))
-    assert (status, "1,048,576" in said, "1,048,577" in said) == (2, True, True)
+        status, out, errors = cluster.run(*words)
+        assert (status, out, errors.count("\n")) == (2, b"", 1), words
+        assert line in errors, words
+    status, out, errors = cluster.run("get", "k", "--keyspace", "none")
+    assert (status, out, "none" in errors, errors.count("\n")) == (1, b"", True, 1)
+    status, _, errors = cluster.run("put", "k", "-", stdin=bytes(1_048_577))
+    assert (status, "1,048,576" in errors, "1,048,577" in errors) == (2, True, True)
 
 
 def test_get_succeeds_while_a_node_is_dead(cluster: Cluster) -> None:
@@ -183,10 +183,10 @@ def test_load_survives_a_node_failure_and_verify_reports_changed_files(
         (tmp_path / f"d{i % 7}" / f"{i}").write_bytes(os.urandom(i * 20))
     (tmp_path / "big").write_bytes(BIG)
     killing = tripwire.program(after=50, signal=signal.SIGKILL, pid=cluster.local.pids()["n2"])
-    status, out, said = cluster.run(
+    status, out, errors = cluster.run(
         "load", tmp_path, "--jobs", 8, "--prefix", "p/", program=killing
     )
-    assert (status, said) == (0, "")
+    assert (status, errors) == (0, "")
     assert out.startswith(b"loaded 301 files, 3.9 MB in ")
     assert out.endswith(b": 0 failed\n")
     assert cluster.run("get", "p/big") == (0, BIG, "")
@@ -225,8 +225,8 @@ def test_a_killed_nodes_disk_holds_what_it_acknowledged(cluster: Cluster) -> Non
     assert len(out.split(b" on ")[1].split(b",")) == 3
     name = out.decode().split()[-1]
     assert cluster.run("kill", name)[0] == 0
-    status, shown, said = cluster.run("inspect", name, "durable")
-    assert (status, said) == (0, "")
+    status, shown, errors = cluster.run("inspect", name, "durable")
+    assert (status, errors) == (0, "")
     assert shown.splitlines()[-1].endswith(b"\tyes")
 
 
@@ -234,9 +234,9 @@ def refused(cluster: Cluster, folder: Path, node: str = "n1", **more: str) -> st
     """Start a node that must fail to start, and return its error message."""
     flags = [word for name, value in more.items() for word in (f"--{name}", value)]
     where = ("--config", cluster.data / "cluster.toml", "--data", folder)
-    status, _, said = told(call("serve", "--node", node, *where, *flags))
-    assert (status, said.count("\n")) == (1, 1), said
-    return said
+    status, _, errors = result_of(call("serve", "--node", node, *where, *flags))
+    assert (status, errors.count("\n")) == (1, 1), errors
+    return errors
 
 
 def test_serve_rejects_an_unusable_data_directory_in_one_line(

@@ -39,11 +39,11 @@ def test_commands_on_a_copied_directory_do_not_affect_the_running_cluster(
     assert nodes.run("down", data=copy) == (0, "no node was running\n")
     assert "n1 is not running" in nodes.run("kill", "n1", data=copy)[1]
     for words in (("start", "n1"), ("up", "--detach")):
-        status, said = nodes.run(*words, data=copy)
-        assert (status, "is in use" in said) == (1, True), said
+        status, printed = nodes.run(*words, data=copy)
+        assert (status, "is in use" in printed) == (1, True), printed
     for command in (("put", "k", "w"), ("get", "k"), ("hints",), ("ring",), ("delete", "k")):
-        status, said = nodes.run(*command, data=copy)
-        assert (status, COPY in said) == (1, True), said
+        status, printed = nodes.run(*command, data=copy)
+        assert (status, COPY in printed) == (1, True), printed
     shown = nodes.run("status", data=copy)[1].splitlines()[1:]
     assert [line.split("\t")[2:4] for line in shown] == [["-", "down"]] * 3
     assert nodes.local.pids() == before

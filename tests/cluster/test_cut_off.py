@@ -115,18 +115,18 @@ def reaches_quorum(node: str, owners: frozenset[str], reached: Reached) -> bool 
 
     A node that is not a replica forwards the write to any replica that it can reach.
     """
-    heirs = [node] if node in owners else sorted(owners & reached[node])
-    able = {len(owners & reached[heir]) >= 2 for heir in heirs} or {False}
+    coordinators = [node] if node in owners else sorted(owners & reached[node])
+    able = {len(owners & reached[coordinator]) >= 2 for coordinator in coordinators} or {False}
     return None if len(able) > 1 else able.pop()
 
 
 def assert_fit(answer: Answer, *, can: bool | None, why: str) -> None:
     """Assert that a put succeeded or failed with UNAVAILABLE, as `can` predicts, and quickly."""
-    said, took_s = answer
-    assert can is None or isinstance(said, Refusal) != can, (why, said)
+    response, took_s = answer
+    assert can is None or isinstance(response, Refusal) != can, (why, response)
     soak_bound(f"seconds for a put of {why}", took_s, at_most=_SOON_S)
-    if isinstance(said, Refusal):
-        assert said.code is grpc.StatusCode.UNAVAILABLE, (why, said)
+    if isinstance(response, Refusal):
+        assert response.code is grpc.StatusCode.UNAVAILABLE, (why, response)
 
 
 def possible(
@@ -135,8 +135,8 @@ def possible(
     """Return the values that a read may return: any acknowledged one, or only the last."""
     acked: list[bytes | None] = [
         f"{name} by {node}".encode()
-        for (node, name), (said, _) in answers.items()
-        if name == key and not isinstance(said, Refusal)
+        for (node, name), (response, _) in answers.items()
+        if name == key and not isinstance(response, Refusal)
     ]
     return (acked[-1:] if is_last else acked) or [None]
 
@@ -191,9 +191,9 @@ def wait_noticed(cluster: Cluster, reached: Reached) -> None:
     with cluster.client(session=False) as db:
 
         def is_noticed() -> bool:
-            told = db.status(timeout=2.0)
+            statuses = db.status(timeout=2.0)
             return all(
-                (one := told[name]) is not None
+                (one := statuses[name]) is not None
                 and {peer for peer, state in one.peers.items() if state == "down"} == nodes - whom
                 for name, whom in reached.items()
             )

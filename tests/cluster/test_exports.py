@@ -18,10 +18,10 @@ def test_import_reads_a_csv_file_saved_by_a_spreadsheet(trio: Nodes, tmp_path: P
     file = tmp_path / "customers.csv"
     file.write_bytes(TABLE.encode("utf-16"))
 
-    status, told = trio.run("import", str(file))
+    status, printed = trio.run("import", str(file))
 
-    assert status == 0, told
-    assert "imported 2 keys in " in told
+    assert status == 0, printed
+    assert "imported 2 keys in " in printed
     with trio.client() as client:
         assert client.get_many(["user:1", "user:2"]) == [b"Ada", b"007"]
 
@@ -30,10 +30,10 @@ def test_import_stores_nothing_from_a_file_with_a_bad_line(trio: Nodes, tmp_path
     file = tmp_path / "rows.jsonl"
     file.write_text('{"key": "good", "value": "1"}\n{"key": "bad", "value": null}\n')
 
-    status, told = trio.run("import", str(file))
+    status, printed = trio.run("import", str(file))
 
     assert status == 1
-    assert "line 2: it has no value" in told
+    assert "line 2: it has no value" in printed
     with trio.client() as client:
         assert client.get("good") is None
 
@@ -51,15 +51,15 @@ def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, nam
         db.collection("room").put_many({"1": b"a", b"\xfe": b"b"})
         rows, entries = sorted(db.rows()), list(db.collection("room").rows())
 
-        status, told = trio.run("export", "--keyspace", name[5:], "--out", str(file))
-        assert status == 0, told
-        assert "exported 9 keys" in told
+        status, printed = trio.run("export", "--keyspace", name[5:], "--out", str(file))
+        assert status == 0, printed
+        assert "exported 9 keys" in printed
         assert ("key\tvalue" in file.read_text("utf-8")) == name.endswith(".tsv")
         client.drop_keyspace(name[5:])
         client.create_keyspace(name[5:], ttl=500)
         wait_for_topology(client)
-        status, told = trio.run("import", "--keyspace", name[5:], str(file))
-        assert status == 0, told
+        status, printed = trio.run("import", "--keyspace", name[5:], str(file))
+        assert status == 0, printed
 
         assert sorted(db.rows()) == rows
         assert list(db.collection("room").rows()) == entries
@@ -122,8 +122,8 @@ def test_load_then_save_reproduces_the_files(trio: Nodes, tmp_path: Path) -> Non
     (folder / "sub" / "small").write_bytes(b"1")
 
     for words in (("load", str(folder), "--prefix", "f/"), ("save", "f/", str(tmp_path / "out"))):
-        status, told = trio.run(*words)
-        assert status == 0, told
+        status, printed = trio.run(*words)
+        assert status == 0, printed
 
     assert (tmp_path / "out" / "large").read_bytes() == (folder / "large").read_bytes()
     assert (tmp_path / "out" / "sub" / "small").read_bytes() == b"1"

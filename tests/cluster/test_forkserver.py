@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 
 
-def said(words: tuple[str, ...], **more: str) -> tuple[int, str, str]:
+def run(words: tuple[str, ...], **more: str) -> tuple[int, str, str]:
     """Run a command, and return its exit status, standard output and standard error."""
     done = subprocess.run(
         [*KVNODE, *words], env=environment(**more), capture_output=True, text=True, check=False
@@ -32,7 +32,7 @@ def said(words: tuple[str, ...], **more: str) -> tuple[int, str, str]:
 )
 def test_forked_command_has_the_same_output_and_exit_status(words: tuple[str, ...]) -> None:
     # Setting a variable that Python itself reads forces a normal start.
-    assert said(words) == said(words, PYTHONHASHSEED="1")
+    assert run(words) == run(words, PYTHONHASHSEED="1")
 
 
 def test_forked_node_is_a_child_of_the_test_and_leads_its_own_session(

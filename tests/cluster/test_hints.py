@@ -167,8 +167,8 @@ def are_alone(db: kvclient.Client, *nodes: str) -> bool:
 
     An operation that starts earlier may end as uncertain.
     """
-    told = db.status()
-    found = [(node, status) for node in nodes if (status := told[node]) is not None]
+    statuses = db.status()
+    found = [(node, status) for node in nodes if (status := statuses[node]) is not None]
     return len(found) == len(nodes) and all(
         {peer for peer, state in status.peers.items() if state == "up"} == {*nodes} - {node}
         for node, status in found

@@ -37,7 +37,7 @@ import http.client, json, sys
 import grpc
 from kvproto.tls import TLS
 ca, host, methods, routes = sys.argv[1], sys.argv[2], *map(json.loads, sys.argv[3:])
-said = {}
+results = {}
 for kind in ("tls", "plain"):
     shown = grpc.ssl_channel_credentials(open(ca, "rb").read())
     for path in methods:
@@ -46,14 +46,14 @@ for kind in ("tls", "plain"):
         with to:
             try:
                 next(to.unary_stream(path)(b"", timeout=20), None)  # a watch has no end
-                said[f"{kind} {path}"] = "OK"
+                results[f"{kind} {path}"] = "OK"
             except grpc.RpcError as error:
-                said[f"{kind} {path}"] = error.code().name
+                results[f"{kind} {path}"] = error.code().name
 for path in routes:
     page = http.client.HTTPSConnection(host, 8001, timeout=20, context=TLS(ca).context())
     page.request("GET", path)
-    said[path] = page.getresponse().status
-print(json.dumps(said))
+    results[path] = page.getresponse().status
+print(json.dumps(results))
 """
 
 
@@ -103,10 +103,10 @@ class Machines:
         ssh.write_text(SSH.format(hosts=self.folder / "hosts", prefix=self._prefix, srv=SRV))
         ssh.chmod(0o755)
 
-    def run(self, line: str, said: str = "") -> str:
+    def run(self, line: str, text: str = "") -> str:
         """Run a command from the manual on the fourth machine, and return its output."""
         done = subprocess.run(
-            self._on_fourth("sh", "-c", line), input=said, cwd=self.folder, env=self._environment,
+            self._on_fourth("sh", "-c", line), input=text, cwd=self.folder, env=self._environment,
             capture_output=True, text=True, timeout=PATIENT_S, check=False,
         )  # fmt: skip
         return done.stdout if done.returncode == 0 else f"FAILED {done.stderr}"
@@ -201,9 +201,9 @@ def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
     script = machines.folder / "probe.py"
     script.write_text(PROBE)
     for number in "123":
-        asked = f"'{json.dumps([*METHODS])}' '{json.dumps([*HTTP_ROUTES])}'"
-        said = machines.run(f"{sys.executable} {script} certs/ca.crt 10.0.0.{number} {asked}")
-        for what, answer in json.loads(said).items():
+        targets = f"'{json.dumps([*METHODS])}' '{json.dumps([*HTTP_ROUTES])}'"
+        text = machines.run(f"{sys.executable} {script} certs/ca.crt 10.0.0.{number} {targets}")
+        for what, answer in json.loads(text).items():
             kind, _, path = what.rpartition(" ")
             is_open = (METHODS | HTTP_ROUTES)[path] is Requirement.ANYONE and kind != "plain"
             closed = (

@@ -77,11 +77,11 @@ def serving(nodes: Nodes, *words: str, port: int) -> subprocess.Popen[str]:
 def refused(nodes: Nodes, *words: str) -> str:
     """Start the copy of n3, and return the one-line error with which it exits."""
     with finished(serving(nodes, *words, port=free_base(1))) as process:
-        _, said = process.communicate(timeout=30)
-    assert process.returncode == 1, said
-    assert said.count("\n") == 1, said
-    assert said.startswith(("kvnode serve: n3 is ", "kvnode serve: n3 last ran at ")), said
-    return said
+        _, message = process.communicate(timeout=30)
+    assert process.returncode == 1, message
+    assert message.count("\n") == 1, message
+    assert message.startswith(("kvnode serve: n3 is ", "kvnode serve: n3 last ran at ")), message
+    return message
 
 
 def test_copy_of_a_running_node_refuses_to_start_and_names_the_original(nodes: Nodes) -> None:
@@ -89,10 +89,10 @@ def test_copy_of_a_running_node_refuses_to_start_and_names_the_original(nodes: N
     nodes.wait_linked()
     living = nodes.status("n3")
     for words in ((), ("--restored",)):
-        said = refused(nodes, *words)
-        assert f"n3 is alive as incarnation {living.incarnation:016x}" in said
-        assert str(nodes.node("n3").folder) in said
-        assert nodes.node("n3").address in said
+        message = refused(nodes, *words)
+        assert f"n3 is alive as incarnation {living.incarnation:016x}" in message
+        assert str(nodes.node("n3").folder) in message
+        assert nodes.node("n3").address in message
     assert nodes.status("n3").incarnation == living.incarnation
     assert nodes.peers_up("n3") == {"n1", "n2"}
     check(nodes, "old", "n3")
@@ -105,23 +105,23 @@ def test_stale_copy_of_a_dead_node_refuses_to_start(nodes: Nodes) -> None:
     incarnation = nodes.status("n3").incarnation
     nodes.kill("n3")
     for _ in range(2):
-        said = refused(nodes)
-        assert f"n3 last ran at {_host_of(said)}:{nodes.node('n3').folder} (start 2" in said
-        assert f"incarnation {incarnation:016x}, since 20" in said
-        assert str(duplicate(nodes)) in said
-        assert "--restored" in said
+        message = refused(nodes)
+        assert f"n3 last ran at {_host_of(message)}:{nodes.node('n3').folder} (start 2" in message
+        assert f"incarnation {incarnation:016x}, since 20" in message
+        assert str(duplicate(nodes)) in message
+        assert "--restored" in message
     nodes.start("n3")
     nodes.wait_linked()
     assert nodes.status("n3").state == "up"
 
 
-def _host_of(said: str) -> str:
-    return said.partition(" at ")[2].partition(":")[0]
+def _host_of(message: str) -> str:
+    return message.partition(" at ")[2].partition(":")[0]
 
 
 def is_known(log: str) -> bool:
     """Return whether a node's log shows that it is ready and linked to both peers."""
-    return all(said in log for said in (" ready ", "peer_up peer=n1", "peer_up peer=n2"))
+    return all(message in log for message in (" ready ", "peer_up peer=n1", "peer_up peer=n2"))
 
 
 def test_copy_started_with_restored_takes_over_and_the_original_is_rejected(

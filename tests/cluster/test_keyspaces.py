@@ -71,8 +71,8 @@ def test_only_one_of_concurrent_creations_of_a_keyspace_succeeds(trio: Nodes) ->
             return "made"
 
     with ThreadPoolExecutor(3) as threads:
-        said = sorted(threads.map(make, trio.ids))
-    assert said == ["keyspace both already exists"] * 2 + ["made"]
+        printed = sorted(threads.map(make, trio.ids))
+    assert printed == ["keyspace both already exists"] * 2 + ["made"]
     until(lambda: is_agreed(trio), what="telling all nodes")
     with trio.client() as db:
         db.drop_keyspace("both")
@@ -144,9 +144,9 @@ def test_replication_factor_can_be_raised_and_lowered_under_load(
         db.wait_converged(60)
         expected = [None if at % 3 == 0 else b"v" for at in range(len(KEYS))]
         with Steady(carts) as steady:
-            status, said = nodes.run("keyspace", "alter", "carts", "--n", "3")
-            assert (status, "pass --yes" in said) == (2, True)
-            assert "512 of 768 partition replicas to move" in said
+            status, printed = nodes.run("keyspace", "alter", "carts", "--n", "3")
+            assert (status, "pass --yes" in printed) == (2, True)
+            assert "512 of 768 partition replicas to move" in printed
             assert nodes.run("keyspace", "alter", "carts", "--n", "3", "--yes")[0] == 0
             until(lambda: db.topology.keyspaces["carts"].n == 3, what="the client seeing the new n")
             assert db.topology.keyspaces["carts"].r == 2
@@ -209,8 +209,8 @@ def test_keyspace_commands_apply_changes_and_update_cluster_toml(
     assert (
         nodes.run("keyspace", "create", "carts", "--ttl", "3600", "--resolve", "Siblings")[0] == 0
     )
-    status, said = nodes.run("keyspace", "alter", "carts", "--strict")
-    assert (status, said.splitlines()[-1]) == (
+    status, printed = nodes.run("keyspace", "alter", "carts", "--strict")
+    assert (status, printed.splitlines()[-1]) == (
         0, "keyspace carts is strict: all hints are delivered",
     )  # fmt: skip
     shown = json.loads(nodes.run("keyspace", "list", "--json")[1])

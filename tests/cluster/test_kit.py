@@ -133,18 +133,22 @@ def test_a_slow_network_delays_every_hop(kit: Cluster) -> None:
 def test_link_gets_the_longest_applicable_delay_until_that_is_removed(
     kit: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[dict[Flow, float]] = []
-    monkeypatch.setattr(Links, "slow", lambda _, delays_ms: asked.append(delays_ms))
+    requested: list[dict[Flow, float]] = []
+    monkeypatch.setattr(Links, "slow", lambda _, delays_ms: requested.append(delays_ms))
     kit.slow("n2", 80)
     kit.slow("n1", 50)
     kit.slow(("n3", "n1"), 90)
-    assert [asked[-1][flow] for flow in (("n1", "n2"), ("n1", "n3"), ("n3", "n1"))] == [80, 50, 90]
+    assert [requested[-1][flow] for flow in (("n1", "n2"), ("n1", "n3"), ("n3", "n1"))] == [
+        80,
+        50,
+        90,
+    ]
     kit.slow("n2", 0)
     kit.slow(("n3", "n1"), 0)
-    assert {flow for flow, ms in asked[-1].items() if ms} == {
+    assert {flow for flow, ms in requested[-1].items() if ms} == {
         flow for flow in flows_between(kit.ids) if "n1" in flow
     }
-    assert {*asked[-1].values()} == {0, 50}
+    assert {*requested[-1].values()} == {0, 50}
 
 
 def test_a_slow_disk_delays_an_acknowledgement(kit: Cluster) -> None:
@@ -162,11 +166,11 @@ def seconds_of_a_put(kit: Cluster, *, w: int) -> float:
         return time.monotonic() - began
 
 
-@pytest.mark.parametrize("asked_ms", [-5_000, 30_000])
-def test_skew_offsets_a_nodes_clock_by_the_given_amount(kit: Cluster, asked_ms: int) -> None:
+@pytest.mark.parametrize("skew_ms", [-5_000, 30_000])
+def test_skew_offsets_a_nodes_clock_by_the_given_amount(kit: Cluster, skew_ms: int) -> None:
     with kit.client() as db:
-        kit.skew("n2", asked_ms)
-        until(lambda: abs(offset_ms(db) - asked_ms) < 2_000, within_s=WITHIN_S, what="the offset")
+        kit.skew("n2", skew_ms)
+        until(lambda: abs(offset_ms(db) - skew_ms) < 2_000, within_s=WITHIN_S, what="the offset")
         kit.skew("n2", 0)
         until(lambda: abs(offset_ms(db)) < 2_000, within_s=WITHIN_S, what="its end")
 

@@ -48,8 +48,8 @@ def test_large_hints_and_rebalanced_values_are_stored_in_chunks(
         nodes.start("n4")
         until(lambda: not pending(db, "n4"), what="their delivery")
         assert held(nodes.store("n4"), Family.RECORDS) == (len(keys), 0)
-        status, said = nodes.run("add", "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("add", "--yes")
+        assert status == 0, printed
         moved, whole = held(nodes.local.directory / "n5" / "store", Family.RECORDS)
         assert moved
         assert whole == 0

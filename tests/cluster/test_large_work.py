@@ -69,26 +69,26 @@ def test_kills_during_large_writes_leave_intact_values_and_no_orphaned_chunks(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3)
-    told: dict[str, set[bytes | None]] = {f"large {at}": {None} for at in range(6)}
-    with nodes.client() as db, ThreadPoolExecutor(len(told)) as threads:
+    possible: dict[str, set[bytes | None]] = {f"large {at}": {None} for at in range(6)}
+    with nodes.client() as db, ThreadPoolExecutor(len(possible)) as threads:
 
         def write(key: str) -> None:
             for length in (1 << 20, 0, 700_000, 200_000):
                 value = os.urandom(length) if length else None
                 try:
                     db.put(key, value) if value else db.delete(key)
-                    told[key] = {value}
+                    possible[key] = {value}
                 except kvclient.KVError:
-                    told[key].add(value)  # The write may have been applied.
+                    possible[key].add(value)  # The write may have been applied.
 
         for victim in nodes.ids:
-            writing = [threads.submit(write, key) for key in told]
+            writing = [threads.submit(write, key) for key in possible]
             nodes.kill(victim)
             for each in writing:
                 each.result()
             nodes.start(victim)
             nodes.wait_linked()
-        for key, values in told.items():
+        for key, values in possible.items():
             assert db.get(key) in values
     nodes.kill()
     for name in nodes.ids:

@@ -262,7 +262,9 @@ def test_newer_topology_is_applied_propagated_and_persisted(cluster: Cluster) ->
         nodes.start("n1")
         assert nodes.status("n1").epoch == 2
         until(lambda: nodes.peers_up("n1") == {"n2", "n3"}, what="linking with it again")
-        assert all(UNKNOWN in told(nodes, name).SerializeToString() for name in nodes.ids[:2])
+        assert all(
+            UNKNOWN in topology_of(nodes, name).SerializeToString() for name in nodes.ids[:2]
+        )
         nodes.kill("n2")
         check(nodes, "kept", "n1")
 
@@ -281,7 +283,7 @@ UNKNOWN = b"\x9a\x06\x04more"
 """Protobuf field 99, which stands for a field that only a newer version knows."""
 
 
-def told(nodes: Nodes, name: str) -> kv_pb2.Topology:
+def topology_of(nodes: Nodes, name: str) -> kv_pb2.Topology:
     """Return the topology that a node serves."""
     with nodes.channel(name) as channel:
         topology = call(channel, "Cluster/GetTopology", kv_pb2.GetTopologyRequest())
@@ -291,7 +293,7 @@ def told(nodes: Nodes, name: str) -> kv_pb2.Topology:
 
 def moved(nodes: Nodes, name: str, address: str) -> kv_pb2.Topology:
     """Return the next topology, in which a member is at another address."""
-    topology = told(nodes, "n1")
+    topology = topology_of(nodes, "n1")
     topology.epoch += 1
     (member,) = [member for member in topology.members if member.id == name]
     member.address = address
@@ -300,9 +302,9 @@ def moved(nodes: Nodes, name: str, address: str) -> kv_pb2.Topology:
 
 def introduce(nodes: Nodes, name: str, newer: kv_pb2.Topology) -> None:
     """Send a newer topology to a node, acting as its peer n3."""
-    said = peer_pb2.Hello(node="n3", incarnation=1, start_number=0)
+    hello = peer_pb2.Hello(node="n3", incarnation=1, start_number=0)
     frame = peer_pb2.PeerFrame(
-        format=1, cluster=newer.cluster_id, epoch=newer.epoch, hello=said, topology=newer
+        format=1, cluster=newer.cluster_id, epoch=newer.epoch, hello=hello, topology=newer
     )
     with nodes.channel(name) as channel, Stream(channel, "Peer/Link") as stream:
         assert isinstance(stream.ask(frame), peer_pb2.PeerFrame)

@@ -12,17 +12,17 @@ from tests.support.nodes import PATIENT, Nodes, until
 pytestmark = pytest.mark.slow
 
 
-def pages(nodes: Nodes, name: str, **asked: object) -> Iterator[kv_pb2.ListResponse]:
+def pages(nodes: Nodes, name: str, **fields: object) -> Iterator[kv_pb2.ListResponse]:
     """Yield the pages of a scan, fetched with plain gRPC calls."""
-    request = kv_pb2.ListRequest(**asked)  # type: ignore[arg-type]
+    request = kv_pb2.ListRequest(**fields)  # type: ignore[arg-type]
     with nodes.channel(name) as channel:
-        ask = channel.unary_unary(
+        call = channel.unary_unary(
             "/kvnode.v1.KV/List",
             request_serializer=kv_pb2.ListRequest.SerializeToString,
             response_deserializer=kv_pb2.ListResponse.FromString,
         )
         while True:
-            page = ask(request, timeout=10, wait_for_ready=True)
+            page = call(request, timeout=10, wait_for_ready=True)
             yield page
             if not page.next:
                 return
@@ -36,9 +36,9 @@ def test_paged_scan_through_any_node_returns_each_key_once(cluster: Callable[...
         db.delete("key:7")
     wanted = {f"key:{number}".encode() for number in range(3_000)} - {b"key:7"}
     for name in nodes.ids:
-        told = [entry.key for page in pages(nodes, name, limit=700) for entry in page.entries]
-        assert len(told) == len(wanted)
-        assert set(told) == wanted
+        listed = [entry.key for page in pages(nodes, name, limit=700) for entry in page.entries]
+        assert len(listed) == len(wanted)
+        assert set(listed) == wanted
     items = [entry for page in pages(nodes, "n1", what=1) for entry in page.entries]
     assert {entry.key: entry.value for entry in items} == {key: key[4:] for key in wanted}
     counts = [page.count for page in pages(nodes, "n2", what=2, prefix=b"key:1")]
@@ -48,13 +48,13 @@ def test_paged_scan_through_any_node_returns_each_key_once(cluster: Callable[...
 def test_cli_lists_and_counts_keys_by_prefix(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with nodes.client() as db:
-        db.put_many((f"told:{number}", b"") for number in range(30))
+        db.put_many((f"key:{number}", b"") for number in range(30))
         seen: list[int] = []
-        assert db.count("told:", watch=seen.append) == seen[-1] == 30
-    assert nodes.run("count", "told:") == (0, "30\n")
-    status, said = nodes.run("ls", "told:2")
+        assert db.count("key:", watch=seen.append) == seen[-1] == 30
+    assert nodes.run("count", "key:") == (0, "30\n")
+    status, printed = nodes.run("ls", "key:2")
     assert status == 0
-    assert sorted(said.split()) == sorted(["told:2", *(f"told:2{digit}" for digit in range(10))])
+    assert sorted(printed.split()) == sorted(["key:2", *(f"key:2{digit}" for digit in range(10))])
 
 
 def test_count_and_backup_name_the_dead_nodes_instead_of_waiting_for_a_quorum(cluster, tmp_path):

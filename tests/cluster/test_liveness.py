@@ -96,14 +96,14 @@ def peers(db: kvclient.Client, node: str) -> dict[str, str]:
     return {} if status is None else dict(status.peers)
 
 
-class Asker:
+class Requester:
     """Sends puts and gets sequentially, and records their latency."""
 
     def __init__(self, db: kvclient.Client) -> None:
         self._db = db
         self.took_s: list[float] = []
 
-    def ask(self, times: int = 40) -> None:
+    def send(self, times: int = 40) -> None:
         """Put and get a key `times` times. No request may fail."""
         for _ in range(times):
             key, begun = f"k{len(self.took_s) % 20}", time.monotonic()
@@ -113,15 +113,15 @@ class Asker:
 
 
 @contextmanager
-def asking(kit: Cluster, *names: str) -> Iterator[Asker]:
+def requesting(kit: Cluster, *names: str) -> Iterator[Requester]:
     """Send requests through these nodes before and after the block, and time the later ones."""
     seeds = ",".join(kit.node(name).address for name in names)
     with kvclient.Client(seeds, timeout=20.0) as db:
-        asker = Asker(db)
-        asker.ask()
-        asker.took_s.clear()
-        yield asker
-        asker.ask()
+        requester = Requester(db)
+        requester.send()
+        requester.took_s.clear()
+        yield requester
+        requester.send()
 
 
 def test_killed_node_is_detected_by_the_lost_connection_not_by_timeout(patient: Cluster) -> None:
@@ -152,17 +152,17 @@ def test_paused_node_is_marked_down_and_suspects_no_peer_when_resumed(kit: Clust
 def test_requests_bypass_a_paused_node_long_before_it_is_marked_down(
     patient: Cluster,
 ) -> None:
-    with asking(patient, "n1", "n2") as asker:
+    with requesting(patient, "n1", "n2") as requester:
         halted = time.time()
         patient.pause("n3")
 
         def is_noticed() -> bool:
-            asker.ask(1)  # A node suspects a peer only if it has sent requests to it.
+            requester.send(1)  # A node suspects a peer only if it has sent requests to it.
             logs = (changes(patient, name, halted) for name in ("n1", "n2"))
             return all(any(change.peer == "n3" for change in log) for log in logs)
 
         until(is_noticed, what="suspecting n3")
-    soak_bound("slowest operation, in seconds", max(asker.took_s), at_most=1.5)
+    soak_bound("slowest operation, in seconds", max(requester.took_s), at_most=1.5)
     for name in ("n1", "n2"):
         ours = [change for change in changes(patient, name, halted) if change.peer == "n3"]
         assert [(change.what, change.why) for change in ours] == [
@@ -178,27 +178,29 @@ def test_one_way_cut_changes_a_peers_state_at_most_three_times(kit: Cluster) -> 
     # The cut stalls the bytes in one direction, and healing resets the connection.
     cut = time.time()
     kit.cut("n1", "n2")
-    with asking(kit, "n1", "n2", "n3") as asker:
+    with requesting(kit, "n1", "n2", "n3") as requester:
         for one, other in (("n1", "n2"), ("n2", "n1")):
             awaited(kit, one, cut, is_down(other))
         ends = time.monotonic() + scaled(3, soak=120)
         while time.monotonic() < ends:
-            asker.ask(1)
+            requester.send(1)
     for one, other in (("n1", "n2"), ("n2", "n1")):
-        told = [change for change in changes(kit, one, cut) if change.peer == other]
-        assert [change.what for change in told if change.what in ("down", "up")] == ["down"], told
-        soak_bound(f"changes of state ({told})", len(told), at_most=2)
+        reported = [change for change in changes(kit, one, cut) if change.peer == other]
+        assert [change.what for change in reported if change.what in ("down", "up")] == ["down"], (
+            reported
+        )
+        soak_bound(f"changes of state ({reported})", len(reported), at_most=2)
     kit.heal()
     kit.wait_linked()
     for one, other in (("n1", "n2"), ("n2", "n1")):
-        told = [change for change in changes(kit, one, cut) if change.peer == other]
-        soak_bound(f"changes of state ({told})", len(told), at_most=3)
+        reported = [change for change in changes(kit, one, cut) if change.peer == other]
+        soak_bound(f"changes of state ({reported})", len(reported), at_most=3)
 
 
 def test_peers_route_around_a_stopping_node_before_it_exits() -> None:
     # With the default timeouts, a busy machine adds suspicions of its own to the log.
     with kit_of(PATIENT) as kit:
-        with asking(kit, "n1", "n2"):
+        with requesting(kit, "n1", "n2"):
             stopped = time.time()
             kit.kill("n3", signal=signal.SIGTERM)
         for name in ("n1", "n2"):
@@ -217,8 +219,8 @@ def test_status_shows_a_paused_or_isolated_node_as_suspect(
 
     def states() -> dict[str, str]:
         assert main(["status", "--json", "--seeds", kit.node("n1").address]) == 0
-        told = json.loads(capfd.readouterr().out)
-        return {node["id"]: node["state"] for node in told["nodes"]}
+        reported = json.loads(capfd.readouterr().out)
+        return {node["id"]: node["state"] for node in reported["nodes"]}
 
     expected = {"n1": "up", "n2": "up", "n3": "suspect"}
     until(lambda: states() == expected, within_s=WITHIN_S, what="suspecting only n3")

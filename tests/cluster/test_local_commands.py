@@ -50,8 +50,8 @@ def up(tmp_path_factory):
 def run(up, capfdbinary):
     def call(*words):
         status = main([*map(str, words), "--data", str(up.data)])
-        out, said = capfdbinary.readouterr()
-        return status, out.decode(), said.decode()
+        out, errors = capfdbinary.readouterr()
+        return status, out.decode(), errors.decode()
 
     return call
 
@@ -66,8 +66,8 @@ def test_commands_for_keys_point_out_collections(up, run, monkeypatch):
     assert run("collections", "user:") == (0, "", "")
     assert run("keys", "user:") == (0, "", "")
     for command, expected in (("count", "0\n"), ("keys", "")):
-        status, out, said = run(command)
-        assert (status, out, "--in room:7" in said) == (0, expected, True)
+        status, out, errors = run(command)
+        assert (status, out, "--in room:7" in errors) == (0, expected, True)
     assert "kvnode range room:7 --delete" in run("delete", "room:7")[2]
     assert run("delete", "room:8")[2] == ""
     assert run("count", "--in", "room:7") == (0, "2\n", "")
@@ -101,8 +101,8 @@ def test_a_dead_node_is_replaced_by_a_new_one_that_ctrl_c_stops_too(up, run):
     """This test stops the cluster, so it is the last one."""
     assert run("kill", "n3")[0] == 0
     assert "run the command with --lost" in run("replace", "n3")[2]
-    status, _, said = run("replace", "n3", "--lost", "--yes", "--detach")
-    assert (status, "--lost" in said) == (0, False)
+    status, _, errors = run("replace", "n3", "--lost", "--yes", "--detach")
+    assert (status, "--lost" in errors) == (0, False)
     assert list(up.cluster.living()) == ["n1", "n2", "n4"]
     up.process.send_signal(signal.SIGINT)
     assert up.process.stdout.read().endswith("stopping 3 nodes …\nstopped\n")

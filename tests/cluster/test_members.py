@@ -39,19 +39,19 @@ def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[...
     nodes = cluster()
     with grown(nodes), nodes.client() as db:
         db.put_many({key: key.encode() for key in KEYS})
-        status, said = nodes.run("add", "and", "add", "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("add", "and", "add", "--yes")
+        assert status == 0, printed
         assert members(nodes) == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
         assert db.get_many(KEYS) == [key.encode() for key in KEYS]
-        status, said = nodes.run("remove", "n1", "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("remove", "n1", "--yes")
+        assert status == 0, printed
         assert list(members(nodes)) == ["n2", "n3", "n4", "n5"]
         process = nodes.node("n1").process
         until(lambda: process() is None, what="the end of who has left")
         assert db.get_many(KEYS) == [key.encode() for key in KEYS]
         assert nodes.run("down")[0] == 0
-        status, said = nodes.run("up", "--detach")
-        assert status == 0, said
+        status, printed = nodes.run("up", "--detach")
+        assert status == 0, printed
     with pytest.raises(kvclient.KVError):
         nodes.client("n1", timeout=0.5)
 
@@ -62,8 +62,8 @@ def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> Non
         db.put_many(dict.fromkeys(KEYS, b"v"))
         nodes.kill("n4")
         stale = db.plan("set n2 --rack b")
-        status, said = nodes.run("add", "and", "remove", "n4", "--lost", "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("add", "and", "remove", "n4", "--lost", "--yes")
+        assert status == 0, printed
         with pytest.raises(kvclient.StalePlan, match="has changed since"):
             db.change(stale)
         assert list(members(nodes)) == ["n1", "n2", "n3", "n5"]
@@ -83,8 +83,8 @@ def test_node_started_with_join_replaces_a_member(
         until(
             lambda: not isinstance(admin_rpc.statuses([place])[place], str), what="waiting to join"
         )
-        status, said = nodes.run("replace", "n3", "far", place, "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("replace", "n3", "far", place, "--yes")
+        assert status == 0, printed
         assert db.get_many(KEYS, r=3) == [b"v"] * len(KEYS)
         assert db.transfers().is_over
         assert [member.id for member in db.topology.members] == ["n1", "n2", "far"]
@@ -97,8 +97,8 @@ def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]
         data = str(nodes.local.directory)
         both = [nodes.command("add", "--yes", "--data", data) for _ in range(2)]
         for one in both:
-            said, _ = one.communicate(timeout=90)
-            assert one.returncode == 0, said
+            printed, _ = one.communicate(timeout=90)
+            assert one.returncode == 0, printed
         assert members(nodes) == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
         assert db.get_many(KEYS) == [b"v" * 1_000] * len(KEYS)
 

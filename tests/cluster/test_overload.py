@@ -108,7 +108,7 @@ def test_cluster_recovers_fully_from_sustained_threefold_overload(
             return load, floods, share, [per_s, during, after[-1].good / scaled(1, soak=10)]
 
     load, floods, share, goodput = asyncio.run(run())
-    told = {
+    figures = {
         "goodput_before_during_after": [round(one) for one in goodput],
         "client": dict(load.outcomes),
         "floods": [dict(flood.tally.outcomes) for flood in floods],
@@ -118,20 +118,20 @@ def test_cluster_recovers_fully_from_sustained_threefold_overload(
         "retries_beyond_the_reserve": round(share, 3),
         "grown_mib": round(max(resident_mib(nodes.pid(name)) - before[name] for name in before)),
     }
-    print(told)
-    record_testsuite_property("three_times_the_load", told)
+    print(figures)
+    record_testsuite_property("three_times_the_load", figures)
     typed = {"ok", "Overloaded"}
     if is_soak():  # With 30 s on one CPU, some admitted requests miss their deadline.
         typed |= {"Timeout", "Uncertain", "Unavailable"}
     assert load.outcomes.keys() <= typed, load.outcomes
     for flood in floods:
         late = {"TIMEOUT", "UNAVAILABLE", "UNCERTAIN"}
-        assert flood.tally.outcomes.keys() - {"lost"} <= {"ok", "OVERLOADED"} | late, told
-        assert is_soak() or not flood.tally.outcomes["lost"], told
+        assert flood.tally.outcomes.keys() - {"lost"} <= {"ok", "OVERLOADED"} | late, figures
+        assert is_soak() or not flood.tally.outcomes["lost"], figures
         assert flood.tally.outcomes["OVERLOADED"] > 0
         assert not flood.tally.unhelpful
     assert share <= 0.1
-    assert told["grown_mib"] < 256  # type: ignore[operator]
+    assert figures["grown_mib"] < 256  # type: ignore[operator]
     soak_bound("goodput within a minute of the overload", goodput[2], at_least=0.9 * goodput[0])
 
 

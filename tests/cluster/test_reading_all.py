@@ -115,17 +115,17 @@ def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
         await_calm(cluster)
         usual += asyncio.run(load_on(cluster, lasting(1, soak_s=30)))
 
-    told = bytearray(count)
+    returned = bytearray(count)
     for key in keys(out):
         if key.startswith(PREFIX):
             number = int(key.removeprefix(PREFIX))
-            told[number] = min(told[number] + 1, 2)
+            returned[number] = min(returned[number] + 1, 2)
     tell(
         what,
         keys=count,
         took_s=round(took_s, 1),
-        missing=told.count(0),
-        twice=told.count(2),
+        missing=returned.count(0),
+        twice=returned.count(2),
         client_mib=done.result(),
         most_of_a_node_mib=max(memory.values()),
         usual_p99_ms=round(1_000 * joined(usual).percentile("ok", 0.99), 1),
@@ -133,7 +133,7 @@ def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
         usual_typical_ms=round(1_000 * typical_p99(usual), 1),
         meanwhile_typical_ms=round(1_000 * typical_p99(meanwhile), 1),
     )
-    assert told == bytes([1]) * count
+    assert returned == bytes([1]) * count
     assert joined(usual + meanwhile).outcomes.keys() == {"ok"}, joined(meanwhile).outcomes
     soak_bound("typical p99, in seconds", typical_p99(meanwhile), at_most=2 * typical_p99(usual))
 
@@ -148,11 +148,11 @@ def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[b
     """
     where = ["--seeds", cluster.seeds, "--timeout", "60"]
     into = [str(out)] if words == ["backup"] else []
-    with (out.with_name("log") if into else out).open("wb") as told:
+    with (out.with_name("log") if into else out).open("wb") as file:
         return subprocess.Popen(
             [*tripwire.program(after=1, signal=signal.SIGSTOP), *words, *into, *where],
             stdin=subprocess.DEVNULL,
-            stdout=told,
+            stdout=file,
             env=environment(),
             start_new_session=True,
         )

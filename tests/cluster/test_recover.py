@@ -22,12 +22,12 @@ def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[...
         db.put_many(dict.fromkeys(KEYS, b"before"))
         for node in ("n3", "n4", "n5"):
             nodes.kill(node)
-        status, said = nodes.run("recover", "--lost", "n2,n3,n4", "--yes")
-        assert (status, "n2 is reachable, so it is not lost" in said) == (2, True), said
-        status, said = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
-        assert status == 0, said
-        assert "Writes that only n3, n4 and n5 held" in said
-        assert members(nodes) == {"n1": "up", "n2": "up"}, said
+        status, printed = nodes.run("recover", "--lost", "n2,n3,n4", "--yes")
+        assert (status, "n2 is reachable, so it is not lost" in printed) == (2, True), printed
+        status, printed = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
+        assert status == 0, printed
+        assert "Writes that only n3, n4 and n5 held" in printed
+        assert members(nodes) == {"n1": "up", "n2": "up"}, printed
         found = db.get_many(KEYS)
         assert 200 < found.count(b"before") < len(KEYS)
         db.put_many(dict.fromkeys(KEYS, b"after"))
@@ -42,15 +42,15 @@ def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[.
     nodes = cluster(4)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
-        status, said = nodes.run("recover", "--yes")
-        assert (status, "a majority of the members remains" in said) == (2, True), said
+        status, printed = nodes.run("recover", "--yes")
+        assert (status, "a majority of the members remains" in printed) == (2, True), printed
         for node in ("n3", "n4"):
             nodes.kill(node)
             rmtree(nodes.store(node))
         nodes.start("n3", "n4")
         with pytest.raises(kvclient.Unavailable, match="run `kvnode recover`"):
             db.create_keyspace("carts", timeout=3)
-        status, said = nodes.run("recover", "--yes")
-        assert status == 0, said
+        status, printed = nodes.run("recover", "--yes")
+        assert status == 0, printed
         assert members(nodes) == dict.fromkeys(nodes.ids, "up")
         db.create_keyspace("carts")

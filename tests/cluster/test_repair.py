@@ -34,8 +34,8 @@ def run(capfd: pytest.CaptureFixture[str]) -> Run:
     def command(nodes: Nodes, *words: str) -> tuple[int, list[str], list[str]]:
         capfd.readouterr()
         status = main([*words, "--data", str(nodes.local.directory)])
-        told = capfd.readouterr()
-        return status, told.out.splitlines(), told.err.splitlines()
+        printed = capfd.readouterr()
+        return status, printed.out.splitlines(), printed.err.splitlines()
 
     return command
 
@@ -50,12 +50,12 @@ def test_repair_command_delivers_missed_writes_for_which_no_hint_exists(
         nodes.kill("n2")
         db.put_many(writes)
         nodes.start("n2")
-        status, told, _ = run(nodes, "repair")
+        status, printed, _ = run(nodes, "repair")
     assert status == 0
     partitions = {partition_of_key(encode_key("default", key), 8) for key in writes}
     # There are 256 partitions, each with 3 pairs of replicas.
-    assert told[-1].startswith("compared 768 of 768 replica pairs in ")
-    rows = [line.split("\t") for line in told if "\tdone\t" in line]
+    assert printed[-1].startswith("compared 768 of 768 replica pairs in ")
+    rows = [line.split("\t") for line in printed if "\tdone\t" in line]
     assert {int(row[0]) for row in rows} == partitions
     assert all(row[1] in {"n1, n2", "n2, n3"} for row in rows)
     assert {row[3] for row in rows if row[3] != row[4]} == set()  # Every difference was repaired.
@@ -79,8 +79,8 @@ def test_tombstone_is_kept_while_a_replica_is_down_and_reaped_once_it_returns(
         assert (status, complaints) == (1, ["kvnode: no response from n2"])
 
         def waits() -> set[tuple[str, ...]]:
-            told = run(nodes, "why-not-reaped", "k")[1]
-            return {tuple(line.split("\t")[:3]) for line in told[1:]}
+            printed = run(nodes, "why-not-reaped", "k")[1]
+            return {tuple(line.split("\t")[:3]) for line in printed[1:]}
 
         both = {("n1", "waits", "n2"), ("n3", "waits", "n2")}
         until(lambda: both <= waits(), what="a marker that is old enough")

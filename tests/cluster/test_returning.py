@@ -112,8 +112,8 @@ def is_owned(topology: Topology, key: bytes) -> bool:
 
 def all_know_of_death(db: kvclient.Client) -> bool:
     """Return whether every running node has marked n5 as down."""
-    told = db.status(timeout=2.0)
-    return all(one is None or one.peers.get("n5") == "down" for one in told.values())
+    statuses = db.status(timeout=2.0)
+    return all(one is None or one.peers.get("n5") == "down" for one in statuses.values())
 
 
 async def load_on(cluster: Cluster, seconds: float) -> Tally:
@@ -158,8 +158,8 @@ def watch(cluster: Cluster, name: str) -> list[Sample]:
     """Sample a node's count of delivered hints until it has none pending."""
     found: list[Sample] = []
     while cluster.metric(name, "hints_pending"):
-        asked = time.monotonic()
-        found.append((cluster.metric(name, "hints_delivered"), asked, time.monotonic()))
+        began = time.monotonic()
+        found.append((cluster.metric(name, "hints_delivered"), began, time.monotonic()))
         time.sleep(_SAMPLE_S)
     return found
 

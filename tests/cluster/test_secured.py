@@ -51,8 +51,8 @@ def test_client_and_cli_need_only_the_certificate_directory(secured):
     with kvclient.Client(secured.seeds, tls=certs(secured)) as db:
         assert db.get("k") == b"v"
     command = [*secured._command, "get", "k", "--data", str(secured.directory)]
-    said = subprocess.run(command, capture_output=True, check=False, timeout=60)
-    assert (said.returncode, said.stdout) == (0, b"v")
+    result = subprocess.run(command, capture_output=True, check=False, timeout=60)
+    assert (result.returncode, result.stdout) == (0, b"v")
 
 
 def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None) -> dict[str, str]:
@@ -145,10 +145,10 @@ def test_unfinished_tls_handshakes_do_not_block_other_clients(secured):
 @pytest.mark.slow
 def test_bench_and_its_worker_processes_can_use_a_secured_cluster(secured, tmp_path):
     words = ("bench", "--seconds", "1", "--keys", "100", "--seeds", secured.seeds, "--json")
-    command = [*secured._command, *words, str(tmp_path / "told")]
-    said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert said.returncode == 0, said.stderr
-    assert json.loads((tmp_path / "told").read_text())
+    command = [*secured._command, *words, str(tmp_path / "result.json")]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert json.loads((tmp_path / "result.json").read_text())
 
 
 @pytest.mark.slow
@@ -172,5 +172,5 @@ def test_topology_fetched_with_a_node_certificate_lists_all_members(secured):
     ca = [certs(secured) / name for name in ("ca.crt", "n2.key", "n2.crt")]
     shown = grpc.ssl_channel_credentials(*(file.read_bytes() for file in ca))
     with grpc.secure_channel(secured.node("n1").address, shown) as channel:
-        told = channel.unary_unary("/kvnode.v1.Cluster/GetTopology")(b"", timeout=PATIENT_S)
-    assert len(kv_pb2.Topology.FromString(told).members) == 3
+        response = channel.unary_unary("/kvnode.v1.Cluster/GetTopology")(b"", timeout=PATIENT_S)
+    assert len(kv_pb2.Topology.FromString(response).members) == 3

@@ -56,11 +56,11 @@ def serving(
 def refused(nodes: Nodes, *words: str | Path, node: str = "n1", data: Path | None = None) -> str:
     """Run `kvnode serve`, which must fail, and return its one-line error."""
     with finished(serving(nodes, *words, node=node, data=data)) as process:
-        _, said = process.communicate(timeout=30)
-    assert process.returncode == 1, said
-    assert said.count("\n") == 1, said
-    assert said.startswith("kvnode serve: "), said
-    return said
+        _, message = process.communicate(timeout=30)
+    assert process.returncode == 1, message
+    assert message.count("\n") == 1, message
+    assert message.startswith("kvnode serve: "), message
+    return message
 
 
 # ---- logging and signals -------------------------------------------------------------------------
@@ -136,15 +136,15 @@ def test_sighup_reopens_the_log_file(alone: Nodes) -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "example.org"])
 def test_non_loopback_address_without_tls_is_rejected_with_advice(alone: Nodes, host: str) -> None:
-    said = refused(alone, "--listen", f"{host}:{free_base(1)}")
-    assert f"{host}:" in said
-    assert "kvnode certs" in said
-    assert "--insecure" in said
+    message = refused(alone, "--listen", f"{host}:{free_base(1)}")
+    assert f"{host}:" in message
+    assert "kvnode certs" in message
+    assert "--insecure" in message
 
 
 def test_port_too_high_to_leave_an_http_port_is_rejected(alone: Nodes) -> None:
-    said = refused(alone, "--listen", "127.0.0.1:65000")
-    assert "--listen 127.0.0.1:65000: the port must be a whole number from 1 to 64535" in said
+    message = refused(alone, "--listen", "127.0.0.1:65000")
+    assert "--listen 127.0.0.1:65000: the port must be a whole number from 1 to 64535" in message
 
 
 def test_insecure_flag_allows_a_non_loopback_address_with_a_warning(alone: Nodes) -> None:
@@ -164,8 +164,8 @@ def test_insecure_flag_allows_a_non_loopback_address_with_a_warning(alone: Nodes
 def test_log_json_prints_one_json_object_per_line(alone: Nodes) -> None:
     with finished(serving(alone, "--log", "json")) as process:
         assert process.stdout is not None
-        said = map(json.loads, process.stdout)
-        assert next(each for each in said if each["event"] == "serving")["node"] == "n1"
+        message = map(json.loads, process.stdout)
+        assert next(each for each in message if each["event"] == "serving")["node"] == "n1"
 
 
 def is_ready(log: Path) -> bool:
@@ -218,9 +218,9 @@ def test_error_names_the_port_that_is_in_use(
 ) -> None:
     port = alone.node("n1").port + offset
     taken(port)
-    said = refused(alone)
-    assert f":{port}" in said
-    assert "in use" in said
+    message = refused(alone)
+    assert f":{port}" in message
+    assert "in use" in message
 
 
 # ---- the data directory --------------------------------------------------------------------------
@@ -228,8 +228,8 @@ def test_error_names_the_port_that_is_in_use(
 
 def test_data_directory_in_use_is_rejected_with_the_pid_of_its_user(cluster: Cluster) -> None:
     nodes = cluster(1)
-    said = refused(nodes, "--listen", f"127.0.0.1:{free_base(1)}", data=nodes.node("n1").folder)
-    assert f"in use by process {nodes.pid('n1')}" in said
+    message = refused(nodes, "--listen", f"127.0.0.1:{free_base(1)}", data=nodes.node("n1").folder)
+    assert f"in use by process {nodes.pid('n1')}" in message
     assert nodes.status("n1").state == "up"
 
 
@@ -325,7 +325,7 @@ def test_store_from_a_newer_version_is_rejected_and_not_rebuilt_as_damaged(
     store = rocksdict.Rdict(str(nodes.store("n1")), options, column_families=known)
     store.create_column_family("future", options)
     store.close()
-    said = refused(nodes, data=nodes.node("n1").folder)
-    assert "newer kvnode" in said
-    assert "future" in said
+    message = refused(nodes, data=nodes.node("n1").folder)
+    assert "newer kvnode" in message
+    assert "future" in message
     assert not nodes.store("n1").with_name("store.old").exists()

@@ -99,10 +99,10 @@ def test_alerts_and_dashboard_use_only_metrics_that_exist(trio: Nodes) -> None:
     """A query for a metric that does not exist still parses, but its alert never fires."""
     deploy = Path(__file__).resolve().parents[2] / "docs/deploy"
     texts = [(deploy / name).read_text() for name in ("alerts.yml", "grafana.json")]
-    asked = set(re.findall(r"\b(?:kvnode|process)_[a-z_]+\b(?=[{\[ )])", " ".join(texts)))
-    told = set(re.findall(r"^(\w+)", trio.page("n1", "/metrics")[1], re.MULTILINE))
-    assert len(asked) > 10
-    assert asked - told == {
+    queried = set(re.findall(r"\b(?:kvnode|process)_[a-z_]+\b(?=[{\[ )])", " ".join(texts)))
+    exported = set(re.findall(r"^(\w+)", trio.page("n1", "/metrics")[1], re.MULTILINE))
+    assert len(queried) > 10
+    assert queried - exported == {
         "kvnode_authority_seconds_left",
         "kvnode_certificate_reload_failed",
         "kvnode_certificate_seconds_left",
@@ -146,8 +146,8 @@ def test_new_node_is_not_ready_until_it_reaches_a_majority(
     nodes.local.start(["n1"])
     (why,) = nodes.local.wait_ready(["n1"]).values()
     assert "n1 is new and has not reached n2 and n3 yet" in why
-    status, said = nodes.page("n1", "/ready")
-    assert (status, said) == (503, f"no: {nodes.status('n1').why}\n")
+    status, printed = nodes.page("n1", "/ready")
+    assert (status, printed) == (503, f"no: {nodes.status('n1').why}\n")
     nodes.start("n2")  # A majority is enough to bootstrap the cluster.
     assert nodes.local.wait_ready(["n1"]) == {}
 

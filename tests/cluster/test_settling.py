@@ -57,8 +57,8 @@ def test_conflict_is_settled_and_still_listed_after_all_nodes_restart(cluster: C
             assert (found.winner.value, found.rule[:10]) == (b"right", "most votes")
         until(lambda: not db.conflicts(state="open"), within_s=_WITHIN_S)
         assert [db.get(key) for key in ("one", "two")] == [b"right"] * 2
-        said = [each for each in db.status().values() if each is not None]
-        assert [each.open_conflicts for each in said] == [0, 0, 0]
+        statuses = [each for each in db.status().values() if each is not None]
+        assert [each.open_conflicts for each in statuses] == [0, 0, 0]
     nodes.kill()
     nodes.start()
     nodes.wait_linked()

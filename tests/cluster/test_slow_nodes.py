@@ -112,22 +112,22 @@ def test_resumed_node_neither_applies_expired_writes_nor_serves_stale_reads() ->
         with grpc.insecure_channel(cluster.node("n1").address) as channel:
             grpc.channel_ready_future(channel).result(_TIMEOUT_S)
             cluster.pause("n1")
-            late = [ask(channel, "Put", a_put(key, b"late"), 1.0) for key in keys]
+            late = [start_call(channel, "Put", a_put(key, b"late"), 1.0) for key in keys]
             assert {call.code() for call in late} == {grpc.StatusCode.DEADLINE_EXCEEDED}
 
             done = strict.put_many(dict.fromkeys(keys, b"new"))
             assert all("n1" not in result.acked_by for result in done)
-            reads = [ask(channel, "Get", a_get(key), 2 * _TIMEOUT_S) for key in keys]
+            reads = [start_call(channel, "Get", a_get(key), 2 * _TIMEOUT_S) for key in keys]
             # On resuming, the node still reads the frames that were already on its links.
             until(lambda: are_given_up(cluster), what="giving up the links to the halted node")
 
             cluster.resume("n1")
-            told = [kv_pb2.GetResponse.FromString(read.result()).value for read in reads]
-            assert set(told) == {b"new"}
+            values = [kv_pb2.GetResponse.FromString(read.result()).value for read in reads]
+            assert set(values) == {b"new"}
             cluster.wait_linked()
             for r in (2, 3):
                 assert {strict.get(key, r=r) for key in keys} == {b"new"}
-            again = [ask(channel, "Get", a_get(key), _TIMEOUT_S).result() for key in keys]
+            again = [start_call(channel, "Get", a_get(key), _TIMEOUT_S).result() for key in keys]
             assert {kv_pb2.GetResponse.FromString(one).value for one in again} == {b"new"}
 
 
@@ -151,7 +151,7 @@ def a_get(key: str) -> kv_pb2.GetRequest:
     return kv_pb2.GetRequest(keyspace="strict", key=key.encode())
 
 
-def ask(
+def start_call(
     channel: grpc.Channel,
     method: str,
     request: kv_pb2.PutRequest | kv_pb2.GetRequest,

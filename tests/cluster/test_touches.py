@@ -48,5 +48,5 @@ def test_touch_works_through_the_async_client_and_grpc(survivors: Nodes) -> None
         touch = kv_pb2_grpc.KVStub(channel).Touch
         assert touch(kv_pb2.TouchRequest(key=b"k", ttl_ms=9_000_000), timeout=10).found
         assert not touch(kv_pb2.TouchRequest(key=b"nobody"), timeout=10).found
-    status, told = survivors.run("ttl", "k")
-    assert (status, 8_000 < int(told) <= 9_000) == (0, True)
+    status, printed = survivors.run("ttl", "k")
+    assert (status, 8_000 < int(printed) <= 9_000) == (0, True)

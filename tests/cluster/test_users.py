@@ -56,10 +56,12 @@ def client(cluster: Cluster, user: str, password: str) -> kvclient.Client:
     return kvclient.Client(cluster.seeds, tls=certs(cluster), user=user, password=password)
 
 
-def command(cluster: Cluster, *words: str, said: str = "") -> tuple[int, str]:
+def command(cluster: Cluster, *words: str, typed: str = "") -> tuple[int, str]:
     """Run a command, and wait until all nodes have applied any change that it made."""
     line = [*cluster._command, *words, "--data", str(cluster.directory)]
-    done = subprocess.run(line, input=said, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        line, input=typed, capture_output=True, text=True, timeout=60, check=False
+    )
     with kvclient.Client(cluster.seeds, tls=TLS.of(certs(cluster))) as admin:
         wait_for_topology(admin)
     return done.returncode, done.stdout + done.stderr
@@ -110,13 +112,13 @@ def test_right_on_a_prefix_grants_nothing_outside_it(secured):
 
 
 def test_wrong_name_and_wrong_password_give_the_same_error(secured):
-    told = []
+    responses = []
     for name, password in (("reader", "wrong"), ("nobody", "r")):
         with pytest.raises(kvclient.Unauthenticated) as caught:
             client(secured, name, password)
         assert str(caught.value) == f"authentication failed for {name!r}: wrong name or password"
-        told.append({reply.answer.replace(name, "") for reply in caught.value.replies})
-    assert told[0] == told[1]
+        responses.append({reply.answer.replace(name, "") for reply in caught.value.replies})
+    assert responses[0] == responses[1]
 
 
 def test_plain_grpc_client_authenticates_with_a_basic_authorization_header(secured):
@@ -134,8 +136,8 @@ def test_plain_grpc_client_authenticates_with_a_basic_authorization_header(secur
             get(request, timeout=20)
         assert caught.value.code() is grpc.StatusCode.UNAUTHENTICATED
         topology = to.unary_unary("/kvnode.v1.Cluster/GetTopology")
-        told = topology(b"", timeout=20, metadata=[("authorization", basic)])
-        assert not kv_pb2.Topology.FromString(told).users
+        response = topology(b"", timeout=20, metadata=[("authorization", basic)])
+        assert not kv_pb2.Topology.FromString(response).users
 
 
 def page(cluster: Cluster, path: str, login: str = "") -> int:
@@ -149,8 +151,8 @@ def page(cluster: Cluster, path: str, login: str = "") -> int:
         with urllib.request.urlopen(request, timeout=20, context=context) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
-        is_asked = error.headers.get("WWW-Authenticate", "").startswith("Basic")
-        return error.code if is_asked is (error.code == 401) else 0
+        is_challenged = error.headers.get("WWW-Authenticate", "").startswith("Basic")
+        return error.code if is_challenged is (error.code == 401) else 0
 
 
 def test_http_routes_require_a_login(secured):
@@ -164,7 +166,7 @@ def test_http_routes_require_a_login(secured):
 def test_user_commands_manage_users_and_write_the_audit_log(secured):
     words = ("user", "add", "ann", "--read", "--write", "carts", "--password")
     granted = "ann may read in all keyspaces, write in carts\n"
-    assert command(secured, *words, said="pw\n") == (0, granted)
+    assert command(secured, *words, typed="pw\n") == (0, granted)
     with client(secured, "ann", "pw") as db:
         assert db.get("user:1") == b"ada"
         assert command(secured, "user", "alter", "ann", "--write", "carts")[0] == 0
@@ -270,7 +272,7 @@ def test_a_client_that_changes_its_own_password_succeeds_and_keeps_working(secur
     assert shared.authorization == TLS.of(certs(secured), "mia", "p1").authorization
     monkeypatch.setenv("KVNODE_PASSWORD", "p2")
     words = ("user", "alter", "mia", "--password", "--user", "mia")
-    assert command(secured, *words, said="p3\n") == (0, "updated user mia\n")
+    assert command(secured, *words, typed="p3\n") == (0, "updated user mia\n")
     with client(secured, "mia", "p3") as db:
         db.remove_user("mia", timeout=60)  # It cannot log in afterwards, but the change was made.
 
@@ -290,7 +292,7 @@ def test_a_user_who_is_removed_right_after_connecting_gets_unauthenticated(secur
 
 def test_commands_report_what_they_did_for_a_user_who_may_only_write(secured, monkeypatch):
     words = ("user", "add", "will", "--write", "default", "--read", "cartz", "--password")
-    assert "keyspace 'cartz' does not exist" in command(secured, *words, said="w\n")[1]
+    assert "keyspace 'cartz' does not exist" in command(secured, *words, typed="w\n")[1]
     with secured.client(timeout=60) as admin:
         admin.put("touched", b"v")
         admin.create_keyspace("cartz")
