@@ -1,7 +1,7 @@
 """Runs a store's native benchmark tool instead of the Python load generator.
 
 These tools take a number of operations rather than a duration, so the number is derived from the
-throughput of the previous run of the same kind.
+highest throughput of the earlier runs of the same kind. A short run understates the throughput.
 
 Invariants:
 - The saved histogram reproduces the percentiles that the tool reported. Latencies between two
@@ -29,6 +29,8 @@ KINDS: dict[str, Kind] = {"put": "update", "get": "read"}
 """The workloads that native tools support, and the kind of operation in each."""
 _TRIED = 100
 """The minimum number of operations in the trial run that estimates the throughput."""
+_TRIAL_S = 0.6
+"""The minimum duration of that trial. It spans several steps of redis-benchmark's 0.25 s clock."""
 _LATEST_S = 60.0
 """A run is aborted if it exceeds its planned duration by this many seconds."""
 
@@ -87,10 +89,16 @@ class OwnLoad:
             raise BenchError(f"--generator own supports only {' and '.join(KINDS)}, without --rate")
         kind = (job.workload, job.in_flight, job.value_bytes)
         if kind not in self._rates:
-            self._rates[kind] = self._run(job, max(_TRIED, 2 * job.in_flight)).rate
+            self._rates[kind] = self._trial_rate(job)
         figures = self._run(job, max(job.in_flight, round(self._rates[kind] * job.seconds)))
-        self._rates[kind] = figures.rate
+        self._rates[kind] = max(self._rates[kind], figures.rate)
         return figures
+
+    def _trial_rate(self, job: Job) -> float:
+        operations = max(_TRIED, 2 * job.in_flight)
+        while (trial := self._run(job, operations)).elapsed_s < _TRIAL_S:
+            operations *= 4
+        return trial.rate
 
     def _run(self, job: Job, operations: int) -> RunMetrics:
         before_s = _children_cpu_s()

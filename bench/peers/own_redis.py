@@ -25,6 +25,7 @@ class RedisBenchmark:
     notes = (
         "measured with redis-benchmark, which sends no WAIT, so only the master must have a write",
         "reads go only to the master",
+        "the tool rounds a run's duration up to a multiple of 0.25 s, which understates throughput",
     )
 
     def __init__(self, where: str) -> None:

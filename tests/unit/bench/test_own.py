@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -49,12 +50,25 @@ def test_number_of_operations_is_derived_from_the_previous_runs_throughput() -> 
     load.run(a_job("put", is_load=True))
     assert (program.loaded, program.asked) == (50, [])
     figures = load.run(a_job("put", seconds=0.5))
-    assert program.asked == [100, 250], "first a few, to learn how fast it is"
+    assert program.asked == [100, 400, 250], "trials grow until one lasts long enough"
     assert (figures.rate, figures.tally.operations) == (500.0, 250)
     assert list(figures.tally.latency) == ["update"]
     assert figures.cpu_s > 0
     load.run(a_job("put", seconds=3.0))
-    assert program.asked[2:] == [1500]
+    assert program.asked[3:] == [1500]
+
+
+def test_run_lasts_as_planned_if_the_tool_rounds_short_durations_up() -> None:
+    class Coarse(Noted):
+        def read(self, said: str, operations: int) -> ToolOutput:
+            elapsed_s = math.ceil(operations / 50_000 / 0.25) * 0.25
+            return ToolOutput(ops_per_s=operations / elapsed_s, points=[Point(operations, 2.0)])
+
+    load = OwnLoad(Coarse())
+    load.run(a_job("put", seconds=0.05))
+    figures = load.run(a_job("put", seconds=1.5))
+    assert figures.elapsed_s >= 1.0
+    assert figures.rate > 0.8 * 50_000
 
 
 @pytest.mark.parametrize(
