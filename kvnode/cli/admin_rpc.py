@@ -15,7 +15,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2
 from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
-from kvproto.stream import ask
+from kvproto.stream import call_unary
 from kvproto.tls import TLS, usual
 
 TIMEOUT_S = 1.0
@@ -74,7 +74,7 @@ def call_all(
     async def call_one(address: str) -> _Answer | str:
         try:
             return parse(
-                await ask(
+                await call_unary(
                     address, path, data, timeout_s=timeout_s, tls=credentials, cluster_id=cluster_id
                 )
             )

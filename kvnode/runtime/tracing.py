@@ -33,7 +33,7 @@ from kvproto.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
 """The most operations that are traced at a time. Further ones run untraced."""
-_ASKS = (ReplicaWrite, ReplicaRead, ClientWrite)
+_REQUESTS = (ReplicaWrite, ReplicaRead, ClientWrite)
 AnswerT = TypeVar("AnswerT")
 
 
@@ -71,14 +71,14 @@ class Tracing:
     def on_client_frame(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
         """Start tracking the traced operations in a client's frame."""
         names = dict.fromkeys(frame.gets.id, "get") | dict.fromkeys(frame.puts.id, "put")
-        self._hear(session, frame, names)
+        self._begin_traced(session, frame, names)
 
     def on_peer_frame(self, node: int, frame: peer_pb2.PeerFrame) -> None:
         """Start tracking the traced requests in a peer's frame."""
         names = dict.fromkeys(frame.reads.id, "replica get")
         names |= dict.fromkeys(frame.writes.id, "replica put")
         names |= dict.fromkeys(frame.forwards.puts.id, "put")
-        self._hear(-node, frame, names)
+        self._begin_traced(-node, frame, names)
 
     def on_unary_call(
         self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps
@@ -88,7 +88,7 @@ class Tracing:
             number = ops.gets[0].id if ops.gets else ops.puts[0].id
             self.begin(session, number, "get" if ops.gets else "put", trace)
 
-    def _hear(self, origin: int, frame: Carrier, names: Mapping[int, str]) -> None:
+    def _begin_traced(self, origin: int, frame: Carrier, names: Mapping[int, str]) -> None:
         for number, trace in extract(frame).items():
             if number in names:
                 self.begin(origin, number, names[number], trace)
@@ -101,8 +101,8 @@ class Tracing:
 
     def propagate(self, frame: Carrier, messages: Iterable[Any]) -> None:
         """Add the trace context of the requests among `messages` to the frame that carries them."""
-        asks = [message.id for message in messages if isinstance(message, _ASKS)]
-        found = ((number, self.open.get(self._asked_by(number) or (0, 0))) for number in asks)
+        requests = [message.id for message in messages if isinstance(message, _REQUESTS)]
+        found = ((number, self.open.get(self._asked_by(number) or (0, 0))) for number in requests)
         inject(frame, [(number, each.trace) for number, each in found if each is not None])
 
     def end(self, origin: int, answers: Iterable[Any]) -> None:

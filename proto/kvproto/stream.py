@@ -550,7 +550,7 @@ def _unreached(error: Exception) -> Status:
     return Status(Code.UNAVAILABLE, f"cannot connect: {error}")
 
 
-async def ask(
+async def call_unary(
     address: str,
     path: str,
     request: bytes,

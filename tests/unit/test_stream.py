@@ -25,7 +25,7 @@ from kvproto import frames, stream
 from kvproto.frames import Kind, frame
 from kvproto.headers import encode_headers
 from kvproto.status import Code, Status, StreamEnded, Unanswered
-from kvproto.stream import ClientEnd, ServerEnd, ask, dial
+from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
 from tests.support.nodes import free_base
 
 Act: TypeAlias = Callable[[], Awaitable[None]]
@@ -277,10 +277,10 @@ def test_a_grpc_server_answers_pings(run: Callable[[Act], None]) -> None:
 def test_unary_call_returns_a_response_or_raises_its_status(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with foreign() as address:
-            assert await ask(address, "/test/Answer", b"ab", timeout_s=10) == b"abab"
-            assert 5 < float(await ask(address, "/test/Answer", b"time", timeout_s=10)) <= 10
+            assert await call_unary(address, "/test/Answer", b"ab", timeout_s=10) == b"abab"
+            assert 5 < float(await call_unary(address, "/test/Answer", b"time", timeout_s=10)) <= 10
             with pytest.raises(StreamEnded) as caught:
-                await ask(address, "/test/Answer", b"", timeout_s=10)
+                await call_unary(address, "/test/Answer", b"", timeout_s=10)
             assert caught.value.status == Status(Code.INVALID_ARGUMENT, TEXT)
             assert not isinstance(caught.value, Unanswered)
 
@@ -297,14 +297,14 @@ def test_unary_call_sent_without_a_response_raises_unanswered(
     async def act() -> None:
         async with served(hang_up) as (address, _):
             with pytest.raises(Unanswered) as caught:
-                await ask(address, "/test/Answer", b"ab", timeout_s=10)
+                await call_unary(address, "/test/Answer", b"ab", timeout_s=10)
             assert caught.value.status.code == Code.UNAVAILABLE
         async with parrot(b"") as (address, _):  # no handshake, so no request was sent
             with pytest.raises(StreamEnded) as caught:
-                await ask(address, "/test/Answer", b"ab", timeout_s=0.05)
+                await call_unary(address, "/test/Answer", b"ab", timeout_s=0.05)
             assert not isinstance(caught.value, Unanswered)
         with pytest.raises(StreamEnded) as caught:
-            await ask(f"127.0.0.1:{free_base(1)}", "/test/Answer", b"ab", timeout_s=10)
+            await call_unary(f"127.0.0.1:{free_base(1)}", "/test/Answer", b"ab", timeout_s=10)
         assert not isinstance(caught.value, Unanswered)
 
     run(act)
@@ -317,11 +317,11 @@ def test_unary_call_times_out(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with parrot(SETTINGS) as (address, _):
             with pytest.raises(Unanswered) as caught:
-                await ask(address, "/test/Answer", b"ab", timeout_s=1)
+                await call_unary(address, "/test/Answer", b"ab", timeout_s=1)
             assert caught.value.status.code == Code.DEADLINE_EXCEEDED
         async with served(take) as (address, _):
             with pytest.raises(StreamEnded, match="without a response"):
-                await ask(address, "/test/Answer", b"ab", timeout_s=10)
+                await call_unary(address, "/test/Answer", b"ab", timeout_s=10)
 
     run(act)
 

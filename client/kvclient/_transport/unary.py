@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, is_denial, login_failure
-from kvproto.stream import ask
+from kvproto.stream import call_unary
 from kvproto.tls import TLS
 
 CONFLICTS_A_PAGE = 500
@@ -204,7 +204,7 @@ class UnaryCaller:
     ) -> T:
         """Call a method on one node and return its response, or raise StreamEnded."""
         path, data = f"/kvnode.v1.{service}/{method}", request.SerializeToString()
-        data = await ask(
+        data = await call_unary(
             address, path, data, timeout_s=timeout_s, tls=self.tls, cluster_id=self.cluster_id
         )
         response: T = answer.FromString(data)  # type: ignore[attr-defined]

@@ -41,7 +41,7 @@ def incr(arguments: Arguments) -> int:
             continue  # The node did not respond.
         interrupts.set_outcome("the increment may or may not have been applied")
         try:
-            asked = stream.ask(
+            asked = stream.call_unary(
                 address,
                 _METHOD,
                 data,

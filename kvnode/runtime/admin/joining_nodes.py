@@ -13,7 +13,7 @@ from kvnode.core.ring.membership import address_reuse_advice
 from kvnode.core.ring.topology import Topology
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
-from kvproto.stream import ask
+from kvproto.stream import call_unary
 from kvproto.tls import TLS
 
 _ANSWER_S = 2.0
@@ -31,7 +31,7 @@ async def meet(
     """
     shown = None if tls is None else tls.of_node(node)
     try:
-        data = await ask(
+        data = await call_unary(
             address, "/kvnode.v1.Cluster/GetStatus", b"", timeout_s=_ANSWER_S, tls=shown
         )
         status = kv_pb2.Status.FromString(data)

@@ -31,7 +31,7 @@ from google.protobuf.message import DecodeError
 from kvnode.core.ring.topology import NodeId
 from kvproto import kv_pb2, peer_pb2
 from kvproto.status import StreamEnded
-from kvproto.stream import ask
+from kvproto.stream import call_unary
 from kvproto.tls import TLS
 
 _MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
@@ -191,7 +191,7 @@ async def who_answers(address: str, node: NodeId, *, tls: TLS | None = None) -> 
     """
     shown = None if tls is None else tls.of_node(node)
     try:
-        data = await ask(
+        data = await call_unary(
             address, "/kvnode.v1.Cluster/GetStatus", b"", timeout_s=_PROBE_S, tls=shown
         )
         status = kv_pb2.Status.FromString(data)

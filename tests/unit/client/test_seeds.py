@@ -77,7 +77,7 @@ def test_a_client_may_begin_before_its_cluster(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.kill()
     attempts = 0
-    asked = unary.ask
+    asked = unary.call_unary
 
     async def count(*args: Any, **how: Any) -> bytes:
         nonlocal attempts
@@ -87,7 +87,7 @@ def test_a_client_may_begin_before_its_cluster(cluster: FakeCluster) -> None:
         return await asked(*args, **how)
 
     with pytest.MonkeyPatch.context() as patched, ThreadPoolExecutor() as threads:
-        patched.setattr(unary, "ask", count)
+        patched.setattr(unary, "call_unary", count)
         beginning = threads.submit(kvclient.Client, cluster.seeds, timeout=30)
         cluster.wait_for(lambda: attempts > 2 * len(cluster.nodes))  # all were asked, some again
         cluster.nodes[1].start()

@@ -27,7 +27,7 @@ from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
 from kvproto import frames, http2
 from kvproto.status import Code, Status, StreamEnded
-from kvproto.stream import ClientEnd, ServerEnd, ask, dial
+from kvproto.stream import ClientEnd, ServerEnd, call_unary, dial
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run
 
@@ -144,7 +144,9 @@ def test_standard_grpc_clients_reach_streaming_and_unary_methods() -> None:
             assert house.is_own == [False] * 3
             say: Any = channel.unary_unary("/test.Echo/Say")
             assert await say(b"\xff") == b"\xff"
-            assert await ask(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S) == b"x"
+            assert (
+                await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S) == b"x"
+            )
 
     run(test)
 
@@ -234,7 +236,7 @@ def test_relayed_connections_leave_file_descriptors_for_single_streams(
             monkeypatch.setattr(door_module, "_SPARE_FILES", 1)
             monkeypatch.setattr(resource, "getrlimit", limit)
             with pytest.raises(StreamEnded):
-                await ask(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
+                await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
             stream = await house.dial()
             await stream.write(b"one")
             assert await stream.read() == b"one"
@@ -355,7 +357,9 @@ def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
         port = free_base(1)
         async with House(f"[::]:{port}"):
             for host in ("127.0.0.1", "[::1]"):
-                answer = await ask(f"{host}:{port}", "/test.Echo/Say", b"x", timeout_s=PATIENT_S)
+                answer = await call_unary(
+                    f"{host}:{port}", "/test.Echo/Say", b"x", timeout_s=PATIENT_S
+                )
                 assert answer == b"x"
 
     run(test)

@@ -37,7 +37,7 @@ from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
 from kvproto import kv_pb2, page_pb2
 from kvproto.status import Code, StreamEnded
-from kvproto.stream import ask
+from kvproto.stream import call_unary
 from kvproto.tls import TLS
 
 _POLL_TIMEOUT_S = 0.8
@@ -102,14 +102,14 @@ class Overview:
         try:
             try:
                 path = "/kvnode.v1.Page/GetWork"
-                data = await ask(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
+                data = await call_unary(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
                 work = page_pb2.Work.FromString(data)
             except StreamEnded as ended:
                 if ended.status.code is not Code.UNIMPLEMENTED:
                     raise
                 # A node of version 0.1 reports its status, but not its activity.
                 path = "/kvnode.v1.Cluster/GetStatus"
-                data = await ask(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
+                data = await call_unary(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
                 work = page_pb2.Work(status=kv_pb2.Status.FromString(data))
         except StreamEnded as ended:
             return DOWN if ended.status.code is Code.UNAVAILABLE else SILENT

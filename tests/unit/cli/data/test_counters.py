@@ -46,7 +46,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     monkeypatch.setattr(
         admin_rpc, "statuses", lambda all_: {each: kv_pb2.Status() for each in all_}
     )
-    monkeypatch.setattr(stream, "ask", answer)
+    monkeypatch.setattr(stream, "call_unary", answer)
     return answers
 
 

@@ -23,7 +23,7 @@ from kvnode.runtime.access.route_permissions import Requirement
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
 from kvproto.status import Code, StreamEnded
-from kvproto.stream import ask, dial
+from kvproto.stream import call_unary, dial
 from kvproto.tls import TLS
 from kvproto.tls_transport import NO_TLS
 from tests.support.certificates import Authority
@@ -98,7 +98,7 @@ class House:
 
     async def ask(self, method: str, tls: TLS | None) -> str:
         path = f"/test.T/{method}"
-        return (await ask(self.address, path, b"", timeout_s=PATIENT_S, tls=tls)).decode()
+        return (await call_unary(self.address, path, b"", timeout_s=PATIENT_S, tls=tls)).decode()
 
 
 async def _who(_: bytes, __: object) -> bytes:
@@ -277,7 +277,9 @@ def test_tls_client_of_a_plaintext_node_gets_a_clear_error(authority, caplog):
         listener = Listener({}, behind=1, quiet_s=60.0, on_crash=pytest.fail)
         await listener.open(address)
         tls = TLS(authority.ca)
-        status = await refused(ask(address, "/test.T/Who", b"", timeout_s=PATIENT_S, tls=tls))
+        status = await refused(
+            call_unary(address, "/test.T/Who", b"", timeout_s=PATIENT_S, tls=tls)
+        )
         assert status == (Code.FAILED_PRECONDITION, "the peer does not use TLS")
         await listener.close()
         assert "the client uses TLS, but this cluster does not" in caplog.text

@@ -24,7 +24,7 @@ def meet(
             raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
         return status.SerializeToString()
 
-    monkeypatch.setattr(joining_nodes, "ask", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", ask)
     return asyncio.run(joining_nodes.meet(HERE, node, topology()))
 
 
@@ -54,12 +54,12 @@ def test_unsuitable_joining_node_is_rejected_with_the_reason(
 
 def test_unreachable_existing_member_passes_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     member = topology().members[0]
-    monkeypatch.setattr(joining_nodes, "ask", None)
+    monkeypatch.setattr(joining_nodes, "call_unary", None)
 
     async def ask(*_: object, **__: object) -> bytes:
         raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
 
-    monkeypatch.setattr(joining_nodes, "ask", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", ask)
     assert asyncio.run(joining_nodes.meet(member.address, member.id, topology())) == MemberStatus(0)
 
 
@@ -69,6 +69,6 @@ def test_a_dead_members_address_is_refused_with_the_way_to_reuse_it(monkeypatch)
     async def ask(*_: object, **__: object) -> bytes:
         raise StreamEnded(Code.UNAVAILABLE, "connection refused")
 
-    monkeypatch.setattr(joining_nodes, "ask", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", ask)
     with pytest.raises(ValueError, match=f"start the new machine as {member.id} with an empty"):
         asyncio.run(joining_nodes.meet(member.address, "n9", topology()))
