@@ -48,7 +48,6 @@ from kvnode.runtime.lifecycle import server
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.sim import cluster as simulator
-from tests.sim.wire import REQUESTS
 from tests.support.nodes import PATIENT
 from tests.support.peer_frames import check_sendable
 from tests.unit.core.builders import KEY
@@ -169,7 +168,7 @@ class RealNetwork(Network):
     def write_frame(self, message: PeerMessage) -> None:
         """Encode a frame and write it as a link's task does, where an error would end the node."""
         link = self._servers[SENDER]._links.peers[RECEIVER].bulk
-        self._runner.run(link._stream.write(link._encode([message])))
+        self._runner.run(link.stream.write(link.encode([message])))
 
     def close(self) -> None:
         with self._runner:
@@ -186,13 +185,12 @@ class SimulatedNetwork(Network):
             link.reorders = 0.0
         world.hosts[ABSENT].kill()
         for number in (SENDER, RECEIVER):
-            world.hosts[number].hear = self.intercept(number, world.hosts[number].hear)
+            pump = world.hosts[number].pump
+            pump.submit = self.intercept(number, pump.submit)
         self.wait(lambda: True)
 
     def send(self, source: int, target: int, messages: list[PeerMessage]) -> None:
-        links = self._world.hosts[source].links
-        links.request(target, [one for one in messages if type(one) in REQUESTS])
-        links.reply(target, [one for one in messages if type(one) not in REQUESTS])
+        self._world.hosts[source].links.send(target, messages)
 
     def wait(self, condition: Callable[[], object]) -> None:
         world = self._world
@@ -202,7 +200,7 @@ class SimulatedNetwork(Network):
         return self._world.now_us
 
     def break_link(self) -> None:
-        self._world.hosts[SENDER].links.reset(RECEIVER)
+        self._world.hosts[SENDER].transport.reset(RECEIVER)
 
 
 @pytest.fixture(scope="module")
@@ -248,10 +246,6 @@ def test_requests_and_replies_arrive_unchanged_and_name_their_sender(network: Ne
     messages = [ask_keys(2**32 - 1), listing, read_reply(2)]
     assert sorted(network.deliver(messages), key=lambda one: one.id) == messages
     assert network.senders == {SENDER}
-
-
-def test_the_simulator_and_the_server_agree_on_which_messages_are_requests() -> None:
-    assert frozenset(server._REQUESTS) == REQUESTS
 
 
 @pytest.mark.parametrize("make", [read, read_reply])

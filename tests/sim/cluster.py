@@ -1,7 +1,7 @@
 """A whole cluster in one thread: the real core and codecs, with simulated disks and virtual time.
 
 This module orders all events, driven by one seed. Each node (tests/sim/host.py) runs the real pump
-on the virtual clock.
+and links on the virtual clock.
 
 Invariants:
 - The same seed and the same calls produce the same trace, in any process.
@@ -211,8 +211,8 @@ class Cluster:
         self.tell_of((a, b), "mend", a, b)
         there.is_cut = back.is_cut = False
         for here, peer in ((a, b), (b, a)):
-            if (links := self.hosts[here].links) is not None:
-                links.reset(peer)
+            if (transport := self.hosts[here].transport) is not None:
+                transport.reset(peer)
 
     def is_linked(self, a: NodeNumber, b: NodeNumber) -> bool:
         """Return whether two nodes consider each other up."""
@@ -227,10 +227,10 @@ class Cluster:
         if source == target:
             for event in as_events(source, [message]):
                 here.hear(event)
-        elif there.links is not None and there.wire is not None:
+        elif there.transport is not None and there.wire is not None:
             wire = here.wire or there.wire
             data = wire.codec.encode(wire.begin(), [message])
-            there.take(there.links, there.links.inject, source, data)
+            there.take(there.transport, there.transport.inject, source, data)
 
     def note_frame(self, source: NodeNumber, target: NodeNumber, data: bytes) -> None:
         """Add a received frame to the trace."""

@@ -32,10 +32,10 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
 from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.disk import Disk, Image
-from tests.sim.links import Links
 from tests.sim.network import Slot
 from tests.sim.runtime import CheckedPump
 from tests.sim.story import Broken
+from tests.sim.transport import CheckedLinks, Transport
 from tests.sim.wire import Wire
 
 if TYPE_CHECKING:
@@ -55,8 +55,8 @@ _REMOVED_US, _REMOVED_LOOK_US = 30_000_000, 50_000
 class Host:
     """One node. Its disk and clock survive restarts.
 
-    `life`, `identity`, `pump` and `links` belong to the current incarnation, and are None while the
-    node is down.
+    `life`, `identity`, `pump`, `links` and `transport` belong to the current incarnation, and are
+    None while the node is down.
     """
 
     def __init__(
@@ -80,7 +80,8 @@ class Host:
         """How far its physical clock is ahead of true time."""
         self.life: Node | None = None
         self.pump: CheckedPump | None = None
-        self.links: Links | None = None
+        self.links: CheckedLinks | None = None
+        self.transport: Transport | None = None
         self.restored: list[tuple[int, bool]] = []
         """The responses to restoring conflicts from a backup: (id, whether there was space)."""
         self._world = world
@@ -163,12 +164,12 @@ class Host:
         """Run a callback now, or when the process is resumed if it is paused."""
         self._fire(self._lives, act)
 
-    def take(self, links: Links, hear: Callable[..., None], *args: object) -> None:
+    def take(self, transport: Transport, hear: Callable[..., None], *args: object) -> None:
         """Handle input from a stream, unless the stream belongs to an earlier incarnation."""
-        if links is not self.links:
+        if transport is not self.transport:
             return
         if self._frozen is not None:
-            self._frozen.append((self.take, (links, hear, *args)))
+            self._frozen.append((self.take, (transport, hear, *args)))
             return
         try:
             hear(*args)
@@ -218,11 +219,20 @@ class Host:
             now_us=lambda: Instant(world.now_us),
         )
         self.wire = wire
-        self.links = Links(self, world, begun.identity, wire)
-        self.links.begin()
+        self.transport = transport = Transport(self, world, begun.identity, wire)
+        self.links = CheckedLinks(
+            begun.identity,
+            wire.codec,
+            self.pump,
+            world.limits,
+            transport=transport,
+            reply=transport.reply,
+            overrides={},
+        )
+        self.links.follow(begun.identity.topology)
         for other in world.hosts.values():
-            if other.links is not None and self.is_member and other is not self:
-                other.links.dial(self.number)
+            if other.transport is not None and self.is_member and other is not self:
+                other.transport.dial(self.number)
 
     def _on_followed(self) -> None:
         if self.identity is not None:
@@ -231,8 +241,8 @@ class Host:
             if before is not None and topology.epoch not in world.epochs:
                 world.votes.on_topology(before, topology)
             world.note_topology(self.number, topology)
-        if self.links is not None:
-            self.links.follow()
+        if self.links is not None and self.identity is not None:
+            self.links.follow(self.identity.topology)
         if self.identity is not None and self.identity.is_removed:
             self.later(0, lambda: self._end_removed(self._world.now_us))
 
@@ -346,9 +356,9 @@ class Host:
         world = self._world
         self._tell("resume")
         frozen, self._frozen = self._frozen, None
-        assert self.links is not None
+        assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
-            self.links.on_away()
+            self.transport.on_away()
         for act, args in frozen:
             world.after(0, act, *args)
 
@@ -393,8 +403,8 @@ class Host:
     def turn_away(self) -> None:
         """Close the node's streams, so that waiting clients and peers use other nodes."""
         self._tell("blocked")
-        assert self.links is not None
-        self.links.on_away()
+        assert self.transport is not None
+        self.transport.on_away()
         front = self._world.front(self.number) if self.is_member else None
         if front is not None:
             front.end_streams()
@@ -404,12 +414,12 @@ class Host:
             self.start()
 
     def _end(self, why: str) -> None:
-        links, self.links = self.links, None
+        transport, self.transport, self.links = self.transport, None, None
         self.life = self.identity = self.pump = self._frozen = None
         self.why_ended = why
         self.disk.open_read_only()  # the checker reads the stores of stopped nodes
-        if links is not None:
-            links.close()
+        if transport is not None:
+            transport.close()
 
     # ---- inspection ----------------------------------------------------------------------------
 

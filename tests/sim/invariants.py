@@ -396,13 +396,13 @@ def busy(cluster: Cluster) -> str:
     Per-operation state must keep returning to zero (8-nothing-waits).
     """
     for number, host in cluster.hosts.items():
-        life, links = host.life, host.links
-        if life is None or links is None:
+        life, transport = host.life, host.transport
+        if life is None or transport is None:
             return f"node {number} is dead"
         # If the conflict log is full, open conflicts cause checks and requests indefinitely.
         for what, count in (
             ("operations", life.coordinator.in_flight),
-            ("requests", links.unanswered() if not life.replica.conflicts.open else 0),
+            ("requests", transport.unanswered() if not life.replica.conflicts.open else 0),
             ("hints under way", life.handoff.in_flight),
             ("hints", life.hints.pending),
             ("conflicts", 0 if life.replica.conflicts.open else life.background.settler.in_flight),

@@ -12,6 +12,7 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from kvnode.core.background_messages import BackgroundResponses
 from kvnode.core.keys import partition_of_key
 from kvnode.core.messages import (
     Event,
@@ -19,6 +20,7 @@ from kvnode.core.messages import (
     Instant,
     NodeNumber,
     PeerMessage,
+    PeerReplies,
     PeerRequests,
     ReplicaReadReply,
     Result,
@@ -34,7 +36,6 @@ from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import Position, StorageError, StorageFenced
 from tests.sim.story import Broken
 from tests.sim.turns import check_queues, check_turn, items_of, vouched_for
-from tests.sim.wire import REQUESTS
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
@@ -182,21 +183,16 @@ class SyncThread:
 
 
 class Sender:
-    """Passes the pump's output to the simulated links and client service."""
+    """Passes the pump's output to the links and to the simulated client service."""
 
     def __init__(self, host: Host, world: Cluster) -> None:
         self._host = host
         self._world = world
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests on this node's stream, and replies on the peer's stream."""
-        links = self._host.links
-        assert links is not None
-        requests = [one for one in messages if type(one) in REQUESTS]
-        if requests:
-            links.request(node, requests)
-        if len(requests) < len(messages):
-            links.reply(node, [one for one in messages if type(one) not in REQUESTS])
+        """Send messages to a peer."""
+        assert self._host.links is not None
+        self._host.links.send(node, messages)
 
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client."""
@@ -246,6 +242,15 @@ class CheckedPump(Pump):
     def is_stalled(self) -> bool:
         """Whether a turn's batch is waiting to be written."""
         return self._stalled is not None
+
+    def submit(self, event: Event) -> None:
+        """Show the responses from peers to the checker, and queue the event."""
+        if type(event) is PeerReplies and event.sender != self._number:
+            responses = (*event.writes, *event.reads, *event.forwards)
+            self._world.note_messages(event.sender, self._number, responses)
+        elif type(event) is BackgroundResponses and event.sender != self._number:
+            self._world.note_messages(event.sender, self._number, event.responses)
+        super().submit(event)
 
     def _report_failure(self, exc: BaseException) -> None:
         """End the process after the current step, as a real one ends on its loop's next pass."""
@@ -324,8 +329,8 @@ class CheckedPump(Pump):
 
     def _deliver(self, boxes: dict[NodeNumber, list[PeerMessage]]) -> None:
         host, world = self._host, self._world
-        assert host.links is not None
-        host.links.note_ballots(boxes)
+        assert host.transport is not None
+        host.transport.note_ballots(boxes)
         if host.is_member:
             for target, messages in boxes.items():
                 world.watch.on_sent(self._number, target, messages)

@@ -13,7 +13,7 @@ from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks import OK
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
-from tests.sim.links import Accepted, Links
+from tests.sim.transport import Accepted, Transport
 from tests.support.scale import scaled
 
 MS = 1_000
@@ -54,13 +54,13 @@ def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topolo
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heard: list[int] = []
-    echo = Links._echo
+    echo = Transport._echo
 
-    def noting(self: Links, accepted: Accepted, number: int) -> None:
+    def noting(self: Transport, accepted: Accepted, number: int) -> None:
         heard.append(accepted.stream.source)
         echo(self, accepted, number)
 
-    monkeypatch.setattr(Links, "_echo", noting)
+    monkeypatch.setattr(Transport, "_echo", noting)
     cluster = cluster_of(seed)
     assert len(heard) >= 5 * 4, "the first of each stream"
     heard.clear()

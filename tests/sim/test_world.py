@@ -18,10 +18,10 @@ from tests.sim.bugs import MUTANTS
 from tests.sim.checks import OK
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
-from tests.sim.links import Links, Peer
 from tests.sim.planted import planted
 from tests.sim.story import Broken
 from tests.sim.test_cluster import KEY, NAME, cluster_of, holds
+from tests.sim.transport import Dialler, Transport
 
 MS, S = 1_000, 1_000_000
 ROOT = Path(__file__).parents[2]
@@ -84,15 +84,15 @@ def test_node_closes_its_accepted_streams_after_a_long_pause(seed: int) -> None:
     a, _, _ = cluster.owners(NAME)
     cluster.hosts[a].pause()
     cluster.run(10 * MS)
-    links = cluster.hosts[a].links
-    assert links is not None
-    before = set(links.accepted)
+    transport = cluster.hosts[a].transport
+    assert transport is not None
+    before = set(transport.accepted)
     cluster.run(3 * S)
     cluster.hosts[a].resume()
     assert before
-    assert not links.accepted
+    assert not transport.accepted
     cluster.run(S)
-    assert set(links.accepted) == before
+    assert set(transport.accepted) == before
 
 
 def test_killed_process_keeps_unsynced_writes_and_only_a_stop_marks_the_disk_clean(
@@ -308,18 +308,18 @@ def test_repeated_connection_resets_do_not_raise_the_redial_rate(
     cluster = Cluster(seed)
     cluster.run(S)
     looked: list[int] = []
-    dial_again = Links._dial_again
+    dial_again = Transport._dial_again
 
-    def note(self: Links, peer: Peer) -> None:
-        looked.append(peer.number)
-        dial_again(self, peer)
+    def note(self: Transport, dialler: Dialler) -> None:
+        looked.append(dialler.peer.number)
+        dial_again(self, dialler)
 
-    monkeypatch.setattr(Links, "_dial_again", note)
+    monkeypatch.setattr(Transport, "_dial_again", note)
     cluster.cut(1, 2)
-    links = cluster.hosts[1].links
-    assert links is not None
+    transport = cluster.hosts[1].transport
+    assert transport is not None
     for _ in range(20):
-        links.reset(2)
+        transport.reset(2)
     cluster.run(S)
 
     assert 0 < len(looked) <= S // (1_000 * cluster.limits.reconnect_ms) + 1
@@ -345,7 +345,7 @@ def test_late_hello_leaves_no_half_open_stream(
     seed: int,
 ) -> None:
     cluster = cluster_of(seed)
-    here, there = cluster.hosts[1].links, cluster.hosts[2].links
+    here, there = cluster.hosts[1].transport, cluster.hosts[2].transport
     assert here is not None
     assert there is not None
     link = cluster.network.link(1, 2)
@@ -355,7 +355,7 @@ def test_late_hello_leaves_no_half_open_stream(
     here.lose(2)  # a second attempt, whose hello overtakes the first
     here.dial(2)
     cluster.run(S)
-    assert here.peers[2].stream is there.accepted[1].stream
+    assert here._diallers[2].stream is there.accepted[1].stream
     assert standing(cluster, 1, 2) is PeerState.UP
 
 

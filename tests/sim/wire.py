@@ -1,7 +1,7 @@
 """Encodes the frames between simulated nodes with the runtime's own codecs.
 
-Each incarnation has one `Wire`, which mirrors kvnode.runtime.peers.link and
-kvnode.runtime.peers.service. Nodes learn about each other only from these frames.
+Each incarnation has one `Wire`, whose codec its links share. Nodes learn about each other only from
+these frames.
 
 Frame coalescing is not simulated: a turn's messages for one node form one frame, except that large
 messages go separately on the bulk stream.
@@ -11,28 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
-from kvnode.core.messages import ClientWrite, Instant, ReplicaRead, ReplicaWrite
-from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.messages import Instant
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvproto import peer_pb2
-
-REQUESTS = frozenset(
-    (
-        ReplicaWrite,
-        ReplicaRead,
-        ClientWrite,
-        Ballot,
-        MemberStatus,
-        *EXCHANGE_REQUESTS,
-        *SETTLE_REQUESTS,
-    )
-)
-"""The messages sent on the stream that their sender dialled. All others use the receiver's."""
 
 
 class Wire:
@@ -59,9 +43,3 @@ class Wire:
     def begin(self, *, with_topology: bool = False) -> peer_pb2.PeerFrame:
         """Return a new frame with its header filled in."""
         return self._identity.begin_frame(with_topology=with_topology)
-
-    def hello(self, to: str, *, with_topology: bool) -> bytes:
-        """Return the first frame of a stream."""
-        frame = self.begin(with_topology=with_topology)
-        frame.hello.CopyFrom(self._identity.hello(to))
-        return frame.SerializeToString()

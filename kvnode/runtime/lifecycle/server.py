@@ -13,23 +13,17 @@ from pathlib import Path
 
 import grpc
 
-from kvnode.core.background_messages import EXCHANGE_REQUESTS, SETTLE_REQUESTS
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
-    ClientWrite,
     Failure,
     NodeNumber,
     PeerMessage,
-    ReplicaRead,
-    ReplicaWrite,
     Result,
     SessionId,
 )
 from kvnode.core.node import Node
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.rebalance.rebalancer import DiskUsage
-from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import watch
@@ -63,6 +57,7 @@ from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
+from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
@@ -83,15 +78,6 @@ _GRACE_S = 1.0
 """How long a stopping node waits for slow connections to close."""
 _FLUSH_S = 0.1
 """How long a stopping node lets streams flush and the last unary calls finish."""
-_REQUESTS = (
-    ReplicaWrite,
-    ReplicaRead,
-    ClientWrite,
-    Ballot,
-    MemberStatus,
-    *EXCHANGE_REQUESTS,
-    *SETTLE_REQUESTS,
-)
 
 
 class Server:
@@ -190,9 +176,9 @@ class Server:
                 codec,
                 self._pump,
                 self._limits,
+                transport=StreamTransport(tasks, self._tls),
+                reply=self._peers.reply,
                 overrides=self._overrides,
-                tasks=tasks,
-                tls=self._tls,
             )
             self._watchdog.start()
             try:
@@ -258,17 +244,8 @@ class Server:
     # ---- delivering the main loop's output to peers and clients --------------------------
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send messages to a peer: requests on the stream that we opened, replies on the one it
-        opened.
-        """
-        requests: list[PeerMessage] = [one for one in messages if isinstance(one, _REQUESTS)]
-        if len(requests) == len(messages):
-            self._links.send(node, messages)
-        elif requests:
-            self._links.send(node, requests)
-            self._peers.reply(node, [one for one in messages if not isinstance(one, _REQUESTS)])
-        else:
-            self._peers.reply(node, messages)
+        """Send messages to a peer."""
+        self._links.send(node, messages)
 
     def to_client(self, session: SessionId, results: list[Result]) -> None:
         """Send results to a client."""

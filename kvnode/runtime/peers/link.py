@@ -1,67 +1,73 @@
-"""One outgoing stream to a peer: its handshake, heartbeats and reconnection.
+"""The outgoing link to one peer, with a stream for small messages and one for large ones (bulk).
+
+This module builds the frames that are sent, handles those that are received, and reports
+handshakes, heartbeat echoes, responses and lost streams to the failure detector. It does no I/O: a
+transport (kvnode.runtime.peers.links.Transport) opens and closes the streams.
 
 Invariants:
 - Requests on one stream keep their order.
-- The pause between connection attempts never exceeds `redial_s`.
-- The link keeps reconnecting, whatever error ended the stream.
-
-kvnode.runtime.peers.links handles the received frames and decides when a heartbeat is due.
+- A newer topology travels ahead of the first request that depends on it.
+- The queue towards a peer is bounded. If it overflows, the peer's streams are ended.
+- The pause between connection attempts never exceeds `reconnect_ms`, unless this node is not a
+  member of the cluster.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
-import random
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NoReturn, Protocol
 
 from kvnode.core.background_messages import (
     EXCHANGE_REQUESTS,
     EXCHANGE_RESPONSES,
     SETTLE_REQUESTS,
     SETTLE_RESPONSES,
-    BackgroundResponses,
 )
+from kvnode.core.liveness.clock_skew import PeerClockReport
+from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     ClientWrite,
-    NodeNumber,
     PeerMessage,
-    PeerReplies,
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
 )
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.topology import NodeId
+from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.topology import Member
 from kvnode.core.settings import Limits
-from kvnode.runtime.outbox import InFlight, Outgoing
-from kvnode.runtime.peers.codec import (
-    BadFrame,
-    PeerCodec,
-    parse_frame,
-    parse_hello,
-)
+from kvnode.runtime.outbox import InFlight
+from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.incarnations import judge
 from kvnode.runtime.peers.settling_codec import payload as settling
-from kvnode.runtime.pump import Pump, wall_ms
+from kvnode.runtime.pump import Pump
 from kvproto import peer_pb2
-from kvproto.status import StreamEnded
-from kvproto.stream import ClientEnd, dial
-from kvproto.tls import TLS
 
 log = logging.getLogger(__name__)
 
 LINK, BULK = "Link", "Bulk"
-_HELLO_S = 5.0
-"""The timeout of the handshake, after which the link reconnects."""
-_POLL_S = 0.1
-"""How often a link that waits to reconnect checks whether its backoff has become shorter."""
-_QUIET = 10
-"""An idle stream is pinged after this many failure detector timeouts (`silence_ms`)."""
+_OUTSIDE_S = 5.0
+"""The seconds between reconnection attempts of a node that is not a cluster member.
 
-
+The pause is long because nothing changes until an operator adds the node.
+"""
+REQUESTS = frozenset(
+    (
+        ReplicaWrite,
+        ReplicaRead,
+        ClientWrite,
+        Ballot,
+        MemberStatus,
+        *EXCHANGE_REQUESTS,
+        *SETTLE_REQUESTS,
+    )
+)
+"""The types of message that travel on the sender's own streams. Replies use the receiver's."""
 _EXCHANGED = frozenset((*EXCHANGE_REQUESTS, *EXCHANGE_RESPONSES))
 _SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_RESPONSES))
 
@@ -87,210 +93,278 @@ def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a lar
     return 64
 
 
-class LinkOwner(Protocol):
-    """The peer that a link connects to, with callbacks for the link's events."""
-
-    number: NodeNumber
-    id: NodeId
-    address: str
-    codec: PeerCodec
-    limits: Limits
-    pump: Pump
-    tls: TLS | None
-    in_flight: InFlight
-    is_dropped: bool
+class SendQueue(Protocol):
+    """Turns a link's messages into frames, with `Link.encode`, and writes them to its stream."""
 
     @property
-    def redial_s(self) -> float:
-        """The longest pause before a lost stream reconnects, in seconds."""
+    def is_overfull(self) -> bool:
+        """Whether the unsent messages exceed the queue's limit."""
 
-    def begin_frame(self, *, known_epoch: int) -> peer_pb2.PeerFrame:
-        """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
+    def push(self, messages: Sequence[PeerMessage], size: int) -> None:
+        """Queue messages whose `payload` adds up to `size`."""
 
-    def hello(self) -> bytes:
-        """Return the first frame of a stream."""
+    def poll(self) -> None:
+        """Check again whether a frame is due, because responses have arrived."""
 
-    def begin_beat(self) -> int:
-        """Return the sequence number for a heartbeat that is being sent now."""
+    def force_frame(self) -> None:
+        """Write a frame even if no message is queued."""
 
-    def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Handle the peer's handshake response. Raise BadFrame if either side rejects the other."""
+    def close(self) -> None:
+        """Drop the queued messages."""
 
-    def on_open(self) -> None:
-        """Called when the main stream has opened."""
 
-    def on_lost(self, kind: str) -> None:
-        """Called when an open stream is lost."""
+class Stream(Protocol):
+    """A transport's connection for one link."""
 
-    def on_frame(self, frame: peer_pb2.PeerFrame) -> None:
-        """Called for every received frame."""
-
-    def on_answers(self, replies: PeerReplies) -> None:
-        """Called with the replies to reads, writes and forwarded writes."""
-
-    def on_background_responses(self, tells: BackgroundResponses) -> None:
-        """Called with the responses to background requests."""
+    def cancel(self) -> None:
+        """End the stream. The transport then calls `Link.on_closed`, and reconnects."""
 
 
 class Link:
-    """One outgoing stream to a peer, which reconnects for as long as the node runs."""
+    """One outgoing stream to a peer. The same object serves all its reconnections."""
 
-    def __init__(self, peer: LinkOwner, kind: str) -> None:
+    def __init__(self, peer: Peer, kind: str) -> None:
+        self.kind = kind
+        self.is_bulk = kind == BULK
+        self.stream: Stream | None = None
+        """The current stream, which the transport sets before the handshake."""
+        self.outgoing: SendQueue | None = None
+        """The send queue, which exists from the end of the handshake until the stream is lost."""
         self._peer = peer
-        self._is_bulk = kind == BULK
-        self._kind = kind
-        self._stream: ClientEnd | None = None
-        self._owes_beat = False
-        self._last_why = ""
+        self._is_beat_due = False
         self._known_epoch = 0
-        """The newest topology epoch that the peer has reported, or that we have sent it on this
-        stream.
-        """
-        self.outgoing: Outgoing[PeerMessage] | None = None
+        """The newest topology epoch that the peer has reported, or was sent on this stream."""
 
     @property
     def is_open(self) -> bool:
         """Whether the handshake has completed."""
         return self.outgoing is not None
 
-    @property
-    def is_overfull(self) -> bool:
-        """Whether the queue of unsent messages exceeds its size limit."""
-        return self.outgoing is not None and self.outgoing.is_overfull
+    def on_opened(self, outgoing: SendQueue) -> None:
+        """Start sending. The transport calls this once `Peer.on_hello` has accepted the peer."""
+        self.outgoing = outgoing
+        self._known_epoch = self._peer.epoch
+        if not self.is_bulk:
+            self._peer.on_opened()
 
-    def push(self, messages: list[PeerMessage]) -> None:
-        """Send requests. They are dropped if the stream is not open."""
+    def on_closed(self) -> None:
+        """Stop sending. The transport calls this when a stream or a connection attempt ends."""
+        self.stream = None
         if self.outgoing is not None:
-            self._peer.in_flight.begin(messages, is_bulk=self._is_bulk)
-            self.outgoing.push(messages)
+            self.outgoing.close()
+            self.outgoing = None
+            self._peer.on_lost(self)
+
+    def push(self, messages: list[PeerMessage], size: int) -> None:
+        """Send requests of `size` bytes in total. They are dropped if the stream is not open."""
+        if (outgoing := self.outgoing) is not None:
+            self._peer.in_flight.begin(messages, is_bulk=self.is_bulk)
+            outgoing.push(messages, size)
+            if outgoing.is_overfull:
+                self._peer.end("the send queue overflowed")
 
     def beat(self) -> None:
         """Send a heartbeat now. The peer answers it immediately, however slow its disk is."""
-        self._owes_beat = True
         if self.outgoing is not None:
+            self._is_beat_due = True
             self.outgoing.force_frame()
 
     def end(self) -> None:
         """End the stream even if requests are in flight. It then reconnects."""
-        if self._stream is not None:
-            self._stream.cancel()
+        if self.stream is not None:
+            self.stream.cancel()
 
-    async def run(self) -> None:
-        """Connect, serve the stream and reconnect, until the peer is dropped."""
+    def encode(self, messages: Sequence[PeerMessage]) -> bytes:
+        """Return the next frame, with these messages and any topology or heartbeat that is due."""
         peer = self._peer
-        while not peer.is_dropped:
-            await self._serve_once()
-            await self._back_off()
-
-    async def _back_off(self) -> None:
-        """Wait before reconnecting. The wait is cut short if this node has become a member."""
-        # The jitter only keeps peers from reconnecting in lockstep.
-        share, waited_s = random.uniform(0.2, 1), 0.0
-        while (left_s := share * self._peer.redial_s - waited_s) > 0:
-            await asyncio.sleep(min(left_s, _POLL_S))
-            waited_s += _POLL_S
-
-    async def _serve_once(self) -> None:
-        limits = self._peer.limits
-        try:
-            self._stream = stream = await dial(
-                self._peer.address,
-                f"/kvnode.v1.Peer/{self._kind}",
-                timeout_s=limits.silence_ms / 1_000,
-                # Send keepalive pings, so that a mostly idle stream, such as the one for large
-                # messages, notices a dead peer.
-                quiet_s=_QUIET * limits.silence_ms / 1_000,
-                tls=self._peer.tls,
-            )
-            await self._serve(stream)
-        except (StreamEnded, BadFrame, TimeoutError) as exc:
-            self._log_loss("the handshake timed out" if isinstance(exc, TimeoutError) else str(exc))
-        finally:
-            if self._stream is not None:
-                self._stream.cancel()
-                self._stream = None
-            self._close()
-
-    def _log_loss(self, why: str) -> None:
-        """Log why a stream ended, unless the reason is the same as last time."""
-        if why != self._last_why:
-            self._last_why = why
-            log.info("link_lost peer=%s kind=%s why=%s", self._peer.id, self._kind, why)
-
-    async def _serve(self, stream: ClientEnd) -> None:
-        peer = self._peer
-        async with asyncio.timeout(_HELLO_S):
-            await stream.write(peer.hello())
-            answer = parse_hello(await _read(stream))
-        peer.on_hello(answer)
-        self._known_epoch = answer.epoch
-        self.outgoing = outgoing = Outgoing(
-            self._encode,
-            payload,
-            lambda: 0 if self._is_bulk else peer.in_flight.count,
-            lambda: peer.in_flight.answers.ms,
-            peer.limits,
-        )
-        self._last_why = ""
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._write(stream, outgoing))
-                if not self._is_bulk:
-                    peer.on_open()
-                await self._read_frames(stream)
-        except BaseExceptionGroup as group:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                # Before Python 3.13, a task group loses the cancellation if a task fails at that
-                # moment.
-                raise asyncio.CancelledError from None
-            if group.split((StreamEnded, BadFrame))[1] is not None:
-                raise
-            # Raise here and not in an `except*` block, which before Python 3.11.4 wraps the
-            # exception in another group.
-            raise _first(group) from None
-
-    async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:
-        await outgoing.run(stream.write, stream)
-        raise BadFrame("closed")
-
-    async def _read_frames(self, stream: ClientEnd) -> None:
-        peer = self._peer
-        while True:
-            frame = parse_frame(await _read(stream))
-            peer.on_frame(frame)
-            replies = peer.codec.replies(peer.number, frame)
-            if replies.writes or replies.reads or replies.forwards:
-                peer.on_answers(replies)
-            if (tells := peer.codec.tells(peer.number, frame)) is not None:
-                peer.on_background_responses(tells)
-
-    def _encode(self, messages: Any) -> bytes:
-        frame = self._peer.begin_frame(known_epoch=self._known_epoch)
-        self._known_epoch = max(self._known_epoch, frame.epoch)
-        if self._owes_beat:
-            self._owes_beat = False
-            frame.heartbeat.wall_ms = wall_ms()
-            frame.heartbeat.seq = self._peer.begin_beat()
-        if (tracing := self._peer.pump.tracing).open:
+        epoch = peer.identity.topology.epoch
+        frame = peer.identity.begin_frame(with_topology=self._known_epoch < epoch)
+        self._known_epoch = max(self._known_epoch, epoch)
+        if self._is_beat_due:
+            self._is_beat_due = False
+            frame.heartbeat.wall_ms = peer.pump.clock.wall_ms()
+            frame.heartbeat.seq = peer.begin_beat()
+        if (tracing := peer.pump.tracing).open:
             tracing.propagate(frame, messages)
-        return self._peer.codec.encode(frame, messages)
-
-    def _close(self) -> None:
-        if self.outgoing is not None:
-            self.outgoing.close()
-            self.outgoing = None
-            self._peer.on_lost(self._kind)
+        return peer.codec.encode(frame, messages)
 
 
-async def _read(stream: ClientEnd) -> bytes:
-    data = await stream.read()
-    if data is None:
-        raise BadFrame("the stream ended")
-    return data
+class Peer:
+    """The outgoing streams to one other node, and what is known about that node."""
 
+    def __init__(
+        self,
+        member: Member,
+        address: str,
+        *,
+        identity: NodeIdentity,
+        codec: PeerCodec,
+        pump: Pump,
+        limits: Limits,
+        detector: FailureDetector,
+        report: Callable[[list[PeerStateChange]], None],
+    ) -> None:
+        """Create the peer. `report` is called with the detector's state changes."""
+        self.number = member.number
+        self.id = member.id
+        self.address = address
+        self.identity = identity
+        self.codec = codec
+        self.pump = pump
+        self.limits = limits
+        self.is_dropped = False
+        """Whether the peer has been dropped, so that its streams are ending."""
+        self.link = Link(self, LINK)
+        self.bulk = Link(self, BULK)
+        self.in_flight = InFlight()
+        self._report = report
+        self._detector = detector
+        self._clock = pump.clock
+        self.epoch = 0
+        """The epoch in the peer's latest frame."""
+        self._incarnation = 0
+        self._logged_refusal: tuple[str, int] | None = None
+        """The reason and log level of the last refusal, so that each is logged once."""
+        self._is_behind = False
+        """Whether the peer's last handshake showed an older topology, which may not list this
+        node.
+        """
+        self.clock = PeerClockReport(member.number)
 
-def _first(group: BaseExceptionGroup[Any]) -> BaseException:
-    with contextlib.suppress(AttributeError):
-        while True:
-            group = group.exceptions[0]
-    return group
+    @property
+    def is_up(self) -> bool:
+        """Whether the failure detector considers the peer up."""
+        return self._detector.standing(self.number) is PeerState.UP
+
+    def send(self, messages: list[PeerMessage]) -> None:
+        """Send requests. Those larger than `bulk_bytes` use the bulk stream."""
+        sizes, limit = [*map(payload, messages)], self.limits.bulk_bytes
+        if max(sizes) > limit and self.bulk.is_open:
+            large = [one for one in messages if payload(one) > limit]
+            self.bulk.push(large, sum(map(payload, large)))
+            messages = [one for one in messages if payload(one) <= limit]
+            sizes = [*map(payload, messages)]
+        if messages:
+            self.link.push(messages, sum(sizes))
+        if not self.in_flight.is_empty:
+            self._detector.on_asked(self.number, self._clock.now_us())
+
+    @property
+    def redial_s(self) -> float:
+        """The longest pause before a lost stream reconnects, in seconds."""
+        return _OUTSIDE_S if self.identity.is_outside else self.limits.reconnect_ms / 2_000
+
+    def hello(self) -> bytes:
+        """Return the first frame of a stream."""
+        frame = self.identity.begin_frame(with_topology=self._is_behind)
+        frame.hello.CopyFrom(self.identity.hello(self.id))
+        return frame.SerializeToString()
+
+    def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
+        """Handle the peer's response to this node's handshake.
+
+        Raises:
+            BadFrame: The peer rejected this node, or this node rejects the peer.
+        """
+        self.epoch = frame.epoch
+        self.identity.take(frame)
+        self._is_behind = self.identity.needs_topology(frame)
+        if frame.hello.refused and frame.hello.final:
+            self.identity.on_rejected_permanently(frame.hello.reason)
+        if frame.hello.refused:
+            # A rejection is expected while a node joins, because one side does not know the current
+            # members yet. It is only a warning: the next handshake carries the topology, or the
+            # joining node raises the alarm.
+            is_joining = self._is_behind or self.identity.is_outside
+            self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
+        if self.identity.is_outside:
+            self._complain(self.identity.why_isolated, logging.WARNING)
+        if why := self.identity.outdated(frame.hello):
+            self._complain(why)
+        if why := judge(self.id, self.identity.known_incarnation(self.id), frame.hello):
+            # The rejected process learns the reason when it connects to this node.
+            self._complain(why)
+        if frame.hello.node != self.id:
+            self._complain(f"{frame.hello.node!r} answers at {self.address}")
+        self._logged_refusal = None
+        self.identity.on_hello(frame.hello)
+        self.identity.on_linked(frame)
+        self._incarnation = frame.hello.incarnation
+        self.clock.forget()
+        self._note_clock(frame.hello.wall_ms)
+
+    def on_opened(self) -> None:
+        """Report to the failure detector that the main stream has opened."""
+        self.in_flight = InFlight()
+        if not self.is_dropped:
+            self._report(
+                self._detector.on_opened(self.number, self._incarnation, self._clock.now_us())
+            )
+
+    def on_lost(self, link: Link) -> None:
+        """Treat the loss of either stream as the loss of the whole link to the peer.
+
+        It is not known which of the unanswered requests were on the lost stream.
+        """
+        if link.is_bulk:
+            self.link.end()
+        else:
+            self._report(
+                self._detector.on_lost(self.number, "connection lost", self._clock.now_us())
+            )
+
+    def on_frame(self, data: bytes) -> None:
+        """Handle a frame from the peer: its topology, its heartbeat and its responses.
+
+        Raises:
+            BadFrame: The frame is malformed, or carries an invalid topology.
+        """
+        frame = parse_frame(data)
+        self.epoch = frame.epoch
+        self.identity.take(frame)
+        if frame.HasField("heartbeat"):
+            self.on_heartbeat(frame.heartbeat.wall_ms, frame.heartbeat.echo)
+            if frame.heartbeat.draining:
+                self._report(self._detector.on_leaving(self.number, self._clock.now_us()))
+        replies = self.codec.replies(self.number, frame)
+        if replies.writes or replies.reads or replies.forwards:
+            self.pump.submit(replies)  # Submit first, because a client may be waiting.
+            self._on_responses((*replies.writes, *replies.reads, *replies.forwards))
+        if (background := self.codec.tells(self.number, frame)) is not None:
+            self._on_responses(background.responses)
+            self.pump.submit(background)
+
+    def on_heartbeat(self, wall_ms: int, echo: int) -> None:
+        """Handle the peer's wall clock, and its echo of a heartbeat's number if that is not 0."""
+        self._note_clock(wall_ms)
+        if echo:
+            self._report(self._detector.on_echo(self.number, echo, self._clock.now_us()))
+
+    def _on_responses(self, responses: Iterable[PeerMessage]) -> None:
+        self.in_flight.end(responses)
+        owes = not self.in_flight.is_empty
+        if changes := self._detector.on_answered(self.number, self._clock.now_us(), owes=owes):
+            self._report(changes)
+        if self.link.outgoing is not None:
+            self.link.outgoing.poll()
+
+    def begin_beat(self) -> int:
+        """Return the sequence number for a heartbeat that is being sent now."""
+        return self._detector.begin_beat(self.number, self._clock.now_us())
+
+    def end(self, why: str) -> None:
+        """End both streams. They then reconnect."""
+        self._report(self._detector.on_lost(self.number, why, self._clock.now_us()))
+        self.link.end()
+        self.bulk.end()
+
+    def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
+        if (why, level) != self._logged_refusal:
+            self._logged_refusal = (why, level)
+            log.log(level, "peer_refused peer=%s why=%s", self.id, why)
+        raise BadFrame(why)
+
+    def _note_clock(self, theirs_ms: int) -> None:
+        news = self.clock.on_clock(theirs_ms, self._clock.now_us()) if theirs_ms else None
+        if news is not None:
+            self.pump.submit(news)

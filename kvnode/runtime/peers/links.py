@@ -1,244 +1,70 @@
-"""The outgoing links to all peers, each with a stream for small messages and one for large (bulk).
+"""The outgoing links to all peers, and the polling of the failure detector.
 
 Every node connects to every other. It sends requests and receives replies on the streams that it
-opened, and does the reverse on those that it accepted (kvnode.runtime.peers.service). This module
-reports handshakes, heartbeat echoes, replies and broken streams to the failure detector
-(kvnode.core.liveness.detector).
+opened (kvnode.runtime.peers.link), and does the reverse on those that it accepted
+(kvnode.runtime.peers.service). The links get time from the pump's `Clock` and their streams from a
+`Transport`, so the simulator runs this same code.
 
 Invariants:
-- Requests on one stream keep their order.
-- The queue towards a peer is bounded. If it overflows, the peer's streams are ended.
-- The pause between connection attempts never exceeds `reconnect_ms`, unless this node is not a
-  member of the cluster.
-- The detector is polled when it asks to be, and its state changes reach the core in order.
+- There is one link to each other member of the current topology.
+- The detector (kvnode.core.liveness.detector) is polled when it asks to be, and its state changes
+  reach the core in order.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Collection, Mapping
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
 
-from kvnode.core.background_messages import BackgroundResponses
-from kvnode.core.liveness.clock_skew import PeerClockReport
 from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
-from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     NodeNumber,
     PeerDown,
     PeerMessage,
-    PeerReplies,
     PeerResponsive,
     PeerSuspect,
     PeerUp,
 )
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.settings import Limits
-from kvnode.runtime.outbox import InFlight
-from kvnode.runtime.peers.codec import BadFrame, PeerCodec
+from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
-from kvnode.runtime.peers.incarnations import judge
-from kvnode.runtime.peers.link import BULK, LINK, Link, payload
-from kvnode.runtime.pump import Pump, now_us
-from kvproto import peer_pb2
-from kvproto.tls import TLS
+from kvnode.runtime.peers.link import REQUESTS, Peer
+from kvnode.runtime.pump import Pump
 
 log = logging.getLogger(__name__)
 
-_OUTSIDE_S = 5.0
-"""The seconds between reconnection attempts of a node that is not a cluster member.
-
-The pause is long because nothing changes until an operator adds the node.
-"""
 _NAMES = {PeerUp: "up", PeerDown: "down", PeerSuspect: "silent", PeerResponsive: "heard"}
 
 
-class Peer:
-    """The outgoing streams to one other node, and what is known about that node."""
+class Transport(Protocol):
+    """Connects the outgoing links to their peers.
 
-    def __init__(
-        self,
-        member: Member,
-        address: str,
-        *,
-        identity: NodeIdentity,
-        codec: PeerCodec,
-        pump: Pump,
-        limits: Limits,
-        links: Links,
-        tls: TLS | None,
-    ) -> None:
-        self.number = member.number
-        self.id = member.id
-        self.address = address
-        self.codec = codec
-        self.pump = pump
-        self.limits = limits
-        self.tls = None if tls is None else tls.of_node(member.id)
-        self.is_dropped = False
-        """Whether the peer has been dropped, so that its streams are ending."""
-        self.link = Link(self, LINK)
-        self.bulk = Link(self, BULK)
-        self._identity = identity
-        self.in_flight = InFlight()
-        self._links = links
-        self._detector = links.detector
-        self.epoch = 0
-        """The epoch in the peer's latest frame."""
-        self._incarnation = 0
-        self._logged_refusal: tuple[str, int] | None = None
-        """The reason and log level of the last refusal, so that each is logged once."""
-        self._is_behind = False
-        """Whether the peer's last handshake showed an older topology, which may not list this
-        node.
-        """
-        self.clock = PeerClockReport(member.number)
+    For each attempt, a transport sets `Link.stream`, sends `Peer.hello`, and passes the response to
+    `Peer.on_hello`. It then calls `Link.on_opened`, passes every further frame to `Peer.on_frame`,
+    and finally calls `Link.on_closed`.
+    """
 
-    @property
-    def is_up(self) -> bool:
-        """Whether the failure detector considers the peer up."""
-        return self._detector.standing(self.number) is PeerState.UP
+    def connect(self, peer: Peer) -> None:
+        """Connect both links to a peer, and reconnect them whenever they are lost."""
 
-    def send(self, messages: list[PeerMessage]) -> None:
-        """Send requests. Those larger than `bulk_bytes` use the bulk stream."""
-        limit = self.limits.bulk_bytes
-        if self.bulk.is_open and max(map(payload, messages), default=0) > limit:
-            self.bulk.push([one for one in messages if payload(one) > limit])
-            messages = [one for one in messages if payload(one) <= limit]
-        if messages:
-            self.link.push(messages)
-        if not self.in_flight.is_empty:
-            self._detector.on_asked(self.number, now_us())
-        self._check_backlog()
-
-    @property
-    def redial_s(self) -> float:
-        """The longest pause before a lost stream reconnects, in seconds."""
-        return _OUTSIDE_S if self._identity.is_outside else self.limits.reconnect_ms / 2_000
-
-    def begin_frame(self, *, known_epoch: int) -> peer_pb2.PeerFrame:
-        """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
-        return self._identity.begin_frame(with_topology=known_epoch < self._identity.topology.epoch)
-
-    def hello(self) -> bytes:
-        """Return the first frame of a stream."""
-        frame = self._identity.begin_frame(with_topology=self._is_behind)
-        frame.hello.CopyFrom(self._identity.hello(self.id))
-        return frame.SerializeToString()
-
-    def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Handle the peer's response to this node's handshake.
-
-        Raises:
-            BadFrame: The peer rejected this node, or this node rejects the peer.
-        """
-        self.epoch = frame.epoch
-        self._links.take_topology(frame)
-        self._is_behind = self._identity.needs_topology(frame)
-        if frame.hello.refused and frame.hello.final:
-            self._identity.on_rejected_permanently(frame.hello.reason)
-        if frame.hello.refused:
-            # A rejection is expected while a node joins, because one side does not know the current
-            # members yet. It is only a warning: the next handshake carries the topology, or the
-            # joining node raises the alarm.
-            is_joining = self._is_behind or self._identity.is_outside
-            self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
-        if self._identity.is_outside:
-            self._complain(self._identity.why_isolated, logging.WARNING)
-        if why := self._identity.outdated(frame.hello):
-            self._complain(why)
-        if why := judge(self.id, self._identity.known_incarnation(self.id), frame.hello):
-            # The rejected process learns the reason when it connects to this node.
-            self._complain(why)
-        if frame.hello.node != self.id:
-            self._complain(f"{frame.hello.node!r} answers at {self.address}")
-        self._logged_refusal = None
-        self._identity.on_hello(frame.hello)
-        self._identity.on_linked(frame)
-        self._incarnation = frame.hello.incarnation
-        self.clock.forget()
-        self._note_clock(frame.hello.wall_ms)
-
-    def on_open(self) -> None:
-        """Report to the failure detector that the main stream has opened."""
-        self.in_flight = InFlight()
-        if not self.is_dropped:
-            self._links.report(self._detector.on_opened(self.number, self._incarnation, now_us()))
-
-    def on_lost(self, kind: str) -> None:
-        """Treat the loss of either stream as the loss of the whole link to the peer.
-
-        It is not known which of the unanswered requests were on the lost stream.
-        """
-        if kind == LINK:
-            self._links.report(self._detector.on_lost(self.number, "connection lost", now_us()))
-        else:
-            self.link.end()
-
-    def on_frame(self, frame: peer_pb2.PeerFrame) -> None:
-        """Process the epoch, topology and heartbeat of a received frame.
-
-        Raises:
-            BadFrame: The frame carries an invalid topology.
-        """
-        self.epoch = frame.epoch
-        self._links.take_topology(frame)
-        if not frame.HasField("heartbeat"):
-            return
-        beat, now = frame.heartbeat, now_us()
-        self._note_clock(beat.wall_ms)
-        if beat.echo:
-            self._links.report(self._detector.on_echo(self.number, beat.echo, now))
-        if beat.draining:
-            self._links.report(self._detector.on_leaving(self.number, now))
-
-    def on_answers(self, replies: PeerReplies) -> None:
-        """Pass replies to the core and update the failure detector."""
-        self.pump.submit(replies)  # first, because a client may be waiting
-        self._on_answered(replies.writes, replies.reads, replies.forwards)
-
-    def on_background_responses(self, tells: BackgroundResponses) -> None:
-        """Pass background responses to the core and update the failure detector."""
-        self._on_answered(tells.responses)
-        self.pump.submit(tells)
-
-    def _on_answered(self, *boxes: Collection[Any]) -> None:
-        for box in boxes:
-            self.in_flight.end(box)
-        owes = not self.in_flight.is_empty
-        self._links.report(self._detector.on_answered(self.number, now_us(), owes=owes))
-        if self.link.outgoing is not None:
-            self.link.outgoing.poll()
-
-    def begin_beat(self) -> int:
-        """Return the sequence number for a heartbeat that is being sent now."""
-        return self._detector.begin_beat(self.number, now_us())
-
-    def end(self, why: str) -> None:
-        """End both streams. They then reconnect."""
-        self._links.report(self._detector.on_lost(self.number, why, now_us()))
-        self.link.end()
-        self.bulk.end()
-
-    def _check_backlog(self) -> None:
-        if self.link.is_overfull or self.bulk.is_overfull:
-            self.end("the send queue overflowed")
-
-    def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
-        if (why, level) != self._logged_refusal:
-            self._logged_refusal = (why, level)
-            log.log(level, "peer_refused peer=%s why=%s", self.id, why)
-        raise BadFrame(why)
-
-    def _note_clock(self, theirs_ms: int) -> None:
-        news = self.clock.on_clock(theirs_ms, now_us()) if theirs_ms else None
-        if news is not None:
-            self.pump.submit(news)
+    def disconnect(self, peer: Peer) -> None:
+        """End both links to a peer permanently."""
 
 
 class Links:
-    """Keeps a link to every other member of the current topology."""
+    """Keeps a link to every other member of the current topology.
+
+    Args:
+        identity: This node's id, incarnation and topology.
+        codec: Encodes and decodes frames.
+        pump: Receives the responses and the peers' state changes, and provides the clock.
+        limits: The node's limits.
+        transport: Connects the links.
+        reply: Sends replies to a node, on the streams that it has opened to this one.
+        overrides: Replaces the topology's addresses of some peers.
+    """
 
     def __init__(
         self,
@@ -247,22 +73,21 @@ class Links:
         pump: Pump,
         limits: Limits,
         *,
+        transport: Transport,
+        reply: Callable[[NodeNumber, list[PeerMessage]], None],
         overrides: Mapping[str, str],
-        tasks: asyncio.TaskGroup,
-        tls: TLS | None = None,
     ) -> None:
-        """Create the links. `tls` holds this node's credentials; None means plaintext."""
-        self._tls = tls
         self._identity = identity
         self._codec = codec
         self._pump = pump
         self._limits = limits
+        self._clock = pump.clock
+        self._transport = transport
+        self._reply = reply
         self._overrides = overrides
-        self._tasks = tasks
-        self._running: dict[NodeNumber, list[asyncio.Task[None]]] = {}
         self.peers: dict[NodeNumber, Peer] = {}
-        self.detector = FailureDetector(limits, now_us())
-        self._watching = tasks.create_task(self._watch())
+        self.detector = FailureDetector(limits, self._clock.now_us())
+        self._poll_timer = self._clock.call_later(0, self._poll)
         identity.start_bootstrap()
 
     def follow(self, topology: Topology) -> None:
@@ -277,23 +102,23 @@ class Links:
             if known is not None and known.address != address:
                 self._drop(number, "its address changed")
             if number not in self.peers:
-                self._dial(member, address)
+                self._add(member, address)
         self.beat()  # the heartbeat carries the new topology
 
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests to a node. They are dropped if there is no link to it."""
-        peer = self.peers.get(node)
-        if peer is not None:
+        """Send requests and replies to a node. They are dropped if there is no link to it."""
+        if REQUESTS.isdisjoint(map(type, messages)):
+            self._reply(node, messages)
+        elif not REQUESTS.issuperset(map(type, messages)):
+            self.send(node, [one for one in messages if type(one) in REQUESTS])
+            self._reply(node, [one for one in messages if type(one) not in REQUESTS])
+        elif (peer := self.peers.get(node)) is not None:
             peer.send(messages)
 
-    def beat(self) -> None:
-        """Send a heartbeat to every peer. A peer with a newer topology includes it in its reply."""
-        for peer in self.peers.values():
-            peer.link.beat()
-
-    def take_topology(self, frame: peer_pb2.PeerFrame) -> None:
-        """Process the hybrid clock and the topology that a frame carries."""
-        self._identity.take(frame)
+    def beat(self, nodes: Iterable[NodeNumber] | None = None) -> None:
+        """Send a heartbeat to some peers, or to all. A reply carries any newer topology."""
+        for node in self.peers if nodes is None else nodes:
+            self.peers[node].link.beat()
 
     def report(self, changes: list[PeerStateChange]) -> None:
         """Log the peers' state changes and submit them to the core."""
@@ -307,40 +132,40 @@ class Links:
 
     def stop(self) -> None:
         """End all links."""
-        self._watching.cancel()
+        self._poll_timer.cancel()
         for number in list(self.peers):
             self._drop(number, "this node is stopping")
 
-    async def _watch(self) -> None:
-        """Poll the failure detector whenever it is due, and carry out its decisions."""
-        while True:
-            await asyncio.sleep(max(0, self.detector.next_look() - now_us()) / 1e6)
-            look = self.detector.look(now_us())
-            self.report(look.changes)
-            for node in look.redials:
+    def _poll(self) -> None:
+        """Poll the failure detector, execute its decisions, and schedule the next poll."""
+        try:
+            result = self.detector.look(self._clock.now_us())
+            self.report(result.changes)
+            for node in result.redials:
                 self.peers[node].end("silent")
-            for node in look.beats:
-                self.peers[node].link.beat()
+            self.beat(result.beats)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._pump.fail(exc)
+            return
+        delay_us = max(0, self.detector.next_look() - self._clock.now_us())
+        self._poll_timer = self._clock.call_later(delay_us / 1e6, self._poll)
 
-    def _dial(self, member: Member, address: str) -> None:
-        peer = Peer(
+    def _add(self, member: Member, address: str) -> None:
+        self.peers[member.number] = peer = Peer(
             member,
             address,
             identity=self._identity,
             codec=self._codec,
             pump=self._pump,
             limits=self._limits,
-            links=self,
-            tls=self._tls,
+            detector=self.detector,
+            report=self.report,
         )
-        self.peers[member.number] = peer
-        self.detector.add(member.number, now_us())
-        self._running[member.number] = [
-            self._tasks.create_task(link.run()) for link in (peer.link, peer.bulk)
-        ]
+        self.detector.add(member.number, self._clock.now_us())
+        self._transport.connect(peer)
 
     def _drop(self, number: NodeNumber, why: str) -> None:
-        self.report(self.detector.drop(number, why, now_us()))
-        self.peers.pop(number).is_dropped = True
-        for task in self._running.pop(number):
-            task.cancel()
+        self.report(self.detector.drop(number, why, self._clock.now_us()))
+        peer = self.peers.pop(number)
+        peer.is_dropped = True
+        self._transport.disconnect(peer)

@@ -13,7 +13,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream
-from kvnode.runtime.peers import link
+from kvnode.runtime.peers import link, transport
 from kvnode.runtime.peers.codec import new_frame
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
@@ -31,7 +31,7 @@ def test_backoff_is_cut_short_once_the_node_has_joined(
         """A peer that never answers, with a backoff of one hour."""
 
         redial_s, is_dropped, dials = 3_600.0, False, 0
-        id, address, limits, tls = "n2", "", Limits(), None
+        id, address, limits = "n2", "", Limits()
 
     peer = Cluster()
 
@@ -41,14 +41,13 @@ def test_backoff_is_cut_short_once_the_node_has_joined(
         asyncio.get_running_loop().call_soon(setattr, peer, "redial_s", 0.01)  # it has joined
         raise StreamEnded(Code.UNAVAILABLE, "nobody")
 
-    monkeypatch.setattr(link, "dial", dial)
-    monkeypatch.setattr(Cluster, "on_lost", lambda *_: None, raising=False)
-    run(link.Link(peer, link.LINK).run)  # type: ignore[arg-type]
+    monkeypatch.setattr(transport, "dial", dial)
+    run(transport.Dialler(peer, link.Link(peer, link.LINK), None).run)  # type: ignore[arg-type]
     assert peer.dials == 2
 
 
 def test_link_reconnects_after_a_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "_HELLO_S", 0.1)
+    monkeypatch.setattr(transport, "_HELLO_S", 0.1)
 
     async def test() -> None:
         async with Rig() as rig:

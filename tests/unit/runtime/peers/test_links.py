@@ -29,11 +29,14 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
+from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
-from kvnode.runtime.peers import link, links
+from kvnode.runtime.peers import link, transport
 from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
 from kvnode.runtime.peers.identity import NodeIdentity
-from kvnode.runtime.peers.links import Links, Peer
+from kvnode.runtime.peers.link import Peer
+from kvnode.runtime.peers.links import Links
+from kvnode.runtime.peers.transport import Dialler, StreamTransport
 from kvnode.runtime.pump import now_us, wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvproto import peer_pb2
@@ -139,6 +142,9 @@ class Events:
     """A fake pump that records the submitted events."""
 
     def __init__(self) -> None:
+        self.clock = LoopClock()
+        self.failures: list[BaseException] = []
+        self.fail = self.failures.append
         self.tracing = Tracing(lambda _: None)
         self.all: list[Event] = []
         self._news: asyncio.Queue[Event] = asyncio.Queue()
@@ -171,6 +177,7 @@ class Rig:
         self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
         self.identity.start_incarnation()
         self.other = OtherNode(self.port, self.cluster)
+        self.replies: list[PeerMessage] = []
         self.tasks = asyncio.TaskGroup()
 
     async def __aenter__(self) -> Rig:
@@ -179,14 +186,21 @@ class Rig:
         await self.tasks.__aenter__()
         codec = PeerCodec(validator(self.cluster), now_us)
         self.links = Links(
-            self.identity, codec, self.events, self.limits, overrides={}, tasks=self.tasks  # type: ignore[arg-type]
-        )  # fmt: skip
+            self.identity,
+            codec,
+            self.events,
+            self.limits,
+            transport=StreamTransport(self.tasks),
+            reply=lambda _, replies: self.replies.extend(replies),
+            overrides={},
+        )
         self.links.follow(self.cluster)
         return self
 
     async def __aexit__(self, *error: Any) -> None:
         self.links.stop()
         await self.tasks.__aexit__(None, None, None)
+        assert self.events.failures == []
         await self.other.server.stop(None)
 
     @property
@@ -357,7 +371,7 @@ def test_peer_clock_is_reported_only_when_its_offset_changes(
             await rig.up()
             now, shown_ms = now_us(), wall_ms()
             # Freeze this node's clock, because a delay on a busy machine would look like a change.
-            monkeypatch.setattr(links, "now_us", lambda: now)
+            monkeypatch.setattr(rig.events.clock, "now_us", lambda: now)
             rig.peer.clock.forget()
             told = len(rig.events.of(PeerClock))
             for shows in (shown_ms, shown_ms + 70_000):
@@ -408,7 +422,30 @@ def test_peer_that_does_not_read_is_marked_down_and_reconnected() -> None:
                 rig.links.send(2, [write(1, 512 << 10)])
             await rig.events.next(PeerDown)
             await rig.events.next(PeerUp)
-            assert not rig.peer.link.is_overfull
+            assert not rig.peer.link.outgoing.is_overfull
+
+    run(test)
+
+
+def test_requests_use_the_outgoing_link_and_replies_the_peers_own_stream() -> None:
+    async def test() -> None:
+        async with Rig() as rig:
+            await rig.up()
+            rig.links.send(2, [reply(5), read(1), reply(6)])
+            rig.links.send(2, [reply(7)])
+            assert list((await rig.other.next_request())[1].reads.id) == [1]
+            assert rig.replies == [reply(5), reply(6), reply(7)]
+
+    run(test)
+
+
+def test_exception_while_polling_the_failure_detector_stops_the_node() -> None:
+    async def test() -> None:
+        async with Rig(starts=False) as rig:
+            rig.links.detector.look = Mock(side_effect=ZeroDivisionError)
+            while not rig.events.failures:
+                await turns()
+            assert type(rig.events.failures.pop()) is ZeroDivisionError
 
     run(test)
 
@@ -433,24 +470,20 @@ def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
 
     async def dial(*_: object, **__: object) -> Mock:
         peer.is_dropped = bool(peer.hello.called)  # a second time: let the test end
-        said = iter([b"hello"])
-
-        async def read() -> bytes:
-            return next(said, None) or await asyncio.Future[bytes]()
-
-        return Mock(write=AsyncMock(), read=read)
+        read = AsyncMock(return_value=b"hello")
+        return Mock(write=AsyncMock(), read=read, read_each=lambda _: asyncio.Future())
 
     async def ends() -> None:
-        node = asyncio.create_task(link.Link(peer, link.BULK).run())
+        node = asyncio.create_task(Dialler(peer, link.Link(peer, link.BULK), None).run())
 
         async def breaks(*_: object) -> None:
             asyncio.get_running_loop().call_soon(node.cancel)
             raise StreamEnded(Code.UNAVAILABLE, "reset")
 
-        monkeypatch.setattr(link.Link, "_write", breaks)
+        monkeypatch.setattr(Dialler, "_write", breaks)
         await asyncio.wait((node,))
         assert node.cancelled()
 
-    monkeypatch.setattr(link, "dial", dial)
-    monkeypatch.setattr(link, "parse_hello", lambda _: Mock(epoch=0))
+    monkeypatch.setattr(transport, "dial", dial)
+    monkeypatch.setattr(transport, "parse_hello", lambda _: Mock(epoch=0))
     asyncio.run(ends())

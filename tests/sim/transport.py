@@ -1,9 +1,9 @@
-"""A simulated node's links to its peers: streams that are dialled, accepted, lost and reopened.
+"""Carries the real links (kvnode.runtime.peers.links) of a simulated node over virtual streams.
 
-This mirrors kvnode.runtime.peers.links and kvnode.runtime.peers.service; tests/sim/wire.py does the
-encoding. A node sends requests and heartbeats on the streams that it dialled, and replies on those
-that it accepted. Each stream starts with an exchange of hellos, which carry incarnations. The real
-failure detector decides which peers are up.
+A node sends requests and heartbeats on the streams that it dialled, and replies on those that it
+accepted. Each stream starts with an exchange of hellos, which carry incarnations. This module
+replaces kvnode.runtime.peers.transport on the dialling side, and imitates
+kvnode.runtime.peers.service on the accepting side.
 
 Invariants:
 - A message sent without an open stream is dropped.
@@ -11,33 +11,34 @@ Invariants:
 - A stream that is not open is redialled until it opens.
 - The same seed produces the same changes of peer state.
 
-Two things differ from the runtime: the backlog of an unread stream is unbounded, and heartbeats
-never share a frame with other messages. There are a hundred nearly identical heartbeats per second,
-so for speed they are encoded only at the start of a stream, on a faulty link, or when a topology
-must be announced. Otherwise `_round_trips` applies their effect directly.
+There are no send queues: messages become frames at once, and the backlog of an unread stream is
+unbounded. A peer's main and bulk links share one handshake. There are a hundred nearly identical
+heartbeats per second, so for speed they are encoded only at the start of a stream, on a faulty
+link, or when a topology must be announced. Otherwise `_round_trips` applies their effect directly.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvnode.core.background_messages import BackgroundRequests, LogLosers
-from kvnode.core.liveness.clock_skew import PeerClockReport
-from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
+from kvnode.core.liveness.detector import PeerStateChange
 from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerMessage, PeerReplies
+from kvnode.core.messages import Instant, NodeNumber, PeerMessage
 from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
-from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.codec import Header, parse_frame, parse_hello
+from kvnode.runtime.peers.codec import BadFrame, Header, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.link import Link, Peer
+from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.service import refused_by_epoch
 from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
 from kvproto.messages import check_message_size
+from tests.sim import network
 from tests.sim.network import Way
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
@@ -58,7 +59,6 @@ class Stream:
         "accepted_by",
         "dialled_by",
         "has_echoed",
-        "is_open",
         "latest_us",
         "source",
         "target",
@@ -70,8 +70,8 @@ class Stream:
         self,
         source: NodeNumber,
         target: NodeNumber,
-        dialled_by: Links,
-        accepted_by: Links,
+        dialled_by: Transport,
+        accepted_by: Transport,
         way: Way,
     ) -> None:
         self.source = source
@@ -80,45 +80,77 @@ class Stream:
         self.dialled_by = dialled_by
         self.accepted_by = accepted_by
         self.way = way
-        self.is_open = False
-        """Whether the dialling node has received the reply to its hello."""
         self.has_echoed = False
         """Whether an encoded heartbeat reply has arrived on this stream."""
         self.latest_us = [0, 0, 0, 0]
         """The arrival time of the latest frame in each lane: request, reply, bulk request, bulk
         reply.
         """
-        self.told = [0, 0, 0, 0]
-        """For each lane, the latest epoch that was sent on it or that the other end is known to
+        self.told = [0, 0]
+        """For the main and the bulk replies, the latest epoch that the dialling node is known to
         have.
         """
 
+    def cancel(self) -> None:
+        """Break the connection from the dialling side, which then reopens it."""
+        self.dialled_by.on_broken(self)
 
-class Peer:
-    """The state of this node's outgoing link to a peer."""
 
-    __slots__ = (
-        "clock", "dialled_us", "id", "in_flight", "is_behind", "is_waiting", "life", "number",
-        "stream",
-    )  # fmt: skip
+class Dialler:
+    """The state of this node's attempts to connect to one peer."""
 
-    def __init__(self, number: NodeNumber, name: str) -> None:
-        self.number = number
-        self.id = name
+    __slots__ = ("dialled_us", "is_waiting", "peer", "stream")
+
+    def __init__(self, peer: Peer) -> None:
+        self.peer = peer
         self.stream: Stream | None = None
         self.dialled_us = 0
-        self.is_behind = False
-        """Whether the peer replied to the last hello with an older epoch."""
         self.is_waiting = False
         """Whether a redial check is already scheduled."""
-        self.life = 0
-        self.in_flight = InFlight()
-        self.clock = PeerClockReport(number)
 
-    @property
-    def is_open(self) -> bool:
-        """Whether messages may be sent."""
-        return self.stream is not None and self.stream.is_open
+
+class SendQueue:
+    """The send queue of one link (kvnode.runtime.peers.link.SendQueue). It never delays a frame."""
+
+    is_overfull = False
+
+    def __init__(self, stream: Stream, link: Link) -> None:
+        self._stream = stream
+        self._link = link
+
+    def push(self, messages: Sequence[PeerMessage], size: int) -> None:
+        """Send requests."""
+        self._stream.dialled_by.send_requests(self._stream, self._link, messages)
+
+    def force_frame(self) -> None:
+        """Send a frame without messages."""
+        self._stream.dialled_by.send_frame(self._stream, 0, self._link.encode([]))
+
+    def poll(self) -> None:
+        """Do nothing, because nothing is ever queued."""
+
+    def close(self) -> None:
+        """Do nothing, because nothing is ever queued."""
+
+
+class CheckedLinks(Links):
+    """The real links, with a record of the peers' state changes and a shortcut for heartbeats."""
+
+    _transport: Transport
+
+    def standing(self, peer: NodeNumber) -> PeerState:
+        """Return a peer's state according to the failure detector."""
+        return self.detector.standing(peer)
+
+    def report(self, changes: list[PeerStateChange]) -> None:
+        """Record state changes for the checker, and submit them to the core."""
+        if changes:
+            self._transport.note_changes(changes)
+            super().report(changes)
+
+    def beat(self, nodes: Iterable[NodeNumber] | None = None) -> None:
+        """Send heartbeats, and encode only those that the transport cannot shortcut."""
+        super().beat(self._transport.shortcut_beats(self.peers if nodes is None else nodes))
 
 
 class Accepted:
@@ -132,50 +164,34 @@ class Accepted:
         self.heard_us = now_us
 
 
-class Links:
-    """The links between one incarnation of a node and all its peers."""
+class Transport:
+    """The streams between one incarnation of a node and all its peers."""
 
     def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
         self.incarnation = identity.incarnation
-        self.detector = FailureDetector(world.limits, Instant(world.now_us))
         self.host = host
         self.is_over = False
         self._world = world
         self._network = world.network
         self._identity = identity
         self._wire = wire
-        self.peers: dict[NodeNumber, Peer] = {}
+        self._diallers: dict[NodeNumber, Dialler] = {}
         self.accepted: dict[NodeNumber, Accepted] = {}
-
-    def begin(self) -> None:
-        """Dial all peers and start the failure detector."""
-        for member in self._identity.topology.members:
-            if member.number != self._identity.number:
-                self.peers[member.number] = Peer(member.number, member.id)
-                self.detector.add(member.number, self._now)
-                self._dial_until_open(member.number)
-        self._identity.start_bootstrap()
-        self._look()
-
-    def standing(self, peer: NodeNumber) -> PeerState:
-        """Return a peer's state according to the failure detector."""
-        return self.detector.standing(peer)
 
     def close(self) -> None:
         """Close all streams as the incarnation ends. Peers notice unless the link is cut."""
         self.is_over = True
-        for peer in self.peers.values():
-            if peer.stream is not None:
-                self._hang_up(peer.stream, peer.stream.accepted_by)
+        for dialler in self._diallers.values():
+            if dialler.stream is not None:
+                self._hang_up(dialler.stream, dialler.stream.accepted_by)
         for accepted in self.accepted.values():
             self._hang_up(accepted.stream, accepted.stream.dialled_by)
 
     def inject(self, number: NodeNumber, data: bytes) -> None:
         """Handle a frame outside any stream, as if it had been in flight when a stream broke."""
-        frame = parse_frame(data)
-        self.take_requests(number, frame)
-        if (peer := self.peers.get(number)) is not None:
-            self.take_replies(peer, frame)
+        self.take_requests(number, parse_frame(data))
+        if (dialler := self._diallers.get(number)) is not None:
+            dialler.peer.on_frame(data)
 
     def on_away(self) -> None:
         """Close the accepted streams after a long pause, since their frames may be stale."""
@@ -185,64 +201,74 @@ class Links:
 
     # ---- dialling ------------------------------------------------------------------------
 
+    def connect(self, peer: Peer) -> None:
+        """Dial a peer until its stream opens."""
+        self._diallers[peer.number] = Dialler(peer)
+        self._dial_until_open(peer.number)
+
+    def disconnect(self, peer: Peer) -> None:
+        """Close the stream to a peer permanently."""
+        self.lose(peer.number)
+        del self._diallers[peer.number]
+
     def dial(self, number: NodeNumber) -> None:
         """Send a hello now unless a stream is open, for example because the peer has just
         started.
         """
-        peer = self.peers.get(number)
-        if peer is None or peer.is_open:
+        dialler = self._diallers.get(number)
+        if dialler is None or dialler.peer.link.is_open:
             return
-        there = self._world.host_at(number).links
+        there = self._world.host_at(number).transport
         if there is None:
             return
         way = self._network.way(self.host.slot, there.host.slot)
-        peer.stream = Stream(self._identity.number, number, self, there, way)
-        peer.dialled_us = self._now
-        hello = self._wire.hello(peer.id, with_topology=peer.is_behind)
-        self._carry(peer.stream, 0, there.on_hello, peer.stream, hello)
+        stream = Stream(self._identity.number, number, self, there, way)
+        dialler.stream = dialler.peer.link.stream = stream
+        dialler.dialled_us = self._now
+        self._carry(stream, 0, there.on_hello, stream, dialler.peer.hello())
 
     def reset(self, number: NodeNumber) -> None:
         """Break the outgoing connection and reopen it."""
-        self.lose(number)
-        self._dial_until_open(number)
+        if number in self._diallers:
+            self.lose(number)
+            self._dial_until_open(number)
 
     def lose(self, number: NodeNumber) -> None:
         """Break the outgoing connection."""
-        peer = self.peers.get(number)
-        if peer is None or peer.stream is None:
-            return
-        stream, peer.stream = peer.stream, None
-        if stream.is_open:
-            self._tell(self.detector.on_lost(number, "connection lost", self._now))
-        self._hang_up(stream, stream.accepted_by)
+        dialler = self._diallers[number]
+        stream, dialler.stream = dialler.stream, None
+        if stream is not None:
+            dialler.peer.link.on_closed()
+            dialler.peer.bulk.on_closed()
+            self._hang_up(stream, stream.accepted_by)
 
     def on_broken(self, stream: Stream) -> None:
-        """Handle a stream that its other end has closed."""
+        """Handle a stream that has been closed."""
         if self._peer_of(stream) is not None:
             self.reset(stream.target)
         elif self._accepted_of(stream) is not None:
             del self.accepted[stream.source]
 
-    def _hang_up(self, stream: Stream, other: Links) -> None:
+    def _hang_up(self, stream: Stream, other: Transport) -> None:
         network = self._world.network
         if other.is_over or network.link(self.host.slot, other.host.slot).is_cut:
             return
         self._world.after(RESET_US, other.host.take, other, other.on_broken, stream)
 
     def _dial_until_open(self, number: NodeNumber) -> None:
-        peer = self.peers.get(number)
-        if peer is None or peer.is_open:
+        dialler = self._diallers.get(number)
+        if dialler is None or dialler.peer.link.is_open:
             return
         limits = self._world.limits
-        if peer.stream is None or self._now - peer.dialled_us >= 1_000 * limits.silence_ms:
+        if dialler.stream is None or self._now - dialler.dialled_us >= 1_000 * limits.silence_ms:
             self.dial(number)
-        if not peer.is_waiting:
-            peer.is_waiting = True
-            self.host.later(1_000 * limits.reconnect_ms, lambda: self._dial_again(peer))
+        if not dialler.is_waiting:
+            dialler.is_waiting = True
+            self.host.later(1_000 * limits.reconnect_ms, lambda: self._dial_again(dialler))
 
-    def _dial_again(self, peer: Peer) -> None:
-        peer.is_waiting = False
-        self._dial_until_open(peer.number)
+    def _dial_again(self, dialler: Dialler) -> None:
+        dialler.is_waiting = False
+        self._dial_until_open(dialler.peer.number)
 
     # ---- hellos --------------------------------------------------------------------------
 
@@ -259,7 +285,8 @@ class Links:
             reply.hello.final, reply.hello.votes = refusal.is_final, True
         else:
             reply.hello.CopyFrom(self._identity.hello(frame.hello.node))
-            self._hear_hello(frame.hello, is_answer=False)
+            self._identity.on_hello(frame.hello, is_answer=False)
+            self._check_lost_life(frame.hello)
             self._identity.on_linked(frame)
             earlier = self.accepted.get(member.number)
             if earlier is not None and earlier.stream is not stream:
@@ -273,39 +300,28 @@ class Links:
         peer = self._peer_of(stream)
         if peer is None:
             self._hang_up(stream, stream.accepted_by)
-        if peer is None or stream.is_open:
+        if peer is None or peer.link.is_open:
             return
         frame = parse_hello(data)
-        self._identity.take(frame)
-        peer.is_behind = self._identity.needs_topology(frame)
-        hello = frame.hello
-        if hello.refused and hello.final:
-            self._identity.on_rejected_permanently(hello.reason)
-        is_refused = hello.refused or hello.node != peer.id or self._identity.is_outside
-        if is_refused or incarnations.judge(
-            peer.id, self._identity.known_incarnation(peer.id), hello
-        ):
-            peer.stream = None
-            self._hang_up(stream, stream.accepted_by)
+        try:
+            peer.on_hello(frame)
+        except BadFrame:
+            if peer.link.stream is stream:
+                self.lose(peer.number)
             return
-        self._hear_hello(hello, is_answer=True)
-        self._identity.on_linked(frame)
-        peer.life, peer.in_flight = hello.incarnation, InFlight()
-        peer.clock.forget()
-        stream.is_open = True
-        stream.told[0] = stream.told[2] = frame.epoch
-        self._note_clock(peer, hello.wall_ms)
-        self._tell(self.detector.on_opened(peer.number, peer.life, self._now))
+        self._check_lost_life(frame.hello)
+        if peer.link.stream is stream:  # The hello's topology may have removed the peer.
+            for link in (peer.link, peer.bulk):
+                link.on_opened(SendQueue(stream, link))
 
-    def _hear_hello(self, hello: peer_pb2.Hello, *, is_answer: bool) -> None:
-        """Process a peer's hello, and check 5-lost-life-is-doubted.
+    def _check_lost_life(self, hello: peer_pb2.Hello) -> None:
+        """Check 5-lost-life-is-doubted, after the node has processed a peer's hello.
 
         If the peer knows an incarnation of this node that never wrote to this disk, the node may
         lack acknowledged writes, and all its partitions must become unproven.
         """
         identity, life, disk = self._identity, self.host.life, self.host.disk
         is_news = hello.known_incarnation not in (0, *disk.lives)
-        identity.on_hello(hello, is_answer=is_answer)
         if is_news and life is not None:
             disk.lives += (hello.known_incarnation,)
             proving = life.replica.proving
@@ -351,34 +367,27 @@ class Links:
         """Return the incarnation that answers at a member's address; 0 if none does."""
         there, network = self._world.host_at(number), self._world.network
         ways = network.link(self.host.slot, number), network.link(number, self.host.slot)
-        if there.links is None or there.is_paused or any(way.is_cut for way in ways):
+        if there.transport is None or there.is_paused or any(way.is_cut for way in ways):
             return 0
-        return there.links.incarnation
+        return there.transport.incarnation
 
     # ---- messages ------------------------------------------------------------------------
 
-    def request(self, number: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests to a peer; dropped if its stream is not open."""
-        peer = self.peers.get(number)
-        if peer is None or not peer.is_open:
-            return
-        assert peer.stream is not None
+    def send_requests(self, stream: Stream, link: Link, messages: Sequence[PeerMessage]) -> None:
+        """Encode a link's requests, and send them on its stream."""
         for message in messages:
             if type(message) is MemberStatus:
                 self._world.votes.on_standing(self._identity.number, message)
         for batch in batches(messages, self._world.limits):
-            peer.in_flight.begin(batch.messages, is_bulk=batch.is_bulk)
-            lane = 2 * batch.is_bulk
-            self._send(peer.stream, lane, batch.messages, self._begin(peer.stream, lane))
-        if not peer.in_flight.is_empty:
-            self.detector.on_asked(number, self._now)
+            if unheld := self._unheld(stream.way.there, batch.messages):
+                self.send_frame(stream, 2 * link.is_bulk, link.encode(unheld))
 
     def note_ballots(self, boxes: Mapping[NodeNumber, Sequence[PeerMessage]]) -> None:
         """Pass the ballots that are sent together on open streams to the consensus checks."""
         told = [
             [message for message in messages if type(message) is Ballot]
             for number, messages in boxes.items()
-            if (peer := self.peers.get(number)) is not None and peer.is_open
+            if (dialler := self._diallers.get(number)) is not None and dialler.peer.link.is_open
         ]
         if not any(told):
             return
@@ -394,11 +403,11 @@ class Links:
         """Return the number of unanswered requests on links that have never lost a frame."""
         ways = {
             number: self._network.way(self.host.slot, self._world.host_at(number).slot)
-            for number in self.peers
+            for number in self._diallers
         }
         return sum(
-            peer.in_flight.unanswered
-            for number, peer in self.peers.items()
+            dialler.peer.in_flight.unanswered
+            for number, dialler in self._diallers.items()
             if not any(link.has_lost for link in ways[number])
         )
 
@@ -407,49 +416,32 @@ class Links:
         accepted = self.accepted.get(number)
         if accepted is None:
             return
+        stream = accepted.stream
         for batch in batches(messages, self._world.limits):
-            lane = 1 + 2 * batch.is_bulk
-            frame = self._begin(accepted.stream, lane)
-            self._send(accepted.stream, lane, batch.messages, frame)
+            if unheld := self._unheld(stream.way.back, batch.messages):
+                frame = self._begin_reply(stream, is_bulk=batch.is_bulk)
+                data = self._wire.codec.encode(frame, unheld)
+                self.send_frame(stream, 1 + 2 * batch.is_bulk, data)
 
-    def _begin(self, stream: Stream, lane: int) -> peer_pb2.PeerFrame:
-        """Start a frame, attaching the topology if the other end may not have it yet.
+    def _begin_reply(self, stream: Stream, *, is_bulk: bool) -> peer_pb2.PeerFrame:
+        """Start a reply frame, attaching the topology if the other end may not have it yet.
 
         The topology thus arrives before any message that depends on it.
         """
         epoch = self._identity.topology.epoch
-        is_news = stream.told[lane] < epoch
-        stream.told[lane] = max(stream.told[lane], epoch)
+        is_news = stream.told[is_bulk] < epoch
+        stream.told[is_bulk] = max(stream.told[is_bulk], epoch)
         return self._wire.begin(with_topology=is_news)
 
-    def follow(self) -> None:
-        """Apply a new topology: link to its members, and announce it to them at once."""
-        others = {each.number: each for each in self._identity.topology.members}
-        others.pop(self._identity.number, None)
-        for number in [number for number in self.peers if number not in others]:
-            self.lose(number)
-            self._tell(self.detector.drop(number, "no member any more", self._now))
-            del self.peers[number]
-        for number, member in others.items():
-            if number not in self.peers:
-                self.peers[number] = Peer(number, member.id)
-                self.detector.add(number, self._now)
-                self._dial_until_open(number)
-        self._beat([number for number, peer in self.peers.items() if peer.is_open], self._now)
+    @staticmethod
+    def _unheld(link: network.Link, messages: list[PeerMessage]) -> list[PeerMessage]:
+        """Return the messages that the test does not hold back on this network link."""
+        return messages if link.holds is None else link.hold(messages)
 
-    def _send(
-        self, stream: Stream, lane: int, messages: list[PeerMessage], frame: peer_pb2.PeerFrame
-    ) -> None:
-        is_back = lane & 1
-        there = stream.dialled_by if is_back else stream.accepted_by
-        link = self._world.network.link(self.host.slot, there.host.slot)
-        if link.holds is not None:
-            messages = link.hold(messages)
-            if not messages:
-                return
-        data = self._wire.codec.encode(frame, messages)
+    def send_frame(self, stream: Stream, lane: int, data: bytes) -> None:
+        """Send a frame of requests (on an even lane) or of replies (on an odd one)."""
         check_message_size(len(data))
-        hear = there.on_reply_frame if is_back else there.on_request_frame
+        hear = stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
         self._carry(stream, lane, hear, stream, data)
 
     def _carry(self, stream: Stream, lane: int, hear: Any, *args: object) -> None:
@@ -466,8 +458,7 @@ class Links:
         self._world.note_frame(number, self._identity.number, data)
         frame = parse_frame(data)
         self._identity.take(frame)
-        for lane in (1, 3):
-            stream.told[lane] = frame.epoch  # so that a lagging peer gets the topology again
+        stream.told = [frame.epoch] * 2  # so that a lagging peer gets the topology again
         if frame.HasField("heartbeat"):
             self._echo(accepted, frame.heartbeat.seq)
         else:
@@ -506,76 +497,37 @@ class Links:
         self.host.hear(asks)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
-        """Handle a frame on a dialled stream: replies, or just a newer topology."""
-        peer = self._peer_of(stream)
-        if peer is None:
-            return
-        self._world.note_frame(peer.number, self._identity.number, data)
-        frame = parse_frame(data)
-        self._identity.take(frame)
-        if frame.HasField("heartbeat"):
-            stream.has_echoed = True
-            self._hear_echo(peer, frame.heartbeat.echo, frame.heartbeat.wall_ms)
-        else:
-            self.take_replies(peer, frame)
-
-    def take_replies(self, peer: Peer, frame: peer_pb2.PeerFrame) -> None:
-        """Hand a frame's replies to the node."""
-        codec = self._wire.codec
-        replies = codec.replies(peer.number, frame)
-        if replies.writes or replies.reads or replies.forwards:
-            self._on_answered(peer, replies)
-            self.host.hear(replies)
-        if (tells := codec.tells(peer.number, frame)) is not None:
-            peer.in_flight.end(tells.responses)
-            owes = not peer.in_flight.is_empty
-            self._tell(self.detector.on_answered(peer.number, self._now, owes=owes))
-            self._world.note_messages(peer.number, self._identity.number, tells.responses)
-            self.host.hear(tells)
-
-    def _on_answered(self, peer: Peer, replies: PeerReplies) -> None:
-        for box in (replies.writes, replies.reads, replies.forwards):
-            if box:
-                peer.in_flight.end(box)
-                self._world.note_messages(peer.number, self._identity.number, box)
-        owes = not peer.in_flight.is_empty
-        if changes := self.detector.on_answered(peer.number, self._now, owes=owes):
-            self._tell(changes)
+        """Pass a frame on a dialled stream to the real link."""
+        if (peer := self._peer_of(stream)) is not None:
+            self._world.note_frame(peer.number, self._identity.number, data)
+            peer.on_frame(data)
 
     # ---- heartbeats ----------------------------------------------------------------------
 
-    def _look(self) -> None:
-        detector, now = self.detector, self._now
-        look = detector.look(now)
-        if look.changes:
-            self._tell(look.changes)
-        for number in look.redials:
-            self.reset(number)
-        if look.beats:
-            self._beat(look.beats, now)
-        self.host.later(detector.next_look() - now, self._look)
+    def shortcut_beats(self, nodes: Iterable[NodeNumber]) -> list[NodeNumber]:
+        """Send unencoded heartbeats over fault-free links, and return the remaining nodes.
 
-    def _beat(self, nodes: list[NodeNumber], now: Instant) -> None:
-        """Send heartbeats. Those on fault-free links complete together, with the slowest reply."""
+        These heartbeats complete together, with the slowest reply.
+        """
         together: list[tuple[Peer, Stream, int]] = []
+        others: list[NodeNumber] = []
         latest_us = 0
         for node in nodes:
-            peer = self.peers[node]
-            stream = peer.stream
-            if stream is None or not stream.is_open:
-                continue
-            number = self.detector.begin_beat(node, now)
-            there = stream.accepted_by
-            is_plain = stream.has_echoed and not there.host.is_paused
-            if is_plain and (delay_us := stream.way.round_trip_us()):
-                together.append((peer, stream, number))
+            dialler = self._diallers[node]
+            stream, peer = dialler.stream, dialler.peer
+            if (
+                stream is not None
+                and stream.has_echoed
+                and not stream.accepted_by.host.is_paused
+                and (delay_us := stream.way.round_trip_us())
+            ):
+                together.append((peer, stream, peer.begin_beat()))
                 latest_us = max(latest_us, delay_us)
             else:
-                self._carry(
-                    stream, 0, there.on_request_frame, stream, self._beat_frame(stream, number)
-                )
+                others.append(node)
         if together:
             self._world.after(latest_us, self._round_trips, together, self._wire.header())
+        return others
 
     def _round_trips(self, beats: list[tuple[Peer, Stream, int]], header: Header) -> None:
         """Complete heartbeat round trips over fault-free links, without encoding them."""
@@ -584,18 +536,18 @@ class Links:
         for peer, stream, number in beats:
             there, way = stream.accepted_by, stream.way
             accepted = there.accepted.get(stream.source)
-            if accepted is None or accepted.stream is not stream or peer.stream is not stream:
+            if accepted is None or accepted.stream is not stream or peer.link.stream is not stream:
                 continue  # the stream has been closed
             if there.is_over or there.host.is_paused or way.there.is_cut or way.back.is_cut:
                 continue
             answer = there.on_plain_beat(accepted, header)
             if self.host.is_paused or answer.epoch != header.epoch:
-                frame = self._beat_frame(stream, number)
+                frame = self._beat_frame(peer, number)
                 there.host.take(there, there.on_request_frame, stream, frame)
                 continue
             self._identity.observe(answer.hlc)
             self._world.note_beat(stream.source, stream.target, number)
-            self._hear_echo(peer, number, there.host.wall_ms)
+            peer.on_heartbeat(there.host.wall_ms, number)
 
     def on_plain_beat(self, accepted: Accepted, header: Header) -> Header:
         """Handle an unencoded heartbeat, and return the header of its reply."""
@@ -603,25 +555,25 @@ class Links:
         self._identity.observe(header.hlc)
         return self._wire.header()
 
-    def _beat_frame(self, stream: Stream, number: int) -> bytes:
-        frame = self._begin(stream, 0)
+    def _beat_frame(self, peer: Peer, number: int) -> bytes:
+        """Encode a heartbeat that was sent unencoded, because the shortcut no longer applies."""
+        frame = parse_frame(peer.link.encode([]))
         frame.heartbeat.wall_ms, frame.heartbeat.seq = self.host.wall_ms, number
         return frame.SerializeToString()
 
     def _echo(self, accepted: Accepted, number: int) -> None:
         """Reply to a heartbeat at once, attaching a newer topology if there is one."""
-        frame = self._begin(accepted.stream, 1)
+        frame = self._begin_reply(accepted.stream, is_bulk=False)
         frame.heartbeat.wall_ms, frame.heartbeat.reply = self.host.wall_ms, True
         frame.heartbeat.echo = number
         stream = accepted.stream
         data = frame.SerializeToString()
-        self._carry(stream, 1, stream.dialled_by.on_reply_frame, stream, data)
+        self._carry(stream, 1, stream.dialled_by.on_echo_frame, stream, data)
 
-    def _hear_echo(self, peer: Peer, number: int, theirs_ms: int) -> None:
-        """Handle a heartbeat reply."""
-        self._note_clock(peer, theirs_ms)
-        if changes := self.detector.on_echo(peer.number, number, self._now):
-            self._tell(changes)
+    def on_echo_frame(self, stream: Stream, data: bytes) -> None:
+        """Handle an encoded heartbeat reply, after which the stream may use the shortcut."""
+        stream.has_echoed = True
+        self.on_reply_frame(stream, data)
 
     # ---- internals -----------------------------------------------------------------------------
 
@@ -631,23 +583,16 @@ class Links:
 
     def _peer_of(self, stream: Stream) -> Peer | None:
         """Return the peer that this stream was dialled to, or None if the stream is closed."""
-        peer = self.peers.get(stream.target)
-        return peer if peer is not None and peer.stream is stream else None
+        dialler = self._diallers.get(stream.target)
+        return dialler.peer if dialler is not None and dialler.stream is stream else None
 
     def _accepted_of(self, stream: Stream) -> Accepted | None:
         accepted = self.accepted.get(stream.source)
         return accepted if accepted is not None and accepted.stream is stream else None
 
-    def _note_clock(self, peer: Peer, theirs_ms: int) -> None:
-        news = peer.clock.on_clock(theirs_ms, self._now)
-        if news is not None:
-            self.host.hear(news)
-
-    def _tell(self, changes: list[PeerStateChange]) -> None:
+    def note_changes(self, changes: list[PeerStateChange]) -> None:
+        """Record changes of peer state in the trace and for the checker."""
         world, here = self._world, self._identity.number
         for change in changes:
-            if type(change.event) is PeerDown:
-                self.peers[change.event.node].clock.forget()
             world.tell("peer", here, change)
             world.changes.append((world.now_us, here, change))
-            self.host.hear(change.event)

@@ -1,0 +1,147 @@
+"""Carries the outgoing links of a real node over HTTP/2 streams, and reconnects them.
+
+This is the only part of the outgoing links that uses sockets and asyncio tasks. The simulator
+replaces it, and runs kvnode.runtime.peers.links and kvnode.runtime.peers.link unchanged.
+
+Invariants:
+- A link keeps reconnecting, whatever error ended its stream, until its peer is dropped.
+- The pause between connection attempts never exceeds `Peer.redial_s`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from typing import Any
+
+from kvnode.core.messages import PeerMessage
+from kvnode.runtime.outbox import Outgoing
+from kvnode.runtime.peers.codec import BadFrame, parse_hello
+from kvnode.runtime.peers.link import Link, Peer, payload
+from kvproto.status import StreamEnded
+from kvproto.stream import ClientEnd, dial
+from kvproto.tls import TLS
+
+log = logging.getLogger(__name__)
+
+_HELLO_S = 5.0
+"""The timeout of the handshake, after which the link reconnects."""
+_POLL_S = 0.1
+"""How often a link that waits to reconnect checks whether its backoff has become shorter."""
+_QUIET = 10
+"""An idle stream is pinged after this many failure detector timeouts (`silence_ms`)."""
+
+
+class StreamTransport:
+    """The `Transport` of a real node.
+
+    Args:
+        tasks: The task group in which each link gets a task.
+        tls: This node's credentials, or None for plaintext.
+    """
+
+    def __init__(self, tasks: asyncio.TaskGroup, tls: TLS | None = None) -> None:
+        self._tasks = tasks
+        self._tls = tls
+        self._running: dict[Peer, list[asyncio.Task[None]]] = {}
+
+    def connect(self, peer: Peer) -> None:
+        """Start connecting both links to a peer."""
+        tls = None if self._tls is None else self._tls.of_node(peer.id)
+        self._running[peer] = [
+            self._tasks.create_task(Dialler(peer, link, tls).run())
+            for link in (peer.link, peer.bulk)
+        ]
+
+    def disconnect(self, peer: Peer) -> None:
+        """End both links to a peer permanently."""
+        for task in self._running.pop(peer):
+            task.cancel()
+
+
+class Dialler:
+    """Keeps one link connected."""
+
+    def __init__(self, peer: Peer, link: Link, tls: TLS | None) -> None:
+        self._peer = peer
+        self._link = link
+        self._tls = tls
+        self._last_why = ""
+
+    async def run(self) -> None:
+        """Connect, serve the stream and reconnect, until the peer is dropped."""
+        while not self._peer.is_dropped:
+            await self._serve_once()
+            await self._back_off()
+
+    async def _back_off(self) -> None:
+        """Wait before reconnecting. The wait is cut short if this node has become a member."""
+        # The jitter only keeps peers from reconnecting in lockstep.
+        share, waited_s = random.uniform(0.2, 1), 0.0
+        while (left_s := share * self._peer.redial_s - waited_s) > 0:
+            await asyncio.sleep(min(left_s, _POLL_S))
+            waited_s += _POLL_S
+
+    async def _serve_once(self) -> None:
+        peer, link = self._peer, self._link
+        try:
+            link.stream = stream = await dial(
+                peer.address,
+                f"/kvnode.v1.Peer/{link.kind}",
+                timeout_s=peer.limits.silence_ms / 1_000,
+                # Send keepalive pings, so that a mostly idle stream, such as the one for large
+                # messages, notices a dead peer.
+                quiet_s=_QUIET * peer.limits.silence_ms / 1_000,
+                tls=self._tls,
+            )
+            await self._serve(stream)
+        except (StreamEnded, BadFrame, TimeoutError) as exc:
+            why = "the handshake timed out" if isinstance(exc, TimeoutError) else str(exc)
+            if why != self._last_why:
+                self._last_why = why
+                log.info("link_lost peer=%s kind=%s why=%s", peer.id, link.kind, why)
+        finally:
+            link.end()
+            link.on_closed()
+
+    async def _serve(self, stream: ClientEnd) -> None:
+        peer, link = self._peer, self._link
+        async with asyncio.timeout(_HELLO_S):
+            await stream.write(peer.hello())
+            if (data := await stream.read()) is None:
+                raise BadFrame("the stream ended")
+        peer.on_hello(parse_hello(data))
+        outgoing: Outgoing[PeerMessage] = Outgoing(
+            link.encode,
+            payload,
+            lambda: 0 if link.is_bulk else peer.in_flight.count,
+            lambda: peer.in_flight.answers.ms,
+            peer.limits,
+        )
+        self._last_why = ""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._write(stream, outgoing))
+                link.on_opened(outgoing)
+                await stream.read_each(peer.on_frame)
+                raise BadFrame("the stream ended")
+        except BaseExceptionGroup as group:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                # Before Python 3.13, a task group loses the cancellation if a task fails at that
+                # moment.
+                raise asyncio.CancelledError from None
+            if group.split((StreamEnded, BadFrame))[1] is not None:
+                raise
+            # Raise here and not in an `except*` block, which before Python 3.11.4 wraps the
+            # exception in another group.
+            raise _first(group) from None
+
+    async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:
+        await outgoing.run(stream.write, stream)
+        raise BadFrame("closed")
+
+
+def _first(group: BaseExceptionGroup[Any]) -> BaseException:
+    first = group.exceptions[0]
+    return _first(first) if isinstance(first, BaseExceptionGroup) else first
