@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvnode.core.messages import (
-    ClientOps,
     ClientWrite,
     Failure,
     ReplicaRead,
@@ -79,14 +78,6 @@ class Tracing:
         names |= dict.fromkeys(frame.writes.id, "replica put")
         names |= dict.fromkeys(frame.forwards.puts.id, "put")
         self._begin_traced(-node, frame, names)
-
-    def on_unary_call(
-        self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps
-    ) -> None:
-        """Start tracking a unary call if its metadata has a trace context."""
-        if (trace := trace_of(metadata)) is not None:
-            number = ops.gets[0].id if ops.gets else ops.puts[0].id
-            self.begin(session, number, "get" if ops.gets else "put", trace)
 
     def _begin_traced(self, origin: int, frame: Carrier, names: Mapping[int, str]) -> None:
         for number, trace in extract(frame).items():

@@ -32,6 +32,11 @@ from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT, encode_results
 from kvnode.runtime.clients.lists import encode_page, list_of
+from kvnode.runtime.clients.request_codec import (
+    decode_digests,
+    decode_gets,
+    decode_puts,
+)
 from kvnode.runtime.clients.validation import Validator
 from kvproto import kv_pb2
 from tests.sim.host import CLUSTER_KEY, Host
@@ -119,9 +124,11 @@ class Front:
             return
         request = kv_pb2.PipelineRequest.FromString(data)
         keyspaces = list(request.keyspaces)
-        gets, failures = self._validator.decode_gets(request.gets, keyspaces, epoch=request.epoch)
-        puts, more = self._validator.decode_puts(request.puts, keyspaces)
-        asks, told = self._validator.decode_digests(request.digests, keyspaces, epoch=request.epoch)
+        gets, failures = decode_gets(self._validator, request.gets, keyspaces, epoch=request.epoch)
+        puts, more = decode_puts(self._validator, request.puts, keyspaces)
+        asks, told = decode_digests(
+            self._validator, request.digests, keyspaces, epoch=request.epoch
+        )
         if asks:
             self._host.hear(ClientOps(session, (), (), asks))
         if told:

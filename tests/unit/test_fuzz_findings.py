@@ -10,7 +10,7 @@ from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord, encode, verify
-from kvnode.runtime.clients.validation import decode_failure
+from kvnode.runtime.clients.request_codec import decode_failure
 from kvproto import kv_pb2
 from kvproto.address import read_address
 from kvproto.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame

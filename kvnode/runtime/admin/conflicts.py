@@ -58,6 +58,7 @@ from kvnode.core.versions.resolve import decide, is_conflict
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
+from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import wall_ms
@@ -316,11 +317,7 @@ class Conflicts:
         Raises:
             InvalidOperation: The conflict is invalid, or the caller lacks permission.
         """
-        asked = kv_pb2.GetRequest(keyspace=conflict.keyspace, key=conflict.key)
-        if conflict.collection:
-            entry = kv_pb2.Entry(collection=conflict.collection, key=conflict.key)
-            asked = kv_pb2.GetRequest(keyspace=conflict.keyspace, entry=entry)
-        get = self._validator.get(1, asked, 0)
+        get = self._validator.get(Read(conflict.keyspace, conflict.key, conflict.collection))
         latest_ms = wall_ms() + self._node.limits.max_skew_ms
         if not 0 < conflict.settled_ms <= latest_ms:
             when = f"ms since 1970, got {conflict.settled_ms:,}"

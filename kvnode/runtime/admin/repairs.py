@@ -22,6 +22,7 @@ from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Metric
 from kvnode.runtime.clients.codec import STATUSES
+from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
@@ -154,9 +155,7 @@ class RepairCalls:
     async def _why_not_reaped(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.WhyNotReapedRequest, data, context)
         try:
-            asked = self._validator.get(
-                0, kv_pb2.GetRequest(keyspace=request.keyspace, key=request.key), 0
-            )
+            asked = self._validator.get(Read(request.keyspace, request.key))
             if is_part(asked.key):
                 require(Role.READ, asked.keyspace.name)
         except InvalidOperation as refused:

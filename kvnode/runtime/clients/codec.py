@@ -24,7 +24,8 @@ from kvnode.core.messages import (
     SiblingReport,
 )
 from kvnode.core.versions.resolve import Confidence
-from kvnode.runtime.clients.validation import Validator, encode_failure, name_node
+from kvnode.runtime.clients.request_codec import encode_failure
+from kvnode.runtime.clients.validation import Validator, name_node
 from kvproto import kv_pb2
 from kvproto.large import LARGE_BYTES, with_values
 

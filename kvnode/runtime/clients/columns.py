@@ -1,6 +1,6 @@
 """Reads the columns of a frame, a batch of operations with one repeated field per attribute.
 
-kvnode.runtime.clients.validation and kvnode.runtime.peers.codec check the columns' contents.
+kvnode.runtime.clients.request_codec and kvnode.runtime.peers.codec check the columns' contents.
 """
 
 from __future__ import annotations

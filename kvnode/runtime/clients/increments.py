@@ -1,101 +1,110 @@
-"""Unary increments: here the node is the writer, for callers that know of none
-(kvproto.counter_writers).
+"""Makes the node a counter writer, on behalf of callers that only name an amount to add.
 
-Calls that come for one counter while an increment of it is under way leave together, as the next.
+A counter stores a running total for each writer (kvproto.counter_writers). The Python client is a
+writer itself. For all other callers the node keeps the total. It has one write in flight for each
+counter, and combines the increments that arrive in the meantime into the next write.
 
-Laws: an increment counts once, or its caller is told that it may have; a call that is given up
-before it has left adds nothing. Tests: tests/unit/runtime/clients/test_increments.py.
-Source: docs/other-languages.md. Left out: the calls themselves (kvnode.runtime.clients.unary).
+Invariants:
+- An increment is counted exactly once, or its caller learns that it may have been counted.
+- An increment that is cancelled before it is sent adds nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from kvnode.core.messages import ClientWrite, Failure, Outcome, PutResult, Result
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
+from kvnode.runtime.clients.requests import Caller
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 from kvproto.traces import Trace
 
 _COUNTERS = 65_536
-"""Of which a node remembers what it has added; to others it is a new writer."""
+"""The most counters whose total a node remembers. For any other, it starts as a new writer."""
+
+Submit = Callable[[Sequence[ClientWrite], Hashable, Sequence[Trace]], asyncio.Future[list[Result]]]
+"""Passes writes to the core, for a fair-queuing share and as a part of these traces."""
 
 
-class Caller(NamedTuple):
-    """One call that waits."""
+class _Waiter(NamedTuple):
+    """One caller's increment."""
 
-    put: ClientWrite
-    """An increment by what it adds, checked."""
-    share: object
-    """Whose turn it takes."""
-    trace: Trace | None
+    write: ClientWrite
+    caller: Caller
     result: asyncio.Future[Result]
 
 
-Begin = Callable[[ClientWrite, object, Sequence[Trace]], asyncio.Future[Result]]
-"""Hands a write to the core, in the turn of a share and as a part of these traces."""
+class IncrementCombiner:
+    """Combines the increments of one node's callers.
 
-
-class Increments:
-    """The increments of one node's callers."""
+    Args:
+        submit: Passes a combined write to the core.
+        clock: Issues the timestamps of the combined writes.
+        wall_ms: The wall clock.
+        fail: Stops the node because of a bug.
+    """
 
     def __init__(
         self,
-        begin: Begin,
+        submit: Submit,
         clock: HybridClock,
         wall_ms: Callable[[], int],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`fail`: end the node, which has a bug."""
-        self._begin = begin
+        self._submit = submit
         self._clock = clock
         self._wall_ms = wall_ms
         self._fail = fail
-        self._tallies: CounterWriters[Caller] = CounterWriters(most=_COUNTERS)
+        self._writers: CounterWriters[_Waiter] = CounterWriters(most=_COUNTERS)
 
-    async def add(
-        self, put: ClientWrite, by: int, share: object, trace: Trace | None = None
-    ) -> Result:
-        """Add to a counter: return the result of the write with which it left."""
-        caller = Caller(put, share, trace, asyncio.get_running_loop().create_future())
-        tally = self._tallies.of(put.key)
-        tally.waiting.append((by, caller))
-        self._leave(tally)
-        return await caller.result
+    def add(self, write: ClientWrite, caller: Caller) -> asyncio.Future[Result]:
+        """Queue a validated increment, whose value is the amount to add.
 
-    def _leave(self, tally: CounterWriter[Caller]) -> None:
-        tally.waiting = [each for each in tally.waiting if not each[1].result.done()]
-        if (leaving := tally.leave(self._wall_ms(), os.urandom)) is not None:
-            self._send(tally, leaving)
+        Returns:
+            The future result of the write that includes the increment. It may be cancelled.
+        """
+        waiter = _Waiter(write, caller, asyncio.get_running_loop().create_future())
+        writer = self._writers.of(write.key)
+        writer.waiting.append((int(write.operation.value), waiter))
+        self._send_next(writer)
+        return waiter.result
 
-    def _send(self, tally: CounterWriter[Caller], leaving: PendingIncrement[Caller]) -> None:
-        last = max(leaving.riders, key=lambda caller: caller.put.deadline_us)
-        expires_ms = max(caller.put.operation.expires_ms for caller in leaving.riders)
-        put = last.put._replace(
-            operation=Increment(leaving.value, expires_ms),
-            write_id=leaving.write_id,
+    def _send_next(self, writer: CounterWriter[_Waiter]) -> None:
+        writer.waiting = [(by, waiter) for by, waiter in writer.waiting if not waiter.result.done()]
+        if (combined := writer.leave(self._wall_ms(), os.urandom)) is not None:
+            self._send(writer, combined)
+
+    def _send(self, writer: CounterWriter[_Waiter], combined: PendingIncrement[_Waiter]) -> None:
+        waiters = combined.riders
+        last = max(waiters, key=lambda waiter: waiter.write.deadline_us)
+        expires_ms = max(waiter.write.operation.expires_ms for waiter in waiters)
+        write = last.write._replace(
+            write_id=combined.write_id,
             timestamp=self._clock.tick(self._wall_ms()),
+            operation=Increment(combined.value, expires_ms),
         )
-        traces = [caller.trace for caller in leaving.riders if caller.trace is not None]
-        self._begin(put, last.share, traces).add_done_callback(partial(self._on_done, tally))
+        traces = [waiter.caller.trace for waiter in waiters if waiter.caller.trace is not None]
+        results = self._submit([write], last.caller.share, traces)
+        results.add_done_callback(partial(self._on_done, writer))
 
-    def _on_done(self, tally: CounterWriter[Caller], done: asyncio.Future[Result]) -> None:
+    def _on_done(self, writer: CounterWriter[_Waiter], done: asyncio.Future[list[Result]]) -> None:
         try:
-            self._on_over(tally, done.result())
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+            self._on_result(writer, done.result()[0])
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._fail(exc)
 
-    def _on_over(self, tally: CounterWriter[Caller], result: Result) -> None:
+    def _on_result(self, writer: CounterWriter[_Waiter], result: Result) -> None:
         if isinstance(result, PutResult) and result.latest:
-            self._send(tally, tally.leave_anew(self._wall_ms(), os.urandom))
+            # The replicas have a later write under this writer id, so the total here is wrong.
+            self._send(writer, writer.leave_anew(self._wall_ms(), os.urandom))
             return
         may_count = not isinstance(result, Failure) or result.outcome is Outcome.UNCERTAIN
-        for caller in tally.end(may_count=may_count):
-            if not caller.result.done():
-                caller.result.set_result(result)
-        self._leave(tally)
+        for waiter in writer.end(may_count=may_count):
+            if not waiter.result.done():
+                waiter.result.set_result(result)
+        self._send_next(writer)

@@ -16,9 +16,10 @@ from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.scan_messages import ClientList
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import ListCalls, encode_in_steps
+from kvnode.runtime.clients.request_codec import encode_failure
 from kvnode.runtime.clients.rights.permits import list_for_caller
 from kvnode.runtime.clients.unary import parse
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, encode_failure
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvproto import kv_pb2

@@ -21,7 +21,7 @@ from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.features import FeatureLevel
 from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.keys import called, decode_key, sort_part_at
-from kvnode.core.messages import ClientWrite, ErrorCode, Event, Failure, Outcome, SessionId
+from kvnode.core.messages import ErrorCode, Event, Failure, Outcome, SessionId
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import (
     ClientList,
@@ -31,11 +31,11 @@ from kvnode.core.scan_messages import (
     ListResult,
     ScanDetail,
 )
-from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
+from kvnode.core.versions.saved import saved
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
+from kvnode.runtime.clients.requests import Read
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
-from kvproto.expiry import requested_expiry
 
 _STEP = 256
 """Rows encoded before yielding to the event loop. This many take at most a millisecond."""
@@ -90,8 +90,7 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
     """
     # Validate the keyspace, quorum, deadline and collection name as for a get.
     key = request.collection or b"any"
-    as_get = kv_pb2.GetRequest(keyspace=request.keyspace, key=key, r=request.r)
-    get = validator.get(1, as_get, timeout_ms)
+    get = validator.get(Read(request.keyspace, key, r=request.r), timeout_ms=timeout_ms)
     if not 0 <= request.what < len(_DETAILS):
         raise InvalidOperation(f"unknown value {request.what} in the field 'what'")
     what = _DETAILS[request.what]
@@ -185,44 +184,6 @@ def _add_rows(
             pass  # a count has no rows
         case _:
             assert_never(what)
-
-
-def writes_of(
-    validator: Validator, request: kv_pb2.RestoreRequest, timeout_ms: int, *, now_ms: int
-) -> tuple[Sequence[ClientWrite], int]:
-    """Return the writes for a RestoreRequest, and the number of its keys that have expired.
-
-    Raises:
-        InvalidOperation: Any of the entries is invalid or not permitted.
-    """
-    puts, expired = kv_pb2.Puts(), 0
-    for entry in request.entries:
-        try:
-            versions = saved_versions(entry.value)
-        except DamagedSave as exc:
-            raise InvalidOperation(
-                f"a value must be a record returned by LIST_RECORDS: {exc}"
-            ) from exc
-        live = [one for one in versions if not 0 < one.expires_ms <= now_ms]
-        expired += not live
-        for one in live:
-            puts.id.append(len(puts.id) + 1)
-            puts.key.append(entry.key)
-            puts.collection.append(entry.collection)
-            puts.value.append(one.value)
-            puts.write_id.append(one.write_id)
-            puts.timestamp.append(one.timestamp)
-            puts.expires_ms.append(requested_expiry(one.expires_ms))
-            # Siblings are written with an explicit empty context, so that none replaces another.
-            flags = kv_pb2.PUT_EXPLICIT if len(versions) > 1 or one.is_deleted else 0
-            flags |= kv_pb2.PUT_DELETE if one.is_deleted else 0
-            puts.flags.append(flags | (kv_pb2.IN_COLLECTION if entry.collection else 0))
-    puts.generation.extend([request.generation] * len(puts.id))
-    puts.timeout_ms.extend([timeout_ms] * len(puts.id))
-    writes, failures = validator.decode_puts(puts, [request.keyspace] if request.keyspace else [])
-    if failures:
-        raise InvalidOperation(failures[0].message, failures[0].code)
-    return writes, expired
 
 
 def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: ScanDetail) -> KeyRange:

@@ -1,107 +1,72 @@
-"""A node as a client of its own: gets, puts and deletes for work that goes on in the background.
+"""A simple client for a node's own jobs, which read and write one key at a time.
 
-They take their turn with those of clients, as one client among them, and are refused like theirs.
-Laws: what is returned was answered; everything else is `LocalRequestFailed`, and may be tried again
-later.
-Tests: tests/unit/runtime/clients/test_orphaned_parts.py.
+Its requests have all permissions. Admission control treats them as those of one more client, so
+they are queued or rejected under overload.
 """
 
 from __future__ import annotations
 
-import os
+from typing import TypeVar
 
-from kvnode.core.messages import ClientOps, Failure, GetResult, Result, SessionId
-from kvnode.core.versions.hlc import HybridClock
-from kvnode.runtime.clients.unary import CallHost, UnaryCall
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
-from kvnode.runtime.clock import wall_ms
-from kvproto import kv_pb2
+from kvnode.core.messages import Failure, GetResult
+from kvnode.core.versions.resolve import Confidence
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
+from kvnode.runtime.access.principals import ANYBODY
+from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
 from kvproto.expiry import NEVER, stored_expiry
 
+ResultT = TypeVar("ResultT", GetResult, WriteResult)
+
 _TIMEOUT_MS = 5_000
-_UNSURE = (kv_pb2.PROVISIONAL, kv_pb2.STAND_INS)
+_THIS_NODE = Caller(ANYBODY, share="the node itself")
+_NO_QUORUM = (Confidence.PROVISIONAL, Confidence.STAND_INS)
 
 
 class LocalRequestFailed(Exception):
-    """The store did not do what was asked, or not surely."""
+    """A request failed, or its outcome is uncertain. It can be tried again later."""
 
 
 class LocalClient:
-    """Asks the store from within."""
+    """Reads and writes the cluster through this node. Every method raises LocalRequestFailed."""
 
-    def __init__(self, host: CallHost, validator: Validator, clock: HybridClock) -> None:
-        self._host = host
-        self._validator = validator
-        self._clock = clock
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
-        """Return the values of a key, concurrent ones included; none if it is absent.
+        """Return a key's value together with its siblings, or () if it has none.
 
-        `r`: how many owners must say so, in whose place nobody may stand in; 0: what is usual in
-        the keyspace. Raises: LocalRequestFailed.
+        If `r` is given, that many replicas must respond, and fallback nodes do not count.
         """
-        result = await self._read(kv_pb2.GetRequest(keyspace=keyspace, key=key, r=r))
-        if r and result.confidence in _UNSURE:
+        result = await self._execute(Read(keyspace, key, r=r), GetResult)
+        if r and result.confidence in _NO_QUORUM:
             raise LocalRequestFailed(f"fewer than {r} replicas responded")
         if result.detail is None or not result.detail.siblings:
             return () if result.value is None else (result.value,)
         return tuple(one.value for one in result.detail.siblings if not one.is_tombstone)
 
     async def expires(self, keyspace: str, key: bytes) -> bool:
-        """Return whether a key has a value with an expiry. Raises: LocalRequestFailed."""
-        result = await self._read(kv_pb2.GetRequest(keyspace=keyspace, key=key, explain=True))
+        """Return whether a key has a value with an expiry."""
+        result = await self._execute(Read(keyspace, key, explain=True), GetResult)
         siblings = result.detail.siblings if result.detail else ()
         return any(stored_expiry(one.expires_ms) for one in siblings if not one.is_tombstone)
 
     async def remove_expiry(self, keyspace: str, key: bytes) -> None:
-        """Touch a key so that its value never expires. Raises: LocalRequestFailed."""
-        request = kv_pb2.PutRequest(keyspace=keyspace, key=key, ttl_ms=NEVER)
-        await self._write(request, flags=kv_pb2.PUT_TOUCH)
+        """Touch a key so that its value never expires."""
+        await self._execute(Write(keyspace, key, Touch(NEVER)), WriteResult)
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
-        """Set a key. Raises: LocalRequestFailed."""
-        await self._write(kv_pb2.PutRequest(keyspace=keyspace, key=key, value=value))
+        """Set a key's value."""
+        await self._execute(Write(keyspace, key, Put(value)), WriteResult)
 
     async def delete(self, keyspace: str, key: bytes) -> None:
-        """Delete a key. Raises: LocalRequestFailed."""
-        await self._write(kv_pb2.DeleteRequest(keyspace=keyspace, key=key))
+        """Delete a key."""
+        await self._execute(Write(keyspace, key, Delete()), WriteResult)
 
-    async def _read(self, request: kv_pb2.GetRequest) -> GetResult:
-        try:
-            get = self._validator.get(1, request, _TIMEOUT_MS)
-        except InvalidOperation as exc:
-            raise LocalRequestFailed(str(exc)) from exc
-        result = await self._run(ClientOps(SessionId(0), (get,), ()), len(request.key))
-        assert isinstance(result, GetResult)
-        return result
-
-    async def _write(
-        self, request: kv_pb2.PutRequest | kv_pb2.DeleteRequest, *, flags: int = 0
-    ) -> None:
-        now_ms = wall_ms()
-        try:
-            put = self._validator.put(
-                1,
-                request,
-                _TIMEOUT_MS,
-                write_id=os.urandom(16),
-                timestamp=self._clock.tick(now_ms),
-                begun_ms=now_ms,
-                flags=flags,
-            )
-        except InvalidOperation as exc:
-            raise LocalRequestFailed(str(exc)) from exc
-        await self._run(ClientOps(SessionId(0), (), (put,)), request.ByteSize())
-
-    async def _run(self, ops: ClientOps, size: int) -> Result:
-        if why := self._host.why_closed:
-            raise LocalRequestFailed(why)
-        call = UnaryCall()
-        session = self._host.begin(call, "the node itself", ops, size)
-        try:
-            result = await call.result
-        finally:
-            self._host.forget(session)
+    async def _execute(self, request: Read | Write, expected: type[ResultT]) -> ResultT:
+        (result,) = await self._executor.execute([request], _THIS_NODE, timeout_ms=_TIMEOUT_MS)
         if isinstance(result, Failure):
             raise LocalRequestFailed(result.message)
+        assert isinstance(result, expected)
         return result

@@ -37,9 +37,8 @@ from kvnode.core.keys import (
 )
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
+from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
-from kvnode.runtime.clients.unary import CallHost
-from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.clock import wall_ms
 from kvproto.parts import (
     CARD_KEY_END,
@@ -156,12 +155,12 @@ class OrphanCollector:
         return not (self._waiting.full() or self._is_paused())
 
     @classmethod
-    def of(cls, node: Node, host: CallHost, validator: Validator) -> OrphanCollector:
+    def of(cls, node: Node, executor: Executor) -> OrphanCollector:
         """Create a node's orphan collector, and subscribe it to the scrub and to TTL updates
         (touches).
         """
         made = cls(
-            LocalClient(host, validator, node.clock),
+            LocalClient(executor),
             owners=lambda name: _replica_count(node, name),
             is_mine=lambda key: _is_responsible(node, key),
             now_ms=wall_ms,

@@ -27,7 +27,6 @@ from kvnode.core.messages import (
     DigestResult,
     ErrorCode,
     GetResult,
-    Outcome,
     Result,
     SessionId,
 )
@@ -35,11 +34,10 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Role, User
 from kvnode.core.writes.put import Delete
 from kvnode.core.writes.touch import Touch
-from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import PartStore, adopt
 from kvnode.runtime.clients.rights.permits import denied, limited_user
-from kvnode.runtime.clients.validation import InvalidOperation
+from kvnode.runtime.clients.validation import InvalidOperation, rejection
 from kvproto.parts import MANIFEST_MARK, Card, card_key_of, card_of, first_part_of, is_card_key
 
 Operation = ClientGet | ClientWrite
@@ -155,8 +153,7 @@ class PartGuard:
             try:
                 await access.require(op)
             except InvalidOperation as refused:
-                outcome = Outcome.NONE if isinstance(op, ClientGet) else Outcome.NOT_APPLIED
-                failures.append(never_begun(op.id, outcome, refused.code, str(refused)))
+                failures.append(rejection(op, refused.code, str(refused)))
                 continue
             if isinstance(op, ClientGet):
                 # Make this a coordinated read. A client-side digest read cannot work, because other

@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -33,6 +33,7 @@ from kvnode.core.node import Node
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
+from kvnode.runtime.clients.executor import Executor, PendingBatch
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStreams
@@ -40,8 +41,13 @@ from kvnode.runtime.clients.lists import ListCalls
 from kvnode.runtime.clients.local_client import LocalClient
 from kvnode.runtime.clients.part_guard import PartGuard
 from kvnode.runtime.clients.pipeline import ClientStream, payload, shortened
+from kvnode.runtime.clients.request_codec import (
+    decode_digests,
+    decode_gets,
+    decode_puts,
+)
 from kvnode.runtime.clients.stream_pairs import StreamPairs
-from kvnode.runtime.clients.unary import Context, UnaryCall, UnaryCalls, parse
+from kvnode.runtime.clients.unary import Context, UnaryCalls, parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
@@ -95,7 +101,7 @@ class ClientService:
         self.operations = 0
         self._node = node
         self._pump = pump
-        self._sessions: dict[SessionId, ClientStream | UnaryCall] = {}
+        self._sessions: dict[SessionId, ClientStream | PendingBatch] = {}
         self._last_session = 0
         self._streams = 0
         self._pairs = StreamPairs()
@@ -105,14 +111,16 @@ class ClientService:
         """Memory held by responses that clients have not read yet."""
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        local_client = LocalClient(self, validator, node.clock)
-        self._parts = PartGuard(local_client, answer=self._push, fail=pump.fail)
+        self.executor = Executor(self, validator, node.clock, pump.tracing)
+        self._parts = PartGuard(LocalClient(self.executor), answer=self._push, fail=pump.fail)
         self.gate = AdmissionGate(
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
         )
         self.latencies, self.busy_keys = Latencies(pump.tracing), HotKeys()
         self.listings = ListCalls(pump.submit)
-        self._unary = UnaryCalls(self, validator, limits, node.clock, self.listings, self.latencies)
+        self._unary = UnaryCalls(
+            self, self.executor, validator, limits, self.listings, self.latencies
+        )
         self._lists = ListStreams(
             self.listings,
             validator,
@@ -202,8 +210,8 @@ class ClientService:
         self.end_streams()
         self.listings.fail_all(BLOCKED)
         for session in self._sessions.values():
-            if isinstance(session, UnaryCall):
-                session.turn_away(BLOCKED)
+            if isinstance(session, PendingBatch):
+                session.abort(BLOCKED)
 
     # ---- pipeline ------------------------------------------------------------------------
 
@@ -295,8 +303,8 @@ class ClientService:
 
         They bypass admission control, as the reads of other nodes do.
         """
-        reads, results = self.validator.decode_digests(
-            request.digests, keyspaces, epoch=request.epoch
+        reads, results = decode_digests(
+            self.validator, request.digests, keyspaces, epoch=request.epoch
         )
         # A frame's size counts only once, with its gets and puts if it has any.
         has_more = request.HasField("gets") or request.HasField("puts")
@@ -323,12 +331,12 @@ class ClientService:
         puts: list[ClientWrite] = []
         failures: list[Failure] = []
         if request.HasField("gets"):
-            gets, failures = self.validator.decode_gets(
-                request.gets, keyspaces, epoch=request.epoch
+            gets, failures = decode_gets(
+                self.validator, request.gets, keyspaces, epoch=request.epoch
             )
             self.busy_keys.note(gets)
         if request.HasField("puts"):
-            puts, more = self.validator.decode_puts(request.puts, keyspaces)
+            puts, more = decode_puts(self.validator, request.puts, keyspaces)
             failures += more
             self.busy_keys.note(puts)
         if request.epoch > self.validator.topology.epoch:
@@ -435,20 +443,18 @@ class ClientService:
 
     # ---- unary ---------------------------------------------------------------------------
 
-    def begin(self, call: UnaryCall, share: object, ops: ClientOps, size: int) -> SessionId:
-        """Submit the operations of a unary call through admission control, and return its
-        session.
-        """
-        ops.session = self._open_session()
-        self._sessions[ops.session] = call
-        call.size, call.is_write = size, bool(ops.puts)
+    def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
+        """Submit the executor's operations through admission control, and return their session."""
+        ops.session, size = self._open_session(), batch.size
+        self._sessions[ops.session] = batch
         has_room = self._requests.has_room(size)
         self._requests.take(size)
-        self.operations += 1
-        self.busy_keys.note(ops.gets or ops.puts)
+        self.operations += len(ops.gets) + len(ops.puts)
+        self.busy_keys.note(ops.gets)
+        self.busy_keys.note(ops.puts)
         if not has_room:
             ids = (get.id for get in ops.gets), (put.id for put in ops.puts)
-            call.push(
+            batch.push(
                 refuse_all(*ids, ErrorCode.OVERLOADED, self._memory_error, OVERLOADED_RETRY_MS)
             )
             return ops.session
@@ -461,10 +467,10 @@ class ClientService:
             self._schedule_heartbeat()
 
     def forget(self, session: SessionId) -> None:
-        """Release the resources of a unary call that has ended."""
-        call = self._sessions.pop(session)
-        assert isinstance(call, UnaryCall)
-        self._requests.give_back(call.size)
+        """Release the resources of an executor's batch that has ended."""
+        batch = self._sessions.pop(session)
+        assert isinstance(batch, PendingBatch)
+        self._requests.give_back(batch.size)
         self._parts.forget(session)
 
     def kept(self, result: Result, context: Context) -> Result:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -115,7 +116,7 @@ class Server:
         self._site = site
         self.readiness = site.readiness
         self._validator = (Validator if site.gate is None else AuthorizingValidator)(
-            lambda: node.topology,
+            partial(getattr, node.replica, "topology"),  # unlike a lambda, this runs no Python code
             limits,
             cluster_key=cluster_key.key,
             now_us=now_us,
@@ -280,7 +281,7 @@ class Server:
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
         )  # fmt: skip
-        self._leftovers = OrphanCollector.of(self.node, self._clients, self._validator)
+        self._leftovers = OrphanCollector.of(self.node, self._clients.executor)
         self._register_checks()
         self._site.cluster_json = page.cluster_json
         async with asyncio.TaskGroup() as tasks:

@@ -44,12 +44,13 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
 from kvnode.runtime.clients.columns import columns_of
-from kvnode.runtime.clients.validation import (
-    InvalidOperation,
-    Validator,
+from kvnode.runtime.clients.request_codec import (
     decode_failure,
+    decode_puts,
     encode_failure,
+    encode_forwards,
 )
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.peers.ballot_codec import ControlEvent, decode_control, encode_control
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
@@ -143,8 +144,8 @@ class PeerCodec:
                 requests.reads = _decode_reads(frame.reads, now)
             if frame.HasField("forwards"):
                 forwards = frame.forwards
-                requests.forwards, failures = self._validator.decode_puts(
-                    forwards.puts, forwards.keyspaces[:], is_forwarded=True
+                requests.forwards, failures = decode_puts(
+                    self._validator, forwards.puts, forwards.keyspaces[:], is_forwarded=True
                 )
         except InvalidOperation as exc:
             raise BadFrame(f"requests: {exc}") from exc
@@ -226,7 +227,7 @@ class PeerCodec:
         elif kind is ReplicaReadReply:
             _encode_read_replies(frame.read_replies, group)
         elif kind is ClientWrite:
-            self._validator.encode_puts(frame.forwards, group)
+            encode_forwards(self._validator, frame.forwards, group)
         elif kind is PutResult:
             fill_put_results(frame.forward_results, group)
         elif kind in EXCHANGE_REQUESTS:

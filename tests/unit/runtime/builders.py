@@ -149,7 +149,7 @@ class Site(Driven):
         super().__init__(cluster, **limits)
         self.limits = Limits(**limits)
         self.validator = validator(self.node.topology, now=now_us(), **limits)
-        self.validator._now_us = now_us
+        self.validator.now_us = now_us
         self.identity = NodeIdentity(self.node, NodeId("n1"), self.engine, ACTOR)
         self.identity.start_incarnation()
         self.identity.pump = self.pump

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from kvnode.core.keys import decode_key, is_part
 from kvnode.core.messages import (
@@ -23,7 +22,6 @@ from kvnode.core.messages import (
     DigestResult,
     ErrorCode,
     Failure,
-    Outcome,
 )
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
@@ -31,10 +29,8 @@ from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal, denial, login_failed
 from kvnode.runtime.clients.lists import list_of
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Op, Validator, rejection
 from kvproto import kv_pb2
-
-Op = TypeVar("Op", ClientGet, ClientWrite)
 
 _FLUSH_S = 0.5
 
@@ -53,104 +49,39 @@ class AuthorizingValidator(Validator):
             self._for_clients = known, replace(known, users=())
         return self._for_clients[1]
 
-    def decode_gets(
-        self, columns: kv_pb2.Gets, keyspaces: Sequence[str], *, epoch: int = 0
-    ) -> tuple[list[ClientGet], list[Failure]]:
-        """Return the valid and permitted gets of a frame, and a failure for each of the others."""
-        gets, failures = super().decode_gets(columns, keyspaces, epoch=epoch)
-        return _authorize_all(gets, failures, Outcome.NONE)
-
-    def decode_digests(
-        self, columns: kv_pb2.Digests, keyspaces: Sequence[str], *, epoch: int
-    ) -> tuple[list[ClientDigest], list[DigestResult]]:
-        """Return the permitted digest requests, and an empty digest for each of the others.
-
-        The node that receives the matching get reports the error.
-        """
-        asks, answers = super().decode_digests(columns, keyspaces, epoch=epoch)
+    def authorize(self, ops: list[Op], failures: list[Failure]) -> list[Op]:
+        """Return the operations that the caller may run, and add a failure for each other one."""
         caller = CALLER.get()
-        if caller.is_unrestricted or caller.node:
-            return asks, answers
-        user, allowed = caller.find(), []
-        for ask in asks:
-            key = b"" if is_part(ask.key) else decode_key(ask.key).partition_part
-            if user is not None and user.may(Role.READ, ask.keyspace.name, key):
-                allowed.append(ask)
+        if caller.node or caller.is_unrestricted:
+            return ops  # A forwarding node has already checked its own callers.
+        user = caller.find()
+        if user is None:
+            _disconnect(caller)
+        elif user.may(Role.READ) and user.may(Role.WRITE):
+            return ops
+        allowed = []
+        for op in ops:
+            if refusal := _refusal(user, op):
+                failures.append(rejection(op, refusal.code, str(refusal)))
             else:
-                answers.append(DigestResult(ask.id, 0))
-        return allowed, answers
+                allowed.append(op)
+        return allowed
 
-    def decode_puts(
-        self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
-    ) -> tuple[list[ClientWrite], list[Failure]]:
-        """Return the valid and permitted puts of a frame, and a failure for each of the others."""
-        puts, failures = super().decode_puts(columns, keyspaces, is_forwarded=is_forwarded)
-        return _authorize_all(puts, failures, Outcome.NOT_APPLIED)
-
-    def get(self, op_id: int, request: kv_pb2.GetRequest, timeout_ms: int) -> ClientGet:
-        """Return the get of a unary call.
-
-        Raises:
-            InvalidOperation: The request is invalid or not permitted.
-        """
-        return _required(super().get(op_id, request, timeout_ms))
-
-    def put(
-        self,
-        op_id: int,
-        request: kv_pb2.PutRequest | kv_pb2.DeleteRequest,
-        timeout_ms: int,
-        *,
-        write_id: bytes,
-        timestamp: int,
-        begun_ms: int,
-        flags: int = 0,
-    ) -> ClientWrite:
-        """Return the put of a unary call.
-
-        Raises:
-            InvalidOperation: The request is invalid or not permitted.
-        """
-        put = super().put(
-            op_id, request, timeout_ms, write_id=write_id, timestamp=timestamp, begun_ms=begun_ms,
-            flags=flags,
-        )  # fmt: skip
-        return _required(put)
-
-
-def _authorize_all(
-    ops: list[Op], failures: list[Failure], outcome: Outcome
-) -> tuple[list[Op], list[Failure]]:
-    caller = CALLER.get()
-    if (
-        caller.is_unrestricted or caller.node
-    ):  # a forwarding node has already checked its own callers
-        return ops, failures
-    user = caller.find()
-    if user is None:
-        _disconnect(caller)
-    elif user.may(Role.READ) and user.may(Role.WRITE):
-        return ops, failures
-    allowed = []
-    for op in ops:
-        if refusal := _refusal(user, op):
-            text, code = str(refusal), refusal.code
-            failures.append(Failure(op.id, code, outcome, text, 0, ()))
-        else:
-            allowed.append(op)
-    return allowed, failures
-
-
-def _required(op: Op) -> Op:
-    """Return `op` if the caller may run it, and raise InvalidOperation otherwise."""
-    caller = CALLER.get()
-    if caller.is_unrestricted or caller.node:
-        return op
-    if (user := caller.find()) is None:
-        _disconnect(caller)
-    if refusal := _refusal(user, op):
-        raise refusal
-    return op
+    def authorize_digests(
+        self, reads: list[ClientDigest], results: list[DigestResult]
+    ) -> list[ClientDigest]:
+        """Return the digest reads that the caller may run, and add an empty result for the rest."""
+        caller = CALLER.get()
+        if caller.node or caller.is_unrestricted:
+            return reads
+        user, allowed = caller.find(), []
+        for read in reads:
+            key = b"" if is_part(read.key) else decode_key(read.key).partition_part
+            if user is not None and user.may(Role.READ, read.keyspace.name, key):
+                allowed.append(read)
+            else:
+                results.append(DigestResult(read.id, 0))
+        return allowed
 
 
 def _disconnect(caller: Principal) -> None:

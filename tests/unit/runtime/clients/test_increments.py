@@ -12,7 +12,9 @@ from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Outcome, PutRe
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
-from kvnode.runtime.clients.increments import Increments
+from kvnode.runtime.access.principals import ANYBODY
+from kvnode.runtime.clients.increments import IncrementCombiner
+from kvnode.runtime.clients.requests import Caller
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, put, topology
 from tests.unit.runtime.builders import Site, run, turns
@@ -20,40 +22,40 @@ from tests.unit.runtime.builders import Site, run, turns
 ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
 
-class Desk:
-    """Plays the core, and records the writes that are submitted."""
+class FakeCore:
+    """Records the writes that are submitted."""
 
     def __init__(self) -> None:
-        self.sent: list[tuple[ClientWrite, asyncio.Future[Result]]] = []
+        self.sent: list[tuple[ClientWrite, asyncio.Future[list[Result]]]] = []
         self.failed: list[BaseException] = []
         clock = HybridClock(max_skew_ms=60_000)
-        self.increments = Increments(self.begin, clock, lambda: WALL_MS, self.failed.append)
+        self.combiner = IncrementCombiner(self.submit, clock, lambda: WALL_MS, self.failed.append)
 
-    def begin(self, request: ClientWrite, *_: object) -> asyncio.Future[Result]:
-        result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self.sent.append((request, result))
-        return result
+    def submit(self, writes: Any, *_: object) -> asyncio.Future[list[Result]]:
+        results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
+        self.sent.append((writes[0], results))
+        return results
 
-    def add(self, by: int) -> asyncio.Task[Result]:
-        asked = put(operation=Increment(b"%d" % by))
-        return asyncio.get_running_loop().create_task(self.increments.add(asked, by, "me"))
+    def add(self, by: int) -> asyncio.Future[Result]:
+        write = put()._replace(operation=Increment(b"%d" % by))
+        return self.combiner.add(write, Caller(ANYBODY, "me"))
 
 
 def test_increments_that_arrive_during_a_write_are_combined() -> None:
     async def test() -> None:
-        desk = Desk()
-        calls = [desk.add(5)]
+        core = FakeCore()
+        calls = [core.add(5)]
         await turns()
-        calls += [desk.add(1), desk.add(2)]
+        calls += [core.add(1), core.add(2)]
         await turns()
-        assert [request.operation.value for request, _ in desk.sent] == [b"5"]
-        desk.sent[0][1].set_result(PutResult(1, b"", (1,), 0, 0, b"5"))
+        assert [request.operation.value for request, _ in core.sent] == [b"5"]
+        core.sent[0][1].set_result([PutResult(1, b"", (1,), 0, 0, b"5")])
         await turns()
-        assert [request.operation.value for request, _ in desk.sent] == [b"5", b"8"]
-        desk.sent[1][1].set_result(PutResult(1, b"", (1,), 0, 0, b"8"))
+        assert [request.operation.value for request, _ in core.sent] == [b"5", b"8"]
+        core.sent[1][1].set_result([PutResult(1, b"", (1,), 0, 0, b"8")])
         results: Any = await asyncio.gather(*calls)
         assert [each.number for each in results] == [b"5", b"8", b"8"]
-        assert desk.failed == []
+        assert core.failed == []
 
     run(test)
 
@@ -65,15 +67,15 @@ def test_uncertain_increment_stays_in_the_total_and_a_rejected_one_does_not(
     outcome: Outcome, next_total: bytes
 ) -> None:
     async def test() -> None:
-        desk = Desk()
-        first = desk.add(5)
+        core = FakeCore()
+        first = core.add(5)
         await turns()
         failure = Failure(1, ErrorCode.UNAVAILABLE, outcome, "no", 0, ())
-        desk.sent[0][1].set_result(failure)
+        core.sent[0][1].set_result([failure])
         assert await first == failure
-        last = desk.add(2)
+        last = core.add(2)
         await turns()
-        assert desk.sent[1][0].operation.value == next_total
+        assert core.sent[1][0].operation.value == next_total
         last.cancel()
 
     run(test)

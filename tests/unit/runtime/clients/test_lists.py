@@ -9,16 +9,16 @@ import pytest
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.keys import encode_key
-from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDetail
-from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
-from kvnode.core.writes.put import Delete
-from kvnode.runtime.clients.lists import encode_page, list_of, writes_of
+from kvnode.core.writes.put import Delete, Put
+from kvnode.runtime.clients.lists import encode_page, list_of
+from kvnode.runtime.clients.unary import restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
-from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, topology, version
+from kvproto.expiry import NEVER
+from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, version
 from tests.unit.runtime.builders import Site, run, validator
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 
@@ -116,30 +116,27 @@ def test_listed_records_are_restored_unchanged() -> None:
     told = encode_page(validator(), asked(what=ScanDetail.RECORDS), ListResult(1, rows, 2, b""))
     request = kv_pb2.RestoreRequest(keyspace="siblings", entries=told.entries)
 
-    writes, expired = writes_of(validator(), request, 1_000, now_ms=WALL_MS)
+    writes, expired = restored_writes(request, now_ms=WALL_MS)
 
     assert expired == 0
-    assert [(one.key, one.operation.value, type(one.operation) is Delete) for one in writes] == [
-        (encode_key("siblings", b"k"), b"a1", False),
-        (encode_key("siblings", b"k"), b"b1", False),
-        (encode_key("siblings", b"room", b"entry"), b"", True),
+    assert [(one.keyspace, one.collection, one.key, one.operation) for one in writes] == [
+        ("siblings", b"", b"k", Put(b"a1", NEVER, is_explicit=True)),
+        ("siblings", b"", b"k", Put(b"b1", NEVER, is_explicit=True)),
+        ("siblings", b"room", b"entry", Delete(is_explicit=True)),
     ]
     assert [one.timestamp for one in writes[:2]] == [one.timestamp for one in several.versions]
-    assert all(one.operation.is_explicit and one.seen == NOTHING_SEEN for one in writes)
+    assert all(not one.context for one in writes)
 
 
 def test_restore_skips_expired_values_and_rejects_invalid_records() -> None:
     old = SavedVersion(1, bytes(16), WALL_MS, False, b"v")
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=packed([old]))])
-    assert writes_of(validator(), request, 1_000, now_ms=WALL_MS) == ([], 1)
-    [write], _ = writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
+    assert restored_writes(request, now_ms=WALL_MS) == ([], 1)
+    [write], _ = restored_writes(request, now_ms=WALL_MS - 1)
     assert not write.operation.is_explicit
-    request.keyspace = "none"
-    with pytest.raises(InvalidOperation, match="does not exist"):
-        writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
     request.entries[0].value = b"v"
     with pytest.raises(InvalidOperation, match="a record returned by LIST_RECORDS"):
-        writes_of(validator(), request, 1_000, now_ms=WALL_MS)
+        restored_writes(request, now_ms=WALL_MS)
 
 
 def test_list_and_restore_work_as_unary_calls() -> None:
@@ -181,11 +178,10 @@ def test_list_and_restore_work_as_unary_calls() -> None:
 
 
 def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:
-    known = validator(topology(keyspaces=[Keyspace(name="default", ttl_s=2)]))
     lasting = packed([SavedVersion(1, bytes(16), 0, False, b"v")])
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=lasting)])
-    [write], _ = writes_of(known, request, 1_000, now_ms=WALL_MS)
-    assert write.operation.expires_ms == 0
+    [write], _ = restored_writes(request, now_ms=WALL_MS)
+    assert write.operation.expires_ms == NEVER
 
 
 def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:

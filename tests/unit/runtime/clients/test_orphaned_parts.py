@@ -17,7 +17,7 @@ from kvnode.storage.port import Position
 from kvproto import parts
 from kvproto.parts import Card, Manifest, card_of
 from tests.unit.core.builders import cart, lives_of_carts, topology
-from tests.unit.runtime.builders import Site, node, run, validator
+from tests.unit.runtime.builders import Site, node, run
 
 OWNERS = 3
 
@@ -197,7 +197,7 @@ def test_local_client_gets_puts_and_deletes() -> None:
                 asyncio.get_running_loop().call_soon(site.sync)
 
             site.pump._request_sync = sync
-            inside = LocalClient(site.clients, site.validator, site.node.clock)
+            inside = LocalClient(site.clients.executor)
             assert await inside.get("default", b"k", r=1) == ()
             await inside.put("default", b"k", b"v")
             assert await inside.get("default", b"k", r=1) == (b"v",)
@@ -220,8 +220,8 @@ def test_a_users_own_key_that_looks_like_a_part_is_no_card(store: Memory) -> Non
 def test_collector_knows_the_replicas_of_created_keyspaces_but_not_dropped_ones() -> None:
     made, dropped, _ = lives_of_carts()
     for known, count in ((made, 3), (dropped, 0)):
-        host: Any = None
-        leftovers = OrphanCollector.of(node(known), host, validator(known))
+        executor: Any = None
+        leftovers = OrphanCollector.of(node(known), executor)
         assert leftovers._owners("carts") == count
         assert leftovers._is_mine(cart(made)) is bool(count)
 

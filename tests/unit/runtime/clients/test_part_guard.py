@@ -9,10 +9,11 @@ import pytest
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.part_guard import PartAccess
+from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.clients.validation import InvalidOperation
-from kvproto import kv_pb2
 from kvproto.parts import Card, Manifest
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import validator
@@ -22,8 +23,8 @@ RESTORER = User(name="restorer", rights=(Right(Role.WRITE),))
 MANIFEST = Manifest(size=2, part_bytes=1, name=bytes(32))
 CARD, (FIRST, SECOND) = MANIFEST.card(b"ann:1"), MANIFEST.keys(b"ann:1")
 OWN, OTHER = Card(count=2, key=b"ann:1").encoded(), Card(count=2, key=b"bob:1").encoded()
-GET = kv_pb2.GetRequest(key=SECOND)
-PUT = kv_pb2.PutRequest(key=SECOND)
+GET = Read("", SECOND)
+PUT = Write("", SECOND, Put(b""))
 DENIED = ErrorCode.PERMISSION_DENIED
 
 
@@ -39,10 +40,12 @@ class Store:
 
 def refusal(user, request, store, checker=None):
     checker = checker or validator()
-    if isinstance(request, kv_pb2.GetRequest):
-        op = checker.get(1, request, 0)
+    if isinstance(request, Read):
+        op = checker.get(request)
     else:
-        op = checker.put(1, request, 0, write_id=bytes(16), timestamp=1, begun_ms=1)
+        op = checker.build_write(
+            1, checker.keyspace(""), request.key, b"", 0, 0, b"", bytes(16), 1, 0, request.operation
+        )
     try:
         asyncio.run(PartAccess(store, user).require(op))
     except InvalidOperation as refused:
@@ -51,7 +54,7 @@ def refusal(user, request, store, checker=None):
 
 
 def put_card(value):
-    return kv_pb2.PutRequest(key=CARD, value=value)
+    return Write("", CARD, Put(value))
 
 
 CASES = {
@@ -71,9 +74,9 @@ CASES = {
     "reassign card": (ANN, put_card(OWN), {CARD: (OTHER,)}, DENIED),
     "shorten card": (ANN, put_card(Card(count=1, key=b"ann:1").encoded()), {CARD: (OWN,)}, DENIED),
     "overwrite card": (ANN, put_card(b"x"), {CARD: (OWN,)}, DENIED),
-    "delete card": (ANN, kv_pb2.DeleteRequest(key=CARD), {CARD: (OWN,)}, DENIED),
+    "delete card": (ANN, Write("", CARD, Delete()), {CARD: (OWN,)}, DENIED),
     "restore card after parts": (RESTORER, put_card(OWN), {FIRST: (b"x",)}, None),
-    "restore deleted card": (RESTORER, kv_pb2.DeleteRequest(key=CARD), {}, None),
+    "restore deleted card": (RESTORER, Write("", CARD, Delete()), {}, None),
     "card unavailable": (ANN, GET, None, ErrorCode.UNAVAILABLE),
 }
 

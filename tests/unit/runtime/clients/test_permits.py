@@ -12,8 +12,13 @@ from kvnode.core.messages import ErrorCode, Instant
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.principals import CALLER, Principal
+from kvnode.runtime.clients.request_codec import (
+    decode_digests,
+    decode_gets,
+    decode_puts,
+)
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator, list_for_caller
-from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from tests.unit.core.ring.test_changes import born
 
@@ -37,10 +42,10 @@ def test_each_operation_of_a_frame_is_authorized_separately():
     keys = [b"a:1", b"b:1", b"a:2"]
     gets = kv_pb2.Gets(id=[1, 2, 3], key=keys, timeout_ms=[9] * 3)
     with calling():
-        allowed, failures = JUDGE.decode_gets(gets, ["default"])
+        allowed, failures = decode_gets(JUDGE, gets, ["default"])
         assert [get.id for get in allowed] == [1, 3]
         assert [(each.id, each.code) for each in failures] == [(2, ErrorCode.PERMISSION_DENIED)]
-    assert len(JUDGE.decode_gets(gets, ["default"])[0]) == 3  # without authentication
+    assert len(decode_gets(JUDGE, gets, ["default"])[0]) == 3  # without authentication
 
 
 @pytest.mark.parametrize(
@@ -74,9 +79,13 @@ def test_topology_for_clients_omits_the_users():
     assert JUDGE.topology.owner_numbers == KNOWN.owner_numbers
 
 
-def test_every_validator_entry_point_has_an_authorizing_override():
-    """A new method of `Validator` needs its own permission check."""
-    ways = {name for name in vars(Validator) if not name.startswith("_")}
-    assert ways - {"encode_puts"} == {
-        name for name in vars(AuthorizingValidator) if not name.startswith("_")
-    }
+def test_writes_and_digest_reads_of_a_frame_are_authorized():
+    keys = [b"a:1", b"b:1"]
+    puts = kv_pb2.Puts(id=[1, 2], key=keys, write_id=[bytes(16)] * 2, timestamp=[1, 1])
+    with calling():
+        allowed, failures = decode_puts(JUDGE, puts, [])
+        reads, empty = decode_digests(
+            JUDGE, kv_pb2.Digests(id=[1, 2], key=keys), [], epoch=KNOWN.epoch
+        )
+    assert (allowed, [each.code for each in failures]) == ([], [ErrorCode.PERMISSION_DENIED] * 2)
+    assert ([read.id for read in reads], empty) == ([1], [(2, 0)])

@@ -444,7 +444,7 @@ def test_no_frame_is_processed_after_end_streams() -> None:
 def test_bug_in_frame_handling_stops_the_node() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
-            site.clients.validator.decode_gets = None  # type: ignore[method-assign, assignment]
+            site.clients.validator.build_get = None  # type: ignore[method-assign, assignment]
             await site.open("KV/Pipeline").say(frame(gets=1))
             with pytest.raises(TypeError):
                 await site.pump.failed

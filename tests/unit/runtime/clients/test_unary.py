@@ -8,21 +8,15 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.messages import (
-    ErrorCode,
-    Failure,
-    Outcome,
-    PutResult,
-)
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.runtime.clients.codec import never_begun
-from kvnode.runtime.clients.unary import UnaryCalls
 from kvnode.runtime.pump import wall_ms
 from kvproto import kv_pb2
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import Site, run, turns
 from tests.unit.runtime.clients.test_service import ALONE, Unary, asked, auto_sync, frame
+
+ENTRY = kv_pb2.Entry(collection=b"room", key=b"k")
 
 
 def test_unary_calls_put_get_and_delete() -> None:
@@ -80,13 +74,20 @@ def test_unary_get_returns_all_sibling_values_however_large() -> None:
         ("Get", kv_pb2.GetRequest(), "INVALID_ARGUMENT", kv_pb2.INVALID_REQUEST),
         ("Put", kv_pb2.PutRequest(key=b"k", w=9), "INVALID_ARGUMENT", kv_pb2.INVALID_REQUEST),
         (
+            "Get",
+            kv_pb2.GetRequest(key=b"k", entry=ENTRY),
+            "INVALID_ARGUMENT",
+            kv_pb2.INVALID_REQUEST,
+        ),
+        ("Put", kv_pb2.PutRequest(entry={"key": b"k"}), "INVALID_ARGUMENT", kv_pb2.INVALID_REQUEST),
+        (
             "Delete",
             kv_pb2.DeleteRequest(key=b"k", keyspace="x"),
             "NOT_FOUND",
             kv_pb2.UNKNOWN_KEYSPACE,
         ),
     ],
-    ids=["get", "put", "delete"],
+    ids=["get", "put", "key and entry", "entry without collection", "delete"],
 )
 def test_a_wrong_call_is_refused_with_the_failure_attached(
     method: str, request_: Any, code: str, error: int
@@ -110,29 +111,6 @@ def test_garbage_is_an_invalid_argument() -> None:
             ) as failed:
                 await Unary(site).call("Get", b"\xff\xff")
             assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-
-    run(test)
-
-
-def test_failure_of_a_restamped_put_is_uncertain(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The first attempt was stored, although with an older timestamp than a sibling."""
-    stored = PutResult(1, b"", (1,), 5)
-    refused = never_begun(1, Outcome.NOT_APPLIED, ErrorCode.OVERLOADED, "too much")
-    results: list[PutResult | Failure] = [stored, refused, stored, stored]
-
-    async def run_one(*_: object) -> PutResult | Failure:
-        return results.pop(0)
-
-    async def test() -> None:
-        async with Site(ALONE) as site:
-            monkeypatch.setattr(UnaryCalls, "_run", run_one)
-            unary = Unary(site)
-            _, failure = await unary.refused("Put", kv_pb2.PutRequest(key=b"k"))
-            assert (failure.code, failure.outcome) == (kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME)
-            await unary.call("Put", kv_pb2.PutRequest(key=b"k"))  # it is repeated only once
-            assert results == []
 
     run(test)
 

@@ -16,12 +16,15 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.clients.validation import (
-    InvalidOperation,
+from kvnode.runtime.clients.request_codec import (
     decode_failure,
+    decode_gets,
+    decode_puts,
     encode_failure,
-    name_node,
+    encode_forwards,
 )
+from kvnode.runtime.clients.requests import Read
+from kvnode.runtime.clients.validation import InvalidOperation, name_node
 from kvproto import kv_pb2, parts, peer_pb2
 from tests.unit.core.builders import (
     CLUSTER_KEY,
@@ -58,7 +61,7 @@ def puts(count: int = 1, **columns: Any) -> kv_pb2.Puts:
 
 
 def test_get_is_decoded_with_its_defaults() -> None:
-    (get,), failures = validator().decode_gets(gets(), [])
+    (get,), failures = decode_gets(validator(), gets(), [])
     assert failures == []
     assert (get.id, get.key, get.keyspace.name, get.r) == (1, KEY, "default", 2)
     assert (get.seen, get.watermark, get.explain) == (Context({}), b"", False)
@@ -74,7 +77,7 @@ def test_put_is_decoded_with_all_its_fields() -> None:
         expires_ms=[9],
         flags=[kv_pb2.PUT_EXPLICIT],
     )
-    (found,), failures = validator(WIDE).decode_puts(columns, ["default", "mortal"])
+    (found,), failures = decode_puts(validator(WIDE), columns, ["default", "mortal"])
     assert failures == []
     assert (found.keyspace, found.w, found.seen) == (MORTAL, 3, seen)
     assert (found.write_id, found.timestamp) == (bytes(16), STAMP)
@@ -82,13 +85,13 @@ def test_put_is_decoded_with_all_its_fields() -> None:
 
 
 def test_default_ttl_starts_at_the_writes_timestamp() -> None:
-    (found,), _ = validator(WIDE).decode_puts(puts(keyspace=[0]), ["mortal"])
+    (found,), _ = decode_puts(validator(WIDE), puts(keyspace=[0]), ["mortal"])
     assert found.operation.expires_ms == (STAMP >> 16) + 60_000
 
 
 def test_a_delete_has_no_value_and_never_expires() -> None:
     columns = puts(keyspace=[0], flags=[kv_pb2.PUT_DELETE])
-    (found,), _ = validator(WIDE).decode_puts(columns, ["mortal"])
+    (found,), _ = decode_puts(validator(WIDE), columns, ["mortal"])
     assert found.operation == Delete()
 
 
@@ -111,20 +114,19 @@ def test_invalid_get_fails_without_affecting_the_others(columns: dict[str, Any],
     default = {"key": b"k", "r": 0, "flags": 0, "context": b"", "watermark": b"", "keyspace": 0}
     for name in both:
         both[name][1] = default[name]
-    found, failures = validator().decode_gets(gets(2, **both), ["default"])
+    found, failures = decode_gets(validator(), gets(2, **both), ["default"])
     assert [one.id for one in found] == [2]
     assert failures == [Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NONE, text, 0, ())]
 
 
 def test_entry_key_becomes_the_sort_part_of_the_storage_key() -> None:
     columns = {"collection": [b"room", b""], "flags": [kv_pb2.IN_COLLECTION, 0]}
-    found, _ = validator().decode_gets(gets(2, **columns), [])
+    found, _ = decode_gets(validator(), gets(2, **columns), [])
     assert [get.key for get in found] == [
         encode_key("default", b"room", b"k"),
         encode_key("default", b"k"),
     ]
-    entry = kv_pb2.Entry(collection=b"room", key=b"k")
-    alone = validator().get(1, kv_pb2.GetRequest(entry=entry), 1_000)
+    alone = validator().get(Read("", b"k", b"room"))
     assert alone.key == found[0].key
 
 
@@ -147,14 +149,8 @@ def test_entry_key_becomes_the_sort_part_of_the_storage_key() -> None:
 def test_incomplete_or_overlong_collection_entry_is_rejected(
     columns: dict[str, Any], text: str
 ) -> None:
-    _, (failure,) = validator().decode_puts(puts(**columns), [])
+    _, (failure,) = decode_puts(validator(), puts(**columns), [])
     assert text in failure.message
-
-
-def test_a_unary_call_names_a_key_or_an_entry() -> None:
-    request = kv_pb2.GetRequest(key=b"k", entry=kv_pb2.Entry(collection=b"room", key=b"k"))
-    with pytest.raises(InvalidOperation, match="a key or an entry, not both"):
-        validator().get(1, request, 1_000)
 
 
 @pytest.mark.parametrize(
@@ -169,26 +165,32 @@ def test_a_unary_call_names_a_key_or_an_entry() -> None:
         ({"timestamp": [0]}, "a write needs a write id of 16 bytes (got 16) and the timestamp"),
         ({"context": [b"\x01" * 40]}, "invalid context"),
         ({"flags": [128]}, "flags 128 are not known here"),
+        ({"flags": [kv_pb2.PUT_INCREMENT]}, "an increment requires a decimal total"),
+        ({"flags": [kv_pb2.PUT_TOUCH]}, "a touch must have no value"),
+        (
+            {"flags": [kv_pb2.PUT_TOUCH | kv_pb2.PUT_EXPLICIT]},
+            "a write cannot combine the flags 36",
+        ),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
 )
 def test_invalid_put_is_not_applied_and_gives_the_reason(
     columns: dict[str, Any], text: str
 ) -> None:
-    found, (failure,) = validator(value_bytes=10).decode_puts(puts(**columns), [])
+    found, (failure,) = decode_puts(validator(value_bytes=10), puts(**columns), [])
     assert found == []
     assert failure.outcome is Outcome.NOT_APPLIED
     assert failure.message.startswith(text)
 
 
 def test_an_unknown_keyspace_has_a_code_of_its_own() -> None:
-    _, (failure,) = validator().decode_puts(puts(), ["nowhere"])
+    _, (failure,) = decode_puts(validator(), puts(), ["nowhere"])
     assert failure.code is ErrorCode.UNKNOWN_KEYSPACE
     assert failure.message == "keyspace 'nowhere' does not exist"
 
 
 def test_a_name_that_no_keyspace_can_have_is_refused_without_repeating_it() -> None:
-    _, failures = validator().decode_gets(gets(3), ["\0" * 12_600])
+    _, failures = decode_gets(validator(), gets(3), ["\0" * 12_600])
     assert [failure.code for failure in failures] == [ErrorCode.UNKNOWN_KEYSPACE] * 3
     assert failures[0].message == "a keyspace name must be at most 64 characters, got 12,600"
 
@@ -197,14 +199,14 @@ def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
     made, dropped, again = lives_of_carts()
     sealed = sign_context(CLUSTER_KEY, cart(made), context("a3"))
     for known, seen in ((made, context("a3")), (again, Context({}))):
-        (get,), _ = validator(known).decode_gets(gets(keyspace=[0], context=[sealed]), ["carts"])
-        (put,), _ = validator(known).decode_puts(puts(keyspace=[0], context=[sealed]), ["carts"])
+        (get,), _ = decode_gets(validator(known), gets(keyspace=[0], context=[sealed]), ["carts"])
+        (put,), _ = decode_puts(validator(known), puts(keyspace=[0], context=[sealed]), ["carts"])
         assert (get.seen, put.seen) == (seen, seen)
     other = sign_context(CLUSTER_KEY, cart(made, b"other"), context("a3"))
     for forged in (other, sign_context(b"x" * 32, cart(made), context("a3"))):
-        _, (failure,) = validator(again).decode_gets(gets(context=[forged]), ["carts"])
+        _, (failure,) = decode_gets(validator(again), gets(context=[forged]), ["carts"])
         assert failure.message == "context was not given out by this cluster for this key"
-    _, (failure,) = validator(dropped).decode_gets(gets(context=[sealed]), ["carts"])
+    _, (failure,) = decode_gets(validator(dropped), gets(context=[sealed]), ["carts"])
     assert failure.code is ErrorCode.UNKNOWN_KEYSPACE
 
 
@@ -212,7 +214,7 @@ def test_a_context_of_another_key_or_cluster_is_refused() -> None:
     foreign = sign_context(b"x" * 32, KEY, context("a3"))
     other = sign_context(CLUSTER_KEY, encode_key("default", b"other"), context("a3"))
     for sealed in (foreign, other):
-        _, (failure,) = validator().decode_gets(gets(context=[sealed]), [])
+        _, (failure,) = decode_gets(validator(), gets(context=[sealed]), [])
         assert failure.message == "context was not given out by this cluster for this key"
 
 
@@ -221,7 +223,7 @@ def test_a_context_of_another_key_or_cluster_is_refused() -> None:
     [(0, 5_000), (1, 1), (2**32 - 1, CLIENT_TIMEOUT_MS_MAX)],
 )
 def test_a_deadline_is_defaulted_and_capped(timeout_ms: int, used_ms: int) -> None:
-    (get,), _ = validator().decode_gets(gets(timeout_ms=[timeout_ms]), [])
+    (get,), _ = decode_gets(validator(), gets(timeout_ms=[timeout_ms]), [])
     assert get.deadline_us == NOW + 1_000 * used_ms
 
 
@@ -229,9 +231,9 @@ def test_a_deadline_is_defaulted_and_capped(timeout_ms: int, used_ms: int) -> No
 def test_a_frame_whose_columns_do_not_fit_is_refused_as_a_whole(decode: str) -> None:
     known = validator()
     broken: Callable[[], Any] = (
-        (lambda: known.decode_gets(gets(2, r=[1]), []))
+        (lambda: decode_gets(known, gets(2, r=[1]), []))
         if decode == "gets"
-        else (lambda: known.decode_puts(puts(2, w=[1]), []))
+        else (lambda: decode_puts(known, puts(2, w=[1]), []))
     )
     with pytest.raises(InvalidOperation, match=r"column [rw] has 1 entries for 2 operations"):
         broken()
@@ -239,48 +241,32 @@ def test_a_frame_whose_columns_do_not_fit_is_refused_as_a_whole(decode: str) -> 
 
 def test_a_frame_without_keys_is_refused_as_a_whole() -> None:
     with pytest.raises(InvalidOperation, match="column key has 0 entries for 2 operations"):
-        validator().decode_gets(kv_pb2.Gets(id=[1, 2]), [])
+        decode_gets(validator(), kv_pb2.Gets(id=[1, 2]), [])
 
 
 def test_a_frame_of_too_many_operations_is_refused_as_a_whole() -> None:
     with pytest.raises(InvalidOperation, match="at most 4,096 operations, got 4,097"):
-        validator().decode_gets(gets(FRAME_OPERATIONS_MAX + 1), [])
+        decode_gets(validator(), gets(FRAME_OPERATIONS_MAX + 1), [])
 
 
 def test_empty_frame_has_no_operations() -> None:
-    assert validator().decode_gets(kv_pb2.Gets(), []) == ([], [])
-    assert validator().decode_puts(kv_pb2.Puts(), []) == ([], [])
+    assert decode_gets(validator(), kv_pb2.Gets(), []) == ([], [])
+    assert decode_puts(validator(), kv_pb2.Puts(), []) == ([], [])
 
 
-def test_unary_put_expires_after_its_ttl_or_never_if_the_ttl_overflows() -> None:
-    """The expiry ignores the write's timestamp, which is ahead if any node's clock is."""
-    begun_ms = (STAMP >> 16) - 50_000
-    for request, expires_ms in (
-        (kv_pb2.PutRequest(key=b"k", ttl_ms=5), begun_ms + 5),
-        (kv_pb2.PutRequest(key=b"k", ttl_ms=2**64 - 1), 0),
-        (kv_pb2.PutRequest(keyspace="mortal", key=b"k", ttl_ms=2**64 - 1), 0),
-        (kv_pb2.PutRequest(key=b"k"), 0),
-        (kv_pb2.PutRequest(key=b"k", keyspace="mortal"), begun_ms + 1_000 * (MORTAL.ttl_s or 0)),
-    ):
-        found = validator(WIDE).put(
-            1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=begun_ms
-        )
-        assert found.operation.expires_ms == expires_ms
-
-
-def test_unary_delete_with_a_context_is_explicit() -> None:
-    sealed = sign_context(CLUSTER_KEY, KEY, context("a1"))
-    request = kv_pb2.DeleteRequest(key=b"k", context=sealed)
-    found = validator().put(1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=0)
-    assert (found.operation, found.seen) == (Delete(is_explicit=True), context("a1"))
-
-
-def test_unary_get_uses_the_default_keyspace_if_none_is_given() -> None:
-    request = kv_pb2.GetRequest(key=b"k", explain=True, r=3)
-    found = validator().get(4, request, 100)
+def test_read_uses_the_default_keyspace_if_none_is_given() -> None:
+    found = validator().get(Read("", b"k", r=3, explain=True), op_id=4)
     assert (found.id, found.keyspace.name, found.r, found.explain) == (4, "default", 3, True)
     with pytest.raises(InvalidOperation, match="keyspace 'x' does not exist"):
-        validator().get(4, kv_pb2.GetRequest(key=b"k", keyspace="x"), 100)
+        validator().get(Read("x", b"k"))
+
+
+def test_operations_of_one_frame_keep_their_own_timeouts() -> None:
+    timeouts = [5, 5, 9, 5]
+    reads, _ = decode_gets(validator(), gets(4, timeout_ms=timeouts), [])
+    writes, _ = decode_puts(validator(), puts(4, timeout_ms=timeouts), [])
+    for ops in (reads, writes):
+        assert [op.deadline_us for op in ops] == [NOW + 1_000 * each for each in timeouts]
 
 
 def test_forwarded_writes_round_trip() -> None:
@@ -293,8 +279,8 @@ def test_forwarded_writes_round_trip() -> None:
     ]
     message = peer_pb2.Forwards()
     known = validator(WIDE)
-    known.encode_puts(message, sent)
-    found, failures = known.decode_puts(message.puts, list(message.keyspaces))
+    encode_forwards(known, message, sent)
+    found, failures = decode_puts(known, message.puts, list(message.keyspaces))
     assert failures == []
     assert [one.keyspace for one in found] == [one.keyspace for one in sent]
     assert found == sent
@@ -302,14 +288,14 @@ def test_forwarded_writes_round_trip() -> None:
 
 def test_forwarded_write_keeps_its_remaining_timeout() -> None:
     message = peer_pb2.Forwards()
-    validator(now=at(-1_500_000)).encode_puts(message, [put(deadline_us=at(0))])
-    (found,), _ = validator(now=Instant(5)).decode_puts(message.puts, list(message.keyspaces))
+    encode_forwards(validator(now=at(-1_500_000)), message, [put(deadline_us=at(0))])
+    (found,), _ = decode_puts(validator(now=Instant(5)), message.puts, list(message.keyspaces))
     assert found.deadline_us == 5 + 1_500_000
 
 
 def test_expired_forwarded_write_gets_the_minimum_timeout_not_the_default() -> None:
     message = peer_pb2.Forwards()
-    validator(now=at(9_000_000)).encode_puts(message, [put(deadline_us=at(0))])
+    encode_forwards(validator(now=at(9_000_000)), message, [put(deadline_us=at(0))])
     assert list(message.puts.timeout_ms) == [1]
 
 
@@ -342,16 +328,16 @@ def test_a_node_that_left_is_named_by_its_number() -> None:
 
 
 def test_a_write_that_never_expires_ignores_the_default_ttl() -> None:
-    (found,), _ = validator(WIDE).decode_puts(puts(expires_ms=[EXPIRES_MS_MAX]), ["mortal"])
+    (found,), _ = decode_puts(validator(WIDE), puts(expires_ms=[EXPIRES_MS_MAX]), ["mortal"])
     assert found.operation.expires_ms == 0
 
 
 def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
     known, message = validator(WIDE), peer_pb2.Forwards()
-    known.encode_puts(message, [put(keyspace=MORTAL, key=encode_key("mortal", b"k"))])
+    encode_forwards(known, message, [put(keyspace=MORTAL, key=encode_key("mortal", b"k"))])
     assert list(message.puts.expires_ms) == [EXPIRES_MS_MAX]  # older nodes would replace 0
     for columns in (message.puts, puts()):  # the second sender did not know of the TTL yet
-        (found,), _ = known.decode_puts(columns, ["mortal"], is_forwarded=True)
+        (found,), _ = decode_puts(known, columns, ["mortal"], is_forwarded=True)
         assert found.operation.expires_ms == 0
 
 
@@ -360,13 +346,13 @@ def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -
     manifest = parts.manifest_of(700_000, parts.digest())
     keys = [b"k", manifest.card(b"k"), *manifest.keys(b"k")]
     columns = puts(4, key=keys, expires_ms=[expires_ms] * 4)
-    found, _ = validator(WIDE).decode_puts(columns, ["mortal"])
+    found, _ = decode_puts(validator(WIDE), columns, ["mortal"])
     assert [bool(one.operation.expires_ms) for one in found] == [True, False, False, False]
 
 
 def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
     known = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
-    found, failures = known.decode_puts(puts(4, generation=[0, 1, 2, 3]), [])
+    found, failures = decode_puts(known, puts(4, generation=[0, 1, 2, 3]), [])
     assert [one.id for one in found] == [1, 3]
     assert {(one.code, one.outcome) for one in failures} == {
         (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NOT_APPLIED)
@@ -375,7 +361,7 @@ def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
 
 def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
     message = peer_pb2.Forwards()
-    validator().encode_puts(message, [put(operation=Increment(b"51"))])
+    encode_forwards(validator(), message, [put(operation=Increment(b"51"))])
     recreated = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
-    found, (failure,) = recreated.decode_puts(message.puts, ["default"], is_forwarded=True)
+    found, (failure,) = decode_puts(recreated, message.puts, ["default"], is_forwarded=True)
     assert (found, failure.code) == ([], ErrorCode.UNKNOWN_KEYSPACE)

@@ -1,0 +1,280 @@
+"""The entry point for all reads and writes that do not arrive as frames of the Python client.
+
+The unary gRPC calls and the node's own jobs use it, and so should any further front end. `Executor`
+does for these callers what the client library does for its users: it assigns write ids and
+timestamps, converts TTLs to expiry times, keeps the totals of counters, and repeats a write that
+met a newer timestamp. The operations pass through the same validation, permission checks and
+admission control as those of a frame.
+
+Invariants:
+- Every request gets exactly one result. A failure is a result, not an exception.
+- A write is reported as not applied only if none of its attempts can have been applied.
+- A request that fails is not retried. Its caller decides whether to try another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Hashable, Sequence
+from copy import copy
+from typing import Protocol
+
+from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.messages import (
+    ClientGet,
+    ClientOps,
+    ClientWrite,
+    ErrorCode,
+    Failure,
+    GetResult,
+    Outcome,
+    PutResult,
+    Result,
+    SessionId,
+)
+from kvnode.core.versions.hlc import HybridClock, Timestamp
+from kvnode.core.writes.increment import Increment
+from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.increments import IncrementCombiner
+from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
+from kvnode.runtime.clock import wall_ms
+from kvnode.runtime.tracing import Tracing
+from kvproto.counter_writers import TOTAL_MAX, is_total
+from kvproto.expiry import NEVER
+from kvproto.timestamps import ms_of_hlc, should_restamp
+from kvproto.traces import Trace
+
+Response = GetResult | WriteResult | Failure
+_Op = ClientGet | ClientWrite
+
+
+class PendingBatch:
+    """Collects the results of operations that were submitted together."""
+
+    def __init__(self, ops: Sequence[_Op]) -> None:
+        self.results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
+        """The results, in no particular order."""
+        self.size = sum(map(_size, ops))
+        """The approximate size of the operations in bytes."""
+        self._unanswered = {op.id: op for op in ops}
+        self._received: list[Result] = []
+
+    def push(self, results: list[Result]) -> None:
+        """Add results, and complete the batch once all have arrived."""
+        self._received += [each for each in results if self._unanswered.pop(each.id, None)]
+        if not self._unanswered and not self.results.done():
+            self.results.set_result(self._received)
+
+    def abort(self, why: str) -> None:
+        """Fail the unanswered operations without waiting for the core, which may yet apply them."""
+        self.push(
+            [
+                rejection(op, ErrorCode.UNAVAILABLE, why)
+                if isinstance(op, ClientGet)
+                else Failure(op.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, why, 0, ())
+                for op in self._unanswered.values()
+            ]
+        )
+
+
+class BatchHost(Protocol):
+    """The service that admits operations and routes their results (ClientService)."""
+
+    @property
+    def why_closed(self) -> str:
+        """The reason why new operations are rejected, or "" if they are accepted."""
+
+    def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
+        """Submit operations through admission control in a new session, and return the session."""
+
+    def forget(self, session: SessionId) -> None:
+        """End a session."""
+
+    def fail(self, exc: BaseException) -> None:
+        """Stop the node because of a bug."""
+
+
+class Executor:
+    """Runs reads and writes with this node as their coordinator."""
+
+    def __init__(
+        self, host: BatchHost, validator: Validator, clock: HybridClock, tracing: Tracing
+    ) -> None:
+        self._host = host
+        self._validator = validator
+        self._clock = clock
+        self._tracing = tracing
+        self._increments = IncrementCombiner(self._submit, clock, wall_ms, host.fail)
+
+    async def execute(
+        self,
+        requests: Sequence[Read | Write],
+        caller: Caller,
+        *,
+        timeout_ms: int = 0,
+        require_all_valid: bool = False,
+    ) -> list[Response]:
+        """Run a batch of requests, and return their results in the same order.
+
+        The requests run concurrently, and each succeeds or fails on its own. A request that must
+        see the effect of another belongs in a later batch. Writes that have already been submitted
+        may still be applied after this call is cancelled.
+
+        Args:
+            requests: The reads and writes.
+            caller: Determines the permissions, the fair-queuing share and the trace.
+            timeout_ms: The time for the whole batch. 0 means the node's default.
+            require_all_valid: If any request is invalid or not permitted, run none of them, and
+                return that failure for each.
+
+        Returns:
+            For each request a `Failure`, or else a `GetResult` for a read and a `WriteResult` for a
+            write.
+        """
+        token = CALLER.set(caller.principal)
+        try:
+            ops = [self._prepare(op_id, each, timeout_ms) for op_id, each in enumerate(requests, 1)]
+            invalid = [op for op in ops if isinstance(op, Failure)]
+            if invalid and require_all_valid:
+                return [invalid[0]] * len(requests)
+            valid = {op.id: op for op in ops if not isinstance(op, Failure)}
+            results = await self._run(list(valid.values()), caller)
+            await self._restamp(requests, valid, results, caller)
+        finally:
+            CALLER.reset(token)
+        return [op if isinstance(op, Failure) else _response(valid[op.id], results) for op in ops]
+
+    def _prepare(self, op_id: int, request: Read | Write, timeout_ms: int) -> _Op | Failure:
+        """Return the core's operation for a request, or the reason why it must not run."""
+        try:
+            if isinstance(request, Read):
+                return self._validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
+            return self._prepare_write(op_id, request, timeout_ms)
+        except InvalidOperation as exc:
+            outcome = Outcome.NONE if isinstance(request, Read) else Outcome.NOT_APPLIED
+            return Failure(op_id, exc.code, outcome, str(exc), 0, ())
+
+    def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
+        validator, operation, now_ms = self._validator, copy(request.operation), wall_ms()
+        keyspace = validator.keyspace(request.keyspace)
+        if isinstance(operation, Increment) and not is_total(operation.value):
+            amount = operation.value[:32].decode(errors="replace")
+            raise InvalidOperation(
+                f"the absolute value of 'by' must be at most {TOTAL_MAX:,}, got {amount}"
+            )
+        default_ttl_ms = 0 if operation.expires_ms else 1_000 * (keyspace.ttl_s or 0)
+        if (ttl_ms := request.ttl_ms or default_ttl_ms) and has_expiry(operation):
+            # A TTL starts at wall time, because the hybrid clock may be ahead. If the caller gives
+            # a timestamp, the TTL starts there, so that all its attempts expire together.
+            start_ms = ms_of_hlc(request.timestamp or 0) or now_ms
+            operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
+        write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
+        timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
+        write = validator.build_write(
+            op_id, keyspace, request.key, request.collection, request.w,
+            validator.deadline(timeout_ms), request.context, write_id, timestamp,
+            request.generation, operation,
+        )  # fmt: skip
+        return validator.require_permission(write)
+
+    async def _run(self, ops: Sequence[_Op], caller: Caller) -> dict[int, Result]:
+        """Run one attempt of each operation, and return the results by operation id."""
+        increments, others = {}, list[_Op]()
+        for op in ops:
+            if isinstance(op, ClientWrite) and isinstance(op.operation, Increment):
+                increments[op.id] = self._increments.add(op, caller)
+            else:
+                others.append(op)
+        traces = () if caller.trace is None else (caller.trace,)
+        try:
+            received = await self._submit(others, caller.share, traces) if others else []
+            results = {result.id: result for result in received}
+            for op_id, future in increments.items():
+                results[op_id] = (await future)._replace(id=op_id)
+            return results
+        finally:
+            for future in increments.values():
+                future.cancel()  # If this call was cancelled, its queued increments are dropped.
+
+    async def _restamp(
+        self,
+        requests: Sequence[Read | Write],
+        ops: dict[int, _Op],
+        results: dict[int, Result],
+        caller: Caller,
+    ) -> None:
+        """Repeat the writes that met a newer version, and update them in `ops` and `results`.
+
+        See restamping in docs/internals/write-path.md.
+        """
+        repeats = []
+        for op_id, op in ops.items():
+            request, result = requests[op_id - 1], results[op_id]
+            if not (isinstance(request, Write) and isinstance(result, PutResult)):
+                continue
+            assert isinstance(op, ClientWrite)
+            # A caller that supplies its own timestamp may be retrying.
+            if should_restamp(
+                result.newer,
+                is_explicit=op.operation.is_explicit,
+                is_first_attempt=request.timestamp is None,
+            ):
+                now_ms, write_id = wall_ms(), os.urandom(WRITE_ID_BYTES)
+                self._clock.observe(Timestamp(result.newer), now_ms)
+                ops[op_id] = op._replace(write_id=write_id, timestamp=self._clock.tick(now_ms))
+                repeats.append(ops[op_id])
+        if not repeats:
+            return
+        for op_id, result in (await self._run(repeats, caller)).items():
+            # Even if the repeat was rejected, the first attempt has been applied.
+            results[op_id] = (
+                result._replace(code=ErrorCode.UNCERTAIN, outcome=Outcome.UNCERTAIN)
+                if isinstance(result, Failure)
+                else result
+            )
+
+    def _submit(
+        self, ops: Sequence[_Op], share: Hashable, traces: Sequence[Trace]
+    ) -> asyncio.Future[list[Result]]:
+        """Pass operations to the core in a session of their own, which ends with the future."""
+        batch = PendingBatch(ops)
+        if why := self._host.why_closed:
+            batch.push([rejection(op, ErrorCode.UNAVAILABLE, why) for op in ops])
+            return batch.results
+        gets = [op for op in ops if isinstance(op, ClientGet)]
+        writes = [op for op in ops if isinstance(op, ClientWrite)]
+        session = self._host.begin(batch, share, ClientOps(SessionId(0), gets, writes))
+        # Each trace gets a span. Only the first operation passes a trace context on to peers.
+        name = "get" if isinstance(ops[0], ClientGet) else "put"
+        for number, trace in enumerate(traces, ops[0].id):
+            self._tracing.begin(session, number, name, trace)
+
+        def end_session(done: asyncio.Future[list[Result]]) -> None:
+            if traces and done.cancelled():
+                self._tracing.forget(session)
+            elif traces:
+                self._tracing.end_call(session, first_failure(done.result()))
+            self._host.forget(session)
+
+        batch.results.add_done_callback(end_session)
+        return batch.results
+
+
+def first_failure(results: Sequence[object]) -> Failure | None:
+    """Return the first failure among the results, if there is one."""
+    return next((result for result in results if isinstance(result, Failure)), None)
+
+
+def _response(op: _Op, results: dict[int, Result]) -> Response:
+    result = results[op.id]
+    if isinstance(result, GetResult | Failure):
+        return result
+    assert isinstance(op, ClientWrite)
+    assert isinstance(result, PutResult)
+    return WriteResult(result.context, op.timestamp, result.acked, result.number)
+
+
+def _size(op: _Op) -> int:
+    return len(op.key) + (len(op.operation.value) if isinstance(op, ClientWrite) else 0)

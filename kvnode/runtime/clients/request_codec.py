@@ -1,0 +1,255 @@
+"""Converts between protobuf frames and the core's operations, for clients and forwarding peers.
+
+A frame holds its operations in columns (kvnode.runtime.clients.columns). The decoders return the
+operations that are valid and permitted, and a failure for each other one. They raise
+InvalidOperation only if the frame as a whole is malformed.
+
+The operations of a frame usually share one keyspace and one timeout, so the decoders look those up
+only when they change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial, reduce
+from operator import or_
+
+from kvnode.core.keys import decode_key
+from kvnode.core.messages import (
+    ClientDigest,
+    ClientGet,
+    ClientWrite,
+    DigestResult,
+    ErrorCode,
+    Failure,
+    Instant,
+    Outcome,
+    ReplyReport,
+)
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.operation import Operation
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
+from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, columns_of, named
+from kvnode.runtime.clients.validation import (
+    InvalidOperation,
+    Validator,
+    has_expiry,
+    name_node,
+    storage_key,
+)
+from kvproto import kv_pb2, peer_pb2
+from kvproto.counter_writers import is_total
+from kvproto.expiry import requested_expiry
+
+
+def _increment(value: bytes, expires_ms: int) -> Increment:
+    if not is_total(value):
+        raise InvalidOperation("an increment requires a decimal total as its value")
+    return Increment(value, expires_ms)
+
+
+def _touch(value: bytes, expires_ms: int) -> Touch:
+    if value:
+        raise InvalidOperation("a touch must have no value")
+    return Touch(expires_ms)
+
+
+_OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]], ...] = (
+    (0, Put, Put),
+    (kv_pb2.PUT_EXPLICIT, Put, partial(Put, is_explicit=True)),
+    (kv_pb2.PUT_DELETE, Delete, lambda *_: Delete()),
+    (kv_pb2.PUT_DELETE | kv_pb2.PUT_EXPLICIT, Delete, lambda *_: Delete(is_explicit=True)),
+    (kv_pb2.PUT_INCREMENT, Increment, _increment),
+    (kv_pb2.PUT_TOUCH, Touch, _touch),
+)
+"""Each write operation's flags, its type, and how it is built from a value and an expiry."""
+
+# These are copied because an attribute of the generated module is slow to look up.
+_IN_COLLECTION, _EXPLICIT = int(kv_pb2.IN_COLLECTION), int(kv_pb2.PUT_EXPLICIT)
+_DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
+
+_BUILDERS = {flags: build for flags, _, build in _OPERATIONS}
+_FLAGS_OF = {kind: flags & ~_EXPLICIT for flags, kind, _ in _OPERATIONS}
+_WRITE_FLAGS = reduce(or_, _BUILDERS)
+_KEY_FLAGS = _WRITE_FLAGS | _DIRECT | _EXPLAIN
+"""All the flags that this node accepts on a plain key."""
+_new = tuple.__new__  # This builds a named tuple in half the time that its constructor takes.
+
+
+def decode_gets(
+    validator: Validator, columns: kv_pb2.Gets, keyspaces: Sequence[str], *, epoch: int = 0
+) -> tuple[list[ClientGet], list[Failure]]:
+    """Decode the reads of a frame. They are direct only if the client's `epoch` is current."""
+    gets: list[ClientGet] = []
+    failures: list[Failure] = []
+    spaces: dict[int, Keyspace] = {}
+    last_timeout, deadline = -1, Instant(0)
+    direct_epoch = epoch if epoch == validator.topology.epoch else 0
+    rows = zip(*columns_of(columns, GETS), strict=True)
+    for op_id, key, space, context, watermark, r, timeout, flags, collection in rows:
+        if timeout != last_timeout:
+            last_timeout, deadline = timeout, validator.deadline(timeout)
+        try:
+            if space not in spaces:
+                spaces[space] = validator.keyspace(named(keyspaces, space))
+            if collection or flags & ~_KEY_FLAGS:
+                _check_entry_flags(flags, collection)
+            gets.append(
+                validator.build_get(
+                    op_id, spaces[space], key, collection, r, deadline, context, watermark,
+                    flags & _EXPLAIN != 0, direct_epoch if flags & _DIRECT else 0,
+                )
+            )  # fmt: skip
+        except InvalidOperation as exc:
+            failures.append(Failure(op_id, exc.code, Outcome.NONE, str(exc), 0, ()))
+    return validator.authorize(gets, failures), failures
+
+
+def decode_digests(
+    validator: Validator, columns: kv_pb2.Digests, keyspaces: Sequence[str], *, epoch: int
+) -> tuple[list[ClientDigest], list[DigestResult]]:
+    """Decode the digest reads of a frame.
+
+    A read that is invalid, not permitted or from another epoch gets an empty digest instead of a
+    failure. The node that receives the matching get reports the error.
+    """
+    reads: list[ClientDigest] = []
+    results: list[DigestResult] = []
+    spaces: dict[int, Keyspace] = {}
+    ids, *others = columns_of(columns, DIGESTS)
+    if epoch != validator.topology.epoch:
+        return [], [DigestResult(op_id, 0) for op_id in ids]
+    for op_id, key, space, collection in zip(ids, *others, strict=True):
+        try:
+            if space not in spaces:
+                spaces[space] = validator.keyspace(named(keyspaces, space))
+            stored_key = storage_key(spaces[space], key, collection)
+            reads.append(_new(ClientDigest, (op_id, stored_key, spaces[space], epoch)))
+        except InvalidOperation:
+            results.append(DigestResult(op_id, 0))
+    return validator.authorize_digests(reads, results), results
+
+
+def decode_puts(
+    validator: Validator,
+    columns: kv_pb2.Puts,
+    keyspaces: Sequence[str],
+    *,
+    is_forwarded: bool = False,
+) -> tuple[list[ClientWrite], list[Failure]]:
+    """Decode the writes of a frame.
+
+    The expiry of a forwarded write is final, because its sender has applied the default TTL.
+    """
+    writes: list[ClientWrite] = []
+    failures: list[Failure] = []
+    spaces: dict[int, Keyspace] = {}
+    last_timeout, deadline = -1, Instant(0)
+    for (
+        op_id, key, space, value, context, write_id, timestamp, expires_ms, w, timeout, flags,
+        collection, generation,
+    ) in zip(*columns_of(columns, PUTS), strict=True):  # fmt: skip
+        if timeout != last_timeout:
+            last_timeout, deadline = timeout, validator.deadline(timeout)
+        try:
+            if space not in spaces:
+                spaces[space] = validator.keyspace(named(keyspaces, space))
+            if collection or flags & ~_KEY_FLAGS:
+                _check_entry_flags(flags, collection)
+            if (build := _BUILDERS.get(flags & _WRITE_FLAGS)) is None:
+                raise InvalidOperation(f"a write cannot combine the flags {flags & _WRITE_FLAGS}")
+            operation = build(value, requested_expiry(expires_ms) if is_forwarded else expires_ms)
+            writes.append(
+                validator.build_write(
+                    op_id, spaces[space], key, collection, w, deadline, context, write_id,
+                    timestamp, generation, operation,
+                )
+            )  # fmt: skip
+        except InvalidOperation as exc:
+            failures.append(Failure(op_id, exc.code, Outcome.NOT_APPLIED, str(exc), 0, ()))
+    return validator.authorize(writes, failures), failures
+
+
+def _check_entry_flags(flags: int, collection: bytes) -> None:
+    """Raise InvalidOperation unless the flags are valid for an entry of this collection."""
+    if flags & ~(_KEY_FLAGS | _IN_COLLECTION):
+        # Clients recognize an outdated node by the first word of this message.
+        raise InvalidOperation(f"flags {flags} are not known here")
+    # The flag is required because older nodes ignore the column, but reject an unknown flag.
+    if not (flags & _IN_COLLECTION and collection):
+        raise InvalidOperation(
+            "a collection entry requires both a collection name and the flag IN_COLLECTION"
+        )
+
+
+def encode_forwards(
+    validator: Validator, message: peer_pb2.Forwards, writes: Sequence[ClientWrite]
+) -> None:
+    """Fill a peer frame with the writes that its receiver is to coordinate."""
+    now, columns = validator.now_us(), message.puts
+    keyspaces: dict[str, int] = {}
+    collections: list[bytes] = []
+    for write in writes:
+        operation, expires_ms = write.operation, write.operation.expires_ms
+        if write.keyspace.ttl_s is not None and has_expiry(operation):
+            expires_ms = requested_expiry(expires_ms)  # Older nodes replace 0 by the default TTL.
+        _, name, entry = decode_key(write.key)
+        flags = _FLAGS_OF[type(operation)] | operation.is_explicit * _EXPLICIT
+        collections.append(name if entry else b"")
+        columns.id.append(write.id)
+        columns.keyspace.append(keyspaces.setdefault(write.keyspace.name, len(keyspaces)))
+        columns.key.append(entry or name)
+        columns.flags.append(flags | _IN_COLLECTION if entry else flags)
+        columns.value.append(operation.value)
+        columns.expires_ms.append(expires_ms)
+        columns.context.append(validator.signed_context(write))
+        columns.write_id.append(write.write_id)
+        columns.timestamp.append(write.timestamp)
+        columns.w.append(write.w)
+        columns.timeout_ms.append(max(1, (write.deadline_us - now) // 1_000))
+    message.keyspaces.extend(keyspaces)
+    if any(collections):
+        columns.collection.extend(collections)
+    # A counter writer's total is valid in only one generation of its keyspace.
+    if any(type(write.operation) is Increment for write in writes):
+        columns.generation.extend([write.keyspace.life + 1 for write in writes])
+
+
+def encode_failure(failure: Failure, validator: Validator) -> kv_pb2.Failure:
+    """Encode a failure, in which nodes are then named by their ids."""
+    return kv_pb2.Failure(
+        id=failure.id,
+        code=int(failure.code),  # type: ignore[arg-type]
+        outcome=int(failure.outcome),  # type: ignore[arg-type]
+        message=failure.message,
+        retry_after_ms=failure.retry_after_ms,
+        replies=[
+            kv_pb2.Reply(
+                node=name_node(validator, reply.node),
+                answer=reply.answer,
+                after_ms=reply.after_us / 1_000,
+            )
+            for reply in failure.replies
+        ],
+    )
+
+
+def decode_failure(message: kv_pb2.Failure, validator: Validator) -> Failure:
+    """Decode the failure of a forwarded write."""
+    replies = []
+    for reply in message.replies:
+        member = validator.topology.member(reply.node)
+        number = 0 if member is None else member.number
+        scaled = reply.after_ms * 1_000  # Even a finite number can overflow here.
+        after_us = int(scaled) if math.isfinite(scaled) else 0
+        replies.append(ReplyReport(number, reply.answer, after_us))
+    try:
+        code, outcome = ErrorCode(message.code), Outcome(message.outcome)
+    except ValueError:  # The code is from a newer release, so the write may have been applied.
+        code, outcome = ErrorCode.UNCERTAIN, Outcome.UNCERTAIN
+    return Failure(
+        message.id, code, outcome, message.message, message.retry_after_ms, tuple(replies)
+    )

@@ -1,0 +1,73 @@
+"""The requests that `Executor` runs, and the result of a write. They contain no protobuf types.
+
+A request names its key as a user does, and has not been validated. In all of them, an empty
+keyspace name means "default", and a quorum size of 0 means the keyspace's own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from kvnode.core.messages import NodeNumber
+from kvnode.core.writes.operation import Operation
+from kvnode.runtime.access.principals import Principal
+from kvproto.traces import Trace
+
+
+class Read(NamedTuple):
+    """Reads a key, or the entry `key` of a collection."""
+
+    keyspace: str
+    key: bytes
+    collection: bytes = b""
+    r: int = 0
+    context: bytes = b""
+    """From an earlier read or write of the key. The result is at least as recent."""
+    explain: bool = False
+
+
+class Write(NamedTuple):
+    """Applies an operation to a key, or to the entry `key` of a collection."""
+
+    keyspace: str
+    key: bytes
+    operation: Operation
+    """The value of an `Increment` is the amount to add, because the node keeps the writer's total.
+
+    An `expires_ms` of 0 means the keyspace's default TTL, and kvproto.expiry.NEVER means no expiry.
+    """
+    collection: bytes = b""
+    ttl_ms: int = 0
+    """If set, it replaces the operation's `expires_ms`."""
+    w: int = 0
+    context: bytes = b""
+    """The versions that the caller has seen. An explicit operation replaces only these."""
+    write_id: bytes | None = None
+    timestamp: int | None = None
+    """A caller that sets both the write id and the timestamp can safely retry on any node.
+
+    Increments ignore both.
+    """
+    generation: int = 0
+    """If set, the write fails unless this is `Keyspace.life` + 1."""
+
+
+class WriteResult(NamedTuple):
+    """The result of a write that w replicas have acknowledged."""
+
+    context: bytes
+    timestamp: int
+    acked: tuple[NodeNumber, ...]
+    number: bytes
+    """As in PutResult: a counter's new value, or "0" if a touch found no value."""
+
+
+class Caller(NamedTuple):
+    """The user or job on whose behalf requests are executed."""
+
+    principal: Principal
+    """Determines which keys the requests may read and write."""
+    share: Hashable
+    """Under overload, all requests with the same share are queued as one client."""
+    trace: Trace | None = None

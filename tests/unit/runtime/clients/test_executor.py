@@ -1,0 +1,205 @@
+"""The internal entry point, on a node that is its cluster's only member."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvnode.core.messages import ErrorCode, Failure, Outcome, PutResult
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.users.rights import Right, Role, User
+from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
+from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal
+from kvnode.runtime.clients import executor
+from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
+from kvnode.runtime.tracing import Tracing
+from kvproto.expiry import NEVER
+from kvproto.timestamps import hlc_of_ms
+from tests.unit.core.builders import WALL_MS, topology
+from tests.unit.runtime.builders import Site, run, turns, validator
+from tests.unit.runtime.clients.test_permits import JUDGE
+from tests.unit.runtime.clients.test_service import ALONE, auto_sync
+
+ME = Caller(ANYBODY, share="me")
+WITH_TTL = topology(keyspaces=[Keyspace(name="default"), Keyspace(name="cache", ttl_s=60)])
+STORED = PutResult(0, b"", (1,), 0)
+NEWER = hlc_of_ms(WALL_MS + 5_000)
+
+
+class ScriptedHost:
+    """Records the submitted writes, and answers each with the next result of a script."""
+
+    why_closed = ""
+
+    def __init__(self, *script: Any, checks=None) -> None:
+        self.script = list(script)
+        self.writes: list[Any] = []
+        self.open_sessions = 0
+        clock = HybridClock(max_skew_ms=60_000)
+        self.executor = Executor(
+            self, checks or validator(WITH_TTL), clock, Tracing(lambda _: None)
+        )
+
+    def begin(self, batch, _share, ops):
+        self.open_sessions += 1
+        for write in ops.puts:
+            self.writes.append(write)
+            if (result := self.script.pop(0) if self.script else STORED) is not None:
+                batch.push([result._replace(id=write.id)])
+        return 1
+
+    def forget(self, _session) -> None:
+        self.open_sessions -= 1
+
+    def fail(self, exc) -> None:
+        raise exc
+
+    def execute(self, *requests, caller=ME, **options):
+        return asyncio.run(self.executor.execute(requests, caller, **options))
+
+
+@pytest.fixture(autouse=True)
+def _fixed_time(monkeypatch) -> None:
+    monkeypatch.setattr(executor, "wall_ms", lambda: WALL_MS)
+
+
+def test_mixed_batch_returns_its_results_in_request_order(monkeypatch) -> None:
+    monkeypatch.undo()
+
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            auto_sync(site)
+            execute = site.clients.executor.execute
+            await execute([Write("", b"a", Put(b"1")), Write("", b"b", Put(b"2"))], ME)
+            results: Any = await execute(
+                [
+                    Write("", b"count", Increment(b"5")),
+                    Read("", b"a"),
+                    Read("nowhere", b"a"),
+                    Write("", b"missing", Touch(NEVER)),
+                    Write("", b"b", Delete()),
+                    Write("", b"field", Put(b"3"), collection=b"hash"),
+                ],
+                ME,
+            )
+            count, a, unknown, touched, *written = results
+            assert (count.number, a.value, touched.number) == (b"5", b"1", b"0")
+            assert (unknown.code, unknown.outcome) == (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NONE)
+            assert [each.acked for each in written] == [(1,), (1,)]
+            reads = [Read("", b"b"), Read("", b"field"), Read("", b"field", b"hash")]
+            found: Any = await execute(reads, ME)
+            assert [each.value for each in found] == [None, None, b"3"]
+            assert await execute([], ME) == []
+            assert site.clients._sessions == {}
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    ("write", "expires_ms"),
+    [
+        (Write("", b"k", Put(b"v")), 0),
+        (Write("", b"k", Put(b"v"), ttl_ms=5), WALL_MS + 5),
+        (Write("", b"k", Put(b"v"), ttl_ms=5, timestamp=hlc_of_ms(1_000)), 1_005),
+        (Write("cache", b"k", Put(b"v")), WALL_MS + 60_000),
+        (Write("cache", b"k", Put(b"v", 77)), 77),
+        (Write("cache", b"k", Put(b"v", NEVER)), 0),
+        (Write("cache", b"k", Put(b"v"), ttl_ms=NEVER), 0),
+        (Write("cache", b"k", Touch(0)), WALL_MS + 60_000),
+        (Write("cache", b"k", Increment(b"1"), ttl_ms=5), WALL_MS + 5),
+        (Write("cache", b"k", Delete()), 0),
+    ],
+)
+def test_expiry_comes_from_the_ttl_the_operation_or_the_keyspace(write, expires_ms) -> None:
+    host, requested = ScriptedHost(), write.operation.expires_ms
+    host.execute(write)
+    assert host.writes[0].operation.expires_ms == expires_ms
+    assert write.operation.expires_ms == requested
+
+
+def test_write_that_meets_a_newer_version_is_repeated_once_above_it() -> None:
+    outdated = STORED._replace(newer=NEWER)
+    host = ScriptedHost(STORED, outdated, outdated)
+    _, result = host.execute(Write("", b"a", Put(b"v")), Write("", b"b", Put(b"v"), ttl_ms=5))
+    _, first, repeat = host.writes
+    assert result.timestamp == repeat.timestamp > NEWER > first.timestamp
+    assert repeat.write_id != first.write_id
+    assert (repeat.key, repeat.operation) == (first.key, first.operation)
+    assert host.open_sessions == 0
+
+
+def test_failure_of_a_restamped_write_is_uncertain() -> None:
+    rejected = Failure(0, ErrorCode.OVERLOADED, Outcome.NOT_APPLIED, "too much", 0, ())
+    (result,) = ScriptedHost(STORED._replace(newer=NEWER), rejected).execute(
+        Write("", b"k", Put(b"v"))
+    )
+    assert (result.code, result.outcome) == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [Write("", b"k", Put(b"v", is_explicit=True)), Write("", b"k", Put(b"v"), timestamp=7)],
+    ids=["explicit", "own timestamp"],
+)
+def test_explicit_write_or_one_with_its_own_timestamp_is_not_restamped(write) -> None:
+    host = ScriptedHost(STORED._replace(newer=NEWER))
+    host.execute(write)
+    assert len(host.writes) == 1
+
+
+def test_nothing_runs_if_all_requests_must_be_valid_and_one_is_not() -> None:
+    host = ScriptedHost()
+    writes = Write("", b"k", Put(b"v")), Write("", b"", Put(b"v"))
+    results = host.execute(*writes, require_all_valid=True)
+    assert [each.outcome for each in results] == [Outcome.NOT_APPLIED] * 2
+    assert host.writes == []
+
+
+def test_permissions_are_those_of_the_given_principal() -> None:
+    user = User(name="ada", rights=(Right(Role.WRITE, "default", b"a:"),))
+    host = ScriptedHost(checks=JUDGE)
+    allowed, *denied = host.execute(
+        Write("", b"a:1", Put(b"v")),
+        Write("", b"b:1", Put(b"v")),
+        Write("", b"a:2", Increment(b"1")),  # Its result would reveal the value.
+        Read("", b"a:1"),
+        caller=Caller(Principal("ada", find=lambda: user), share="ada"),
+    )
+    assert isinstance(allowed, WriteResult)
+    assert [each.code for each in denied] == [ErrorCode.PERMISSION_DENIED] * 3
+    assert len(host.writes) == 1
+    assert CALLER.get() is ANYBODY
+
+
+def test_closed_node_applies_nothing() -> None:
+    host = ScriptedHost()
+    host.why_closed = "stopping"
+    results = host.execute(Write("", b"k", Put(b"v")), Write("", b"n", Increment(b"1")))
+    assert {(each.code, each.outcome) for each in results} == {
+        (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
+    }
+    assert host.writes == []
+
+
+def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment() -> None:
+    async def test() -> None:
+        host = ScriptedHost(None, None)  # The first increment and the put are never answered.
+        add = Write("", b"n", Increment(b"1"))
+        first = asyncio.create_task(host.executor.execute([add], ME))
+        second = asyncio.create_task(host.executor.execute([add, Write("", b"k", Put(b"v"))], ME))
+        await turns()
+        assert host.open_sessions == 2
+        second.cancel()
+        await turns()
+        assert host.open_sessions == 1
+        writer = host.executor._increments._writers.of(host.writes[0].key)
+        assert [waiter.result.cancelled() for _, waiter in writer.waiting] == [True]
+        first.cancel()
+
+    run(test)
