@@ -8,20 +8,20 @@ digits of the result show how often each one was counted.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, NamedTuple
 
 import pytest
 
 from kvnode.core.messages import ClientWrite, Instant
-from kvnode.core.versions.counter_update import NeedsRemoteState, after, counts, require_heard
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Dot, Record, check
-from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.merge import accept, merge_hint, prune, put, sync
-from kvnode.core.versions.record import make_version
-from kvnode.core.versions.types.counter import COUNTER, RemoteCounterState, encode
+from kvnode.core.versions.merge import accept, merge_hint, prune, sync
+from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import type_of, visible
+from kvnode.core.writes import increment
+from kvnode.core.writes import put as puts
+from kvnode.core.writes.operation import Operation, RemoteRecord, Site
 from tests.unit.core.builders import DEFAULT, KEY, WALL_MS
 
 OWNERS, NODES = (0, 1, 2), range(5)
@@ -79,18 +79,14 @@ class World:
 
     def coordinate(self, node: int, request: ClientWrite) -> Answer:
         mine, was_asked = self.records[node], True
-        try:
-            require_heard(mine, request, WALL_MS)
-        except NeedsRemoteState:
+        if request.operation.should_read(request, mine, WALL_MS):
             near = [owner for owner in OWNERS if self.reaches(node, owner) and owner != self.lost]
             was_asked = len(near) >= R
             heard = [self.records[owner] for owner in self.rng.sample(near, R if was_asked else 0)]
             known = EMPTY
             for record in heard:
                 known = sync(known, record)
-            request = request._replace(
-                beside=RemoteCounterState(COUNTER.state_of(known.versions), was_asked)
-            )
+            request = request._replace(remote=RemoteRecord(known, was_asked))
         record, version = self.write(node, mine, request)
         self.records[node] = record
         acked, meets = {node} if node in OWNERS else set(), type_of(record) is COUNTER
@@ -117,20 +113,8 @@ class World:
     def write(self, node: int, mine: Record, request: ClientWrite) -> tuple[Record, Any]:
         self.counters[node] += 1
         dot = Dot(self.lives[node], self.counters[node])
-        stamp = Timestamp(request.timestamp)
-        if counts(mine, request):
-            value = encode(after(mine, request, WALL_MS))
-            own = dot.actor.to_bytes(8) + dot.counter.to_bytes(8)
-            version = make_version(
-                KEY, dot=dot, timestamp=stamp, write_id=own, value=value, is_explicit=True,
-                type_tag=COUNTER.tag,
-            )  # fmt: skip
-            return put(mine, version, seen=mine.context, holds_all=node in OWNERS), version
-        version = make_version(
-            KEY, dot=dot, timestamp=stamp, write_id=request.write_id, value=request.value,
-            is_tombstone=request.is_delete, is_explicit=request.is_explicit,
-        )  # fmt: skip
-        return put(mine, version, seen=request.seen, holds_all=node in OWNERS), version
+        site = Site(dot, WALL_MS, 1 << 64, holds_all=node in OWNERS)
+        return request.operation.apply(request, mine, site)[:2]
 
     def take(self, node: int, record: Record, version: Any) -> bool:
         """Apply a replicated write, and return whether the node's record is a counter."""
@@ -160,7 +144,7 @@ class World:
         self.increments.append(one)
         state[0], state[1] = state[0] + 1, state[1] + one.by
         name = writer.to_bytes(8) + state[0].to_bytes(8)
-        request = self.request(name, b"%d" % state[1])._replace(is_increment=True)
+        request = self.request(name, increment.Increment(b"%d" % state[1]))
         answer = self.attempt(request)
         self.time += 1
         one.done, one.is_strict = self.time if answer.is_done else 0, answer.is_strict
@@ -168,27 +152,27 @@ class World:
     def put(self) -> None:
         name = b"p%015d" % len(self.puts)
         mine = self.puts[name] = Put(self.time)
-        request = self.request(name, b"%d" % self.rng.randint(0, 15))
+        request = self.request(name, puts.Put(b"%d" % self.rng.randint(0, 15)))
         if self.rng.random() < 0.3:
-            request = request._replace(is_delete=True, value=b"")
+            request = request._replace(operation=puts.Delete())
         if self.rng.random() < 0.3:
             seen = self.records[self.rng.choice(NODES)].context
-            request = request._replace(is_explicit=True, seen=seen)
+            request = request._replace(
+                operation=replace(request.operation, is_explicit=True), seen=seen
+            )
         answer = self.attempt(request)
         # Retry with a timestamp above the counter's.
-        if answer.is_beside and not request.is_explicit:
+        if answer.is_beside and not request.operation.is_explicit:
             self.puts[again := b"r" + name[1:]] = mine
-            stamp = self.request(again, b"").timestamp
+            stamp = self.request(again, request.operation).timestamp
             answer = self.attempt(request._replace(write_id=again, timestamp=stamp))
         self.time += 1
         mine.over, mine.is_strict = self.time if answer.is_done else 10**9, answer.is_strict
 
-    def request(self, name: bytes, value: bytes) -> ClientWrite:
+    def request(self, name: bytes, operation: Operation) -> ClientWrite:
         self.time += 1
         stamp = (WALL_MS << 16) + self.time
-        return ClientWrite(
-            1, KEY, DEFAULT, W, Instant(0), NOTHING_SEEN, False, False, value, name, stamp, 0
-        )
+        return ClientWrite(1, KEY, DEFAULT, W, Instant(0), NOTHING_SEEN, name, stamp, operation)
 
     def deliver_late(self) -> None:
         if not self.late:

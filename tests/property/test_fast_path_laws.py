@@ -1,4 +1,4 @@
-"""Tests that kvnode.core.replica.fast_path gives the same results as the general path."""
+"""Tests that the C extension and precomputation give the same results as plain Python."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ from hypothesis import strategies as st
 
 from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply, WriteKind
-from kvnode.core.replica.fast_path import encoded
-from kvnode.core.replica.local_write import LocalWrite
+from kvnode.core.messages import ClientWrite, Instant, ReplicaWrite, ReplicaWriteReply
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import Replica
+from kvnode.core.replica.replica import AppliedWrite, Replica
 from kvnode.core.scan.slices import sliced_py
 from kvnode.core.versions.context import (
     ForgedContext,
@@ -23,7 +21,7 @@ from kvnode.core.versions.context import (
     sign_vector,
     sign_vector_py,
 )
-from kvnode.core.versions.dvvset import Context, Dot, Record
+from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.layout import MASK
 from kvnode.core.versions.record import (
@@ -35,7 +33,9 @@ from kvnode.core.versions.record import (
     visible_value,
     visible_value_py,
 )
+from kvnode.core.writes.operation import Site
 from kvproto import parts
+from tests.support.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,
@@ -51,19 +51,16 @@ from tests.unit.core.builders import (
 
 
 class General(Replica):
-    """A replica that always takes the general path."""
+    """A replica that always decodes its records."""
 
-    def renew(self, *_: Any) -> None:
-        return None
-
-    def take(self, _: ReplicaWrite) -> bool:
+    def _may_skip_decoding(self, key: StorageKey) -> bool:
         return False
 
 
 class Foreseeing(Replica):
     """A replica that precomputes every write, both for the stored record and for an absent one."""
 
-    def coordinate(self, request: ClientWrite, now: Instant) -> LocalWrite:
+    def coordinate(self, request: ClientWrite, now: Instant) -> AppliedWrite | None:
         for held in (None, self._records[KEY]):
             self.foresee_put(request, held)
         return super().coordinate(request, now)
@@ -132,9 +129,8 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
             owners[place].end()
         request = request._replace(seen=seen)
         local = turn(place, lambda owner, request=request: owner.coordinate(request, NOW))
-        visible_value.append((local.version, local.record, local.encoded, local.latest))
-        kind_of = WriteKind.REPAIR if local.is_replaced else WriteKind.WRITE
-        message = ReplicaWrite(number, KEY, local.encoded, at(9), kind_of, local.at)
+        visible_value.append((local.decoded(KEY), *local[:3]))
+        message = ReplicaWrite(number, KEY, local.encoded, at(9), *local[1:3])
         visible_value += [
             turn(other, lambda owner, one=message: owner.on_write(one, NOW))
             for other in range(3)
@@ -155,40 +151,35 @@ def test_precomputation_does_not_change_any_result(history: list[Step]) -> None:
     assert played(Replica, history) == played(Foreseeing, history)
 
 
+@needs_c
 @pytest.mark.slow
 @given(steps)
 def test_c_write_path_matches_python_implementation(history: list[Step]) -> None:
-    pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")
     held: bytes | None = None
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
-        written, dot = request._replace(seen=seen), Dot(place + 1, number)
-        kept = encoded.apply_at_coordinator(written, held, dot, place + 1)
-        assert kept == encoded.apply_at_coordinator_py(written, held, dot, place + 1)
-        if kept is not None:
-            for before in (held, None, kept.record):
-                for owner in (0, place + 1, 9):
-                    taken = encoded.apply_at_replica(KEY, before, kept.record, owner)
-                    assert taken == encoded.apply_at_replica_py(KEY, before, kept.record, owner)
-                    if taken is not None:
-                        again = encoded.apply_at_replica(KEY, before, taken.record, owner + 3)
-                        assert again == encoded.apply_at_replica_py(
-                            KEY, before, taken.record, owner + 3
-                        )
-            held = kept.record
+        written = c_put(request._replace(seen=seen), held, Dot(place + 1, number), place + 1)
+        assert written or held or request.operation.is_explicit
+        if written is not None:
+            for before in (held, None, written):
+                for voter in (0, place + 1, 9):
+                    if (accepted := c_accept(KEY, before, written, voter)) is not None:
+                        c_accept(KEY, before, accepted, voter + 3)
+            held = written
 
 
+@needs_c
 @given(st.integers(0, 400), st.integers(0, 7), st.integers(0, 9))
 def test_c_write_path_rejects_damaged_records(place: int, bit: int, cut: int) -> None:
-    kept = encoded.apply_at_coordinator(put(ms=5), None, Dot(1, 1), 1)
+    kept = c_put(put(ms=5), None, Dot(1, 1), 1)
     assert kept is not None
-    newer = encoded.apply_at_coordinator(put("x", ms=6), kept.record, Dot(1, 2), 1)
+    newer = c_put(put("x", ms=6), kept, Dot(1, 2), 1)
     assert newer is not None
-    data = bytearray(newer.record)
+    data = bytearray(newer)
     data[place % len(data)] ^= 1 << bit
-    for spoilt in (bytes(data), newer.record[: -1 - cut], newer.record + bytes(cut + 1)):
-        assert encoded.apply_at_replica(KEY, kept.record, spoilt, 2) is None
-        assert encoded.apply_at_replica(KEY, spoilt, newer.record, 2) is None
+    for spoilt in (bytes(data), newer[: -1 - cut], newer + bytes(cut + 1)):
+        assert c_accept(KEY, kept, spoilt, 2) is None
+        assert c_accept(KEY, spoilt, newer, 2) is None
 
 
 @given(
@@ -214,12 +205,11 @@ def test_c_context_signing_matches_python_implementation(
 def test_c_record_reader_matches_python_implementation(
     request: ClientWrite, place: int, bit: int
 ) -> None:
-    kept = encoded.apply_at_coordinator(request, None, Dot(1, 1), 1)
-    assert kept is not None
-    assert visible_value(KEY, kept.record) == visible_value_py(KEY, kept.record)
-    assert visible_value(KEY, kept.record) is not None
-    assert verified_digest(KEY, kept.record) in (None, digest_of(kept.record))
-    spoilt = bytearray(kept.record)
+    kept = encode(KEY, request.operation.apply(request, EMPTY, Site(Dot(1, 1), 0, 0, True)).record)
+    assert visible_value(KEY, kept) == visible_value_py(KEY, kept)
+    assert visible_value(KEY, kept) is not None
+    assert verified_digest(KEY, kept) in (None, digest_of(kept))
+    spoilt = bytearray(kept)
     spoilt[place % len(spoilt)] ^= 1 << bit
     assert visible_value(KEY, bytes(spoilt)) is None
     assert verified_digest(KEY, bytes(spoilt)) is None

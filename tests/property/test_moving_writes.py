@@ -36,7 +36,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write_coordinator import WriteCoordinator
+from kvnode.core.quorum.replication import Replication
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
@@ -144,7 +144,7 @@ class Life:
         for message in messages:
             self._take(message, sender, now, out)
         for each in puts:
-            self.desk.on_put(SESSION, each)
+            self.desk.on_writes(SESSION, [each])
         self.desk.end()
         for family, name, value in self.replica.end().changes:
             name = _HINT + name if family is Family.HINTS else name
@@ -158,7 +158,7 @@ class Life:
             out.send(sender, taker.on_write(message, now), durable=True)
         elif isinstance(message, ClientWrite):
             self.forwards[sender, message.id] = message
-            self.desk.on_put(-sender, message)
+            self.desk.on_writes(-sender, [message])
         elif isinstance(message, ReplicaWriteReply):
             self.desk.on_write_reply(sender, message)
         elif isinstance(message, PutResult | Failure):
@@ -325,23 +325,23 @@ def test_topology_changes_alone_never_fail_a_write(seed: int, part: int) -> None
     assert len(world.epochs) > 20
 
 
-def _keep_number(self: WriteCoordinator, op_id: int, op: WriteOp) -> None:
+def _keep_number(self: Replication, op: WriteOp) -> None:
     """Act like `follow`, but keep the request id, so that late responses still count."""
     ops = self._ops
-    ops._next_id, kept = op_id - 1, ops._next_id
-    FOLLOW(self, op_id, op)
+    ops._next_id, kept = op.id - 1, ops._next_id
+    FOLLOW(self, op)
     ops._next_id = kept
 
 
-FOLLOW = WriteCoordinator.follow
+FOLLOW = Replication.follow
 BUGS = {
-    "w of all who hold the key are enough": (Operations, "rows", lambda self, request: ()),
+    "w of all who hold the key are enough": (Operations, "_joint_quorum", lambda *_: ()),
     "an acknowledgement outlives its term": (
         Operations,
-        "lasting",
+        "lasting_holders",
         lambda self, op: self.holders(op.request.key, 3),
     ),
-    "late answers count": (WriteCoordinator, "follow", _keep_number),
+    "late answers count": (Replication, "follow", _keep_number),
     "rows are those of the question": (Coordinator, "follow", lambda self: None),
 }
 

@@ -8,7 +8,7 @@ So a touch neither loses a value nor brings one back.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import pytest
@@ -18,13 +18,15 @@ from kvnode.core.messages import ClientWrite, ReplicaWrite, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, check
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import decode, encode
 from kvnode.core.versions.resolve import decide
+from kvnode.core.writes.operation import RemoteRecord
+from kvnode.core.writes.put import Delete
+from kvnode.core.writes.touch import Touch
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, at, put, topology, version
 
 OWNERS = (1, 2, 3)
@@ -68,11 +70,12 @@ class World:
         self.stored[owner] = replica.held(KEY)
         replica.end()
 
-    def write(self, step: int, owner: int, request: ClientWrite) -> None:
+    def write(self, step: int, owner: int, request: ClientWrite) -> bool:
         local = self.begin(owner).coordinate(request, NOW)
         self.end(owner)
-        kind = WriteKind.REPAIR if local.is_replaced or request.is_touch else WriteKind.WRITE
-        self.send(step, owner, local.encoded, kind, local.at)
+        if local is not None:
+            self.send(step, owner, *local[:3])
+        return local is not None
 
     def send(self, step: int, owner: int, record: bytes, kind: WriteKind, index: int = 0) -> None:
         for other in OWNERS:
@@ -99,13 +102,11 @@ class World:
         if not any(not each.is_absence(WALL_MS) for each in found.versions):
             return
         if self.touches:
-            try:
-                self.write(step, owner, request._replace(found=found))
-            except NeedsRemoteState:  # This replica has a newer state.
-                return
+            if not self.write(step, owner, request._replace(remote=RemoteRecord(found, True))):
+                return  # This replica has a newer state.
             for each in self.held(owner).versions:
-                if each.expires_ms == request.expires_ms:
-                    mine = request.timestamp, request.expires_ms
+                if each.expires_ms == request.operation.expires_ms:
+                    mine = request.timestamp, request.operation.expires_ms
                     self.latest[each.write_id] = max(mine, self.latest.get(each.write_id, (0, 0)))
             return
         repair = ReplicaWrite(3, KEY, encode(KEY, found), at(SECOND_US), WriteKind.REPAIR, 0)
@@ -149,7 +150,7 @@ def play(seed: int, *, retries: bool) -> tuple[World, World]:
         )  # fmt: skip
         before = rng.randrange(step)
         if kind in ("delete", "erase"):
-            request = request._replace(is_delete=True, value=b"", expires_ms=0)
+            request = request._replace(operation=Delete())
         if kind == "retry" and requests and retries:
             request, _ = rng.choice(requests)
         elif kind == "retry":
@@ -168,12 +169,13 @@ def play(seed: int, *, retries: bool) -> tuple[World, World]:
             elif kind == "exchange":
                 world.exchange(owner, other)
             elif kind == "touch":
-                touch = request._replace(is_touch=True, value=b"")
+                touch = request._replace(operation=Touch(request.operation.expires_ms))
                 world.touch(step, owner, [owner, other], touch)
             else:
                 if kind in ("edit", "erase"):
                     seen = world.seen.get(before, NOTHING_SEEN)
-                    request = request._replace(is_explicit=True, seen=seen)
+                    explicit = replace(request.operation, is_explicit=True)
+                    request = request._replace(operation=explicit, seen=seen)
                 world.write(step, owner, request)
             world.seen[step] = world.held(owner).context
         if not retries:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import VOTES_MAX
-from kvnode.core.replica.fast_path import encoded
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, metadata_end
@@ -16,6 +15,7 @@ from kvproto.address import read_address
 from kvproto.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
 from kvproto.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
+from tests.support.c_writes import c_accept, c_put, needs_c
 from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
 from tests.unit.runtime.builders import validator
 
@@ -60,11 +60,9 @@ def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
         contexts.open_context(CLUSTER_KEY, KEY, body + contexts._mac(CLUSTER_KEY, KEY, body))
 
 
+@needs_c
 def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
-    write = put(seen=Context({7: 0}))
-    assert encoded.apply_at_coordinator(
-        write, None, Dot(1, 1), 1
-    ) == encoded.apply_at_coordinator_py(write, None, Dot(1, 1), 1)
+    assert c_put(put(seen=Context({7: 0})), None, Dot(1, 1), 1) is not None
 
 
 def with_votes(*owners):
@@ -74,29 +72,23 @@ def with_votes(*owners):
     return resealed(KEY, data[:end] + votes + data[end + VOTE_HEAD.size :])
 
 
-def test_the_fast_path_neither_accepts_nor_creates_a_record_with_too_many_votes():
+@needs_c
+def test_c_neither_accepts_nor_creates_a_record_with_too_many_votes():
     with pytest.raises(DamagedRecord):
         verify(KEY, with_votes(*range(VOTES_MAX + 1)))
-    assert encoded.apply_at_replica(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
-    assert (
-        encoded.apply_at_replica(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX)
-        is not None
-    )
+    assert c_accept(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
+    assert c_accept(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
 
 
 @pytest.mark.parametrize("owner", [1, 2, 4])
-def test_c_and_python_agree_on_votes_that_are_out_of_order(owner):
+def test_c_declines_votes_that_are_out_of_order(owner):
     sent = with_votes(3, 1)
-    assert encoded.apply_at_replica(KEY, None, sent, owner) == encoded.apply_at_replica_py(
-        KEY, None, sent, owner
-    )
+    assert c_accept(KEY, None, sent, owner) is None
 
 
-def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
+def test_c_declines_a_context_that_lists_an_actor_twice():
     held = encode(KEY, record(version("a5")))
     sent = bytearray(encode(KEY, record(version("c1"), seen=Context({1: 5, 2: 1, 3: 1}))))
     sent[HEAD.size + 16] = 1
     sent = resealed(KEY, bytes(sent))
-    assert encoded.apply_at_replica(KEY, held, sent, 1) == encoded.apply_at_replica_py(
-        KEY, held, sent, 1
-    )
+    assert c_accept(KEY, held, sent, 1) is None

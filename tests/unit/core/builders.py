@@ -8,10 +8,11 @@ The builders contain none of the behaviour that the tests check.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientGet, ClientWrite, Instant, ReplicaWrite, WriteKind
+from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
@@ -157,6 +158,19 @@ def put(
         operation=Delete(is_explicit) if is_delete else Put(value, expires_ms, is_explicit),
     )
     return request._replace(**changes)
+
+
+class Written(NamedTuple):
+    """An applied write with its record decoded."""
+
+    record: Record
+    version: Version
+    encoded: bytes
+    at: int
+
+
+def decoded(applied: AppliedWrite, key: StorageKey = KEY) -> Written:
+    return Written(*applied.decoded(key)[:2], applied.encoded, applied.index_of_version)
 
 
 def replica_write(state: Record, written: str | None = None, **changes: Any) -> ReplicaWrite:

@@ -14,15 +14,17 @@ from itertools import pairwise
 
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
-from kvnode.core.replica.fast_path import encoded as lone
+from kvnode.core.replica import replica
 from kvnode.core.scan.slices import sliced_py
 from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced
 from kvnode.core.versions.dvvset import Context, Dot
+from kvnode.core.versions.dvvset import check as check_invariants
 from kvnode.core.versions.layout import CHECKSUMMED, META, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import DamagedRecord
 from tests.soak.fuzz.inputs import fields, joined
+from tests.support.c_writes import c_accept, c_put
 from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
 
 _PUT = struct.Struct("<16sQQ?QQI")
@@ -95,24 +97,34 @@ def _check_writing(key, held, sent, request):
     id_, timestamp, expires, deletes, actor, counter, owner = _PUT.unpack_from(
         request.ljust(_PUT.size, b"\0")
     )
-    stored = lone.apply_at_replica(key, held, sent, owner)
-    assert stored == lone.apply_at_replica_py(key, held, sent, owner)
-    if stored is not None:
-        records._check_head(key, stored.record)
+    # C must survive any input, and must agree with Python on the records that nodes can create.
+    accepted = replica._accept_encoded(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
+    if accepted is not None:
+        records._check_head(key, accepted[0])
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
     seen = dict(_PAIR.iter_unpack(pairs[: len(pairs) - len(pairs) % _PAIR.size]))
-    old = held and lone.read(key, held)
-    known = [*seen.items(), *(zip(old.pairs[::2], old.pairs[1::2], strict=True) if old else ())]
-    if not counter or any(each == actor and latest >= counter for each, latest in known):
-        return  # a coordinator never uses a dot twice
-    write = put()._replace(
-        key=key, seen=Context(seen), write_id=id_, timestamp=timestamp, expires_ms=expires,
-        is_delete=deletes, value=sent[:40],
+    write = put(
+        value=sent[:40], expires_ms=expires, is_delete=deletes, key=key, seen=Context(seen),
+        write_id=id_, timestamp=timestamp,
     )  # fmt: skip
-    kept = lone.apply_at_coordinator(write, held, Dot(actor, counter), owner)
-    assert kept == lone.apply_at_coordinator_py(write, held, Dot(actor, counter), owner)
-    if kept is not None:
-        assert _decode_in_python(key, kept.record).versions[0].value == write.value
+    write.operation.apply_encoded(write, held, Dot(actor, counter), owner)
+    if held and not _is_canonical(key, held):
+        return
+    if _is_canonical(key, sent):
+        c_accept(key, held, sent, owner)
+    known = records.decode(key, held).context.vector if held else {}
+    if counter > max(seen.get(actor, 0), known.get(actor, 0)):  # No dot is issued twice.
+        c_put(write, held, Dot(actor, counter), owner)
+
+
+def _is_canonical(key, data):
+    """Return whether the bytes are the encoding of a record that meets its invariants."""
+    try:
+        state = records.decode(key, data)
+        check_invariants(state)
+    except (DamagedRecord, AssertionError):
+        return False
+    return records.encode(key, state) == data
 
 
 def check(data):

@@ -24,7 +24,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.hlc import HybridClock
@@ -33,9 +33,11 @@ from tests.unit.core.builders import (
     NOW,
     SECOND_US,
     WALL_MS,
+    Written,
     at,
     cart,
     context,
+    decoded,
     dot,
     lives_of_carts,
     names,
@@ -97,10 +99,10 @@ class FallbackRig:
         self.end()
         return reply
 
-    def coordinate(self, name: str, ms: int = 0, *, slot: int = 0, **changes: Any) -> AppliedWrite:
+    def coordinate(self, name: str, ms: int = 0, *, slot: int = 0, **changes: Any) -> Written:
         self.begin()
         request = put(name, ms=ms, key=THEIRS, **changes)
-        local = self.stand_in.coordinate(request, self.owners[slot])
+        local = decoded(self.stand_in.coordinate(request, self.owners[slot]), request.key)
         self.end()
         return local
 

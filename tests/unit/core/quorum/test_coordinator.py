@@ -113,7 +113,7 @@ class Desk:
         self.end()
 
     def put(self, now: Instant = NOW, origin: int = SESSION, **changes: Any) -> None:
-        self.begin(now).on_put(origin, put(**changes))
+        self.begin(now).on_writes(origin, [put(**changes)])
         self.end()
 
     def hear_write(
@@ -290,7 +290,9 @@ def test_write_is_refused_unapplied_if_too_few_replicas_are_reachable() -> None:
     desk.put()
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-    assert failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
+    assert failure.message == (
+        "write quorum not met: 1 of 2 required replicas are reachable; n2 and n3 are down"
+    )
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
@@ -642,7 +644,7 @@ def test_sole_replica_serves_reads_without_having_met_a_peer() -> None:
 
 def test_read_of_an_unsynced_local_write_waits_until_it_is_durable() -> None:
     desk = Desk()
-    desk.begin().on_put(SESSION, put())
+    desk.begin().on_writes(SESSION, [put()])
     desk.desk.on_get(SESSION, get(r=1))
     desk.end()
     assert desk.answers == []

@@ -9,18 +9,17 @@ from kvnode.core.messages import (
     ErrorCode,
     Failure,
     NodeNumber,
-    Outbox,
     Outcome,
     PutResult,
     SessionId,
 )
+from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write_op import ForwardOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
-from tests.unit.core.builders import NOW, WALL_MS, put, topology
+from tests.unit.core.builders import NOW, put, topology
 
 SESSION = SessionId(4)
 CLUSTER = topology(3)
@@ -33,10 +32,12 @@ class Desk:
         self.replica = Replica(1, 1, CLUSTER, HybridClock(max_skew_ms=60_000), NodeClock())
         self.ops = Operations(self.replica, first_id=0)
         self.ops.reachable |= {2, 3}
-        self.ops.begin(Outbox(), NOW, WALL_MS)
+        self.ops.now = NOW
         self.begun: list[tuple[int, ClientWrite]] = []
-        self.forwards = Forwards(self.ops, begin=lambda *write: self.begun.append(write))
-        self.forwards.send_on(SESSION, put(), 2)
+        self.forwards = Forwards(
+            self.ops, start=lambda origin, writes: self.begun.append((origin, *writes))
+        )
+        self.forwards.forward(SESSION, put(), 2)
         [op] = self.ops.table.values()
         assert isinstance(op, ForwardOp)
         self.op = op
@@ -91,7 +92,7 @@ def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -
 def test_write_forwarded_to_a_suspect_node_is_sent_to_another_with_the_same_id() -> None:
     desk = Desk()
     desk.ops.suspects.add(2)
-    desk.forwards.on_silent(1, desk.op)
+    desk.forwards.on_suspect(1, desk.op)
     assert desk.ops.out.peers[3] == [put(id=1)]
     desk.follow()
     desk.refuse(3)

@@ -109,7 +109,7 @@ class Desk:
         self.last = max([self.last, *(one.id for box in self.out.peers.values() for one in box)])
 
     def put(self, origin: int = SESSION, **changes: object) -> None:
-        self.begin().on_put(origin, put(**changes))
+        self.begin().on_writes(origin, [put(**changes)])
         self.end()
 
     def get(self, **changes: object) -> None:
@@ -197,7 +197,7 @@ def test_write_is_refused_unapplied_if_either_quorum_is_unreachable() -> None:
     assert isinstance(answer, Failure)
     assert (answer.outcome, answer.message) == (
         Outcome.NOT_APPLIED,
-        "write quorum not met: 1 of 2 required replicas are reachable",
+        "write quorum not met: 1 of 2 required replicas are reachable; n3 and n5 are down",
     )
 
 
@@ -249,7 +249,7 @@ def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() 
     desk = Desk(settled(MINE))
     desk.begin()
     desk.replica.begin({}, frozenset(), WALL_MS)
-    desk.desk.on_put(-3, put())
+    desk.desk.on_writes(-3, [put()])
     desk.end()
     assert desk.asked(ClientWrite) == [ME]
     desk.begin().on_forward_reply(ME, PutResult(desk.last, b"", (ME, 3), 0))

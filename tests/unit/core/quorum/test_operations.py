@@ -13,10 +13,8 @@ from kvnode.core.messages import (
     Outcome,
     PutResult,
     ReplicaRead,
-    ReplicaWrite,
     ReplyReport,
     SessionId,
-    WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.replies import UNREACHED
@@ -26,18 +24,13 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
 from kvnode.core.versions.hlc import HybridClock
-from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import (
     KEY,
     NOW,
-    WALL_MS,
-    at,
     get,
     owned_by,
     put,
-    record,
     topology,
-    version,
 )
 
 ME = 1
@@ -73,7 +66,7 @@ def test_ids_wrap_around_below_background_ids_and_skip_zero() -> None:
 
 def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:
     ops, out = operations(), Outbox()
-    ops.begin(out, NOW, WALL_MS)
+    ops.out, ops.now = out, NOW
     ops.answer(4, RESULT)
     ops.answer(-3, RESULT)
     assert (out.clients, out.peers) == ({SessionId(4): [RESULT]}, {3: [RESULT]})
@@ -81,7 +74,7 @@ def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:
 
 def test_failure_names_the_unreachable_replicas_once() -> None:
     ops, out = operations(), Outbox()
-    ops.begin(out, NOW, WALL_MS)
+    ops.out, ops.now = out, NOW
     replies = tuple(
         ReplyReport(node, answer, 0)
         for node, answer in ((5, UNREACHED), (1, "record"), (3, UNREACHED))
@@ -92,10 +85,20 @@ def test_failure_names_the_unreachable_replicas_once() -> None:
     assert out.clients[SessionId(4)][0].message == "no quorum; n3 and n5 are down"
 
 
-def test_begin_sets_the_outbox_and_times_of_the_turn() -> None:
-    ops, out = operations(), Outbox()
-    ops.begin(out, NOW, WALL_MS)
-    assert (ops.out is out, ops.now, ops.wall_ms) == (True, NOW, WALL_MS)
+def test_consecutive_ids_never_wrap_within_a_batch() -> None:
+    ops = operations(first_id=OPERATION_ID_MAX - 2)
+    assert [ops.take_id(3), ops.take_id()] == [1, 4]
+
+
+def test_route_cache_is_bounded_and_follows_the_topology(monkeypatch) -> None:
+    monkeypatch.setattr("kvnode.core.quorum.operations._ROUTES_MAX", 2)
+    ops = operations()
+    first = ops.route(put())
+    assert ops.route(put()) is first
+    assert [ops.route(put(w=w)).batch[-1] for w in (1, 2, 3, 1)] == [1, 2, 3, 1]
+    assert len(ops._routes) <= 2
+    ops._replica.follow(topology(3))
+    assert set(ops.route(put(w=1)).holders) == {1, 2, 3}
 
 
 # ---- reachability --------------------------------------------------------------------------------
@@ -138,7 +141,7 @@ def test_replicas_are_the_first_n_of_the_preference_list() -> None:
 def test_fallbacks_follow_the_replicas_in_the_preference_list() -> None:
     key = owned_by(CLUSTER, ME, is_owner=True)
     ops = operations(up=(2, 3, 4, 5, 6))
-    assert ops.stand_ins(key, ops.owners(key, 3)) == ring(key)[3:]
+    assert ops.fallbacks(key, ops.owners(key, 3)) == ring(key)[3:]
 
 
 def test_only_healthy_nodes_including_the_local_one_are_fallbacks() -> None:
@@ -146,10 +149,10 @@ def test_only_healthy_nodes_including_the_local_one_are_fallbacks() -> None:
     fallbacks = ring(key)[3:]
     others = [node for node in fallbacks if node != ME]
     ops = operations(up=(*ring(key)[:3], *others))
-    assert ops.stand_ins(key, ring(key)[:3]) == fallbacks
+    assert ops.fallbacks(key, ring(key)[:3]) == fallbacks
     ops.suspects.add(others[0])
     ops.reachable.discard(others[1])
-    assert ops.stand_ins(key, ring(key)[:3]) == [ME]
+    assert ops.fallbacks(key, ring(key)[:3]) == [ME]
 
 
 # ---- keyspaces whose n, r or w is changing -------------------------------------------------------
@@ -166,33 +169,35 @@ def altering(now: ReplicationSettings, stage: TransferStage = TransferStage.FILL
 
 def test_write_must_satisfy_both_old_and_new_replication_settings() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
-    request = ops.renewed(put())
-    three, five = ops.rows(request)
+    request = ops.with_current_keyspace(put())
+    three, five = ops.route(request).joint
     assert (three.w, len(three.nodes), five.w, len(five.nodes)) == (2, 3, 3, 5)
     assert five.nodes[:3] == three.nodes == ops.owners(KEY, 3)
-    assert [row.w for row in ops.rows(request._replace(w=1))] == [1, 1], "it was asked for less"
-    assert [row.w for row in ops.rows(request._replace(w=3))] == [3, 3]
+    assert [row.w for row in ops.route(request._replace(w=1)).joint] == [1, 1], (
+        "it was asked for less"
+    )
+    assert [row.w for row in ops.route(request._replace(w=3)).joint] == [3, 3]
     assert operations().rows(put()) == ()
 
 
 def test_request_is_adjusted_to_the_current_replication_settings() -> None:
     ops = operations()
-    assert ops.renewed(old := put()) is old
+    assert ops.with_current_keyspace(old := put()) is old
     default, *others = CLUSTER.keyspaces
     one = replace(default, n=1, r=1, w=1, since=7)
     ops._replica.follow(replace(with_keyspaces(CLUSTER, (one, *others)), epoch=7))
-    assert (ops.renewed(put()).keyspace, ops.renewed(put()).w) == (one, 1)
-    assert [ops.renewed(get(r=r)).r for r in (1, 2, 3)] == [1, 1, 1]
+    assert (ops.with_current_keyspace(put()).keyspace, ops.with_current_keyspace(put()).w) == (
+        one,
+        1,
+    )
+    assert [ops.with_current_keyspace(get(r=r)).r for r in (1, 2, 3)] == [1, 1, 1]
 
 
 def test_acknowledgements_from_before_a_replication_change_do_not_count() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
-    request = ops.renewed(put())
-    message = ReplicaWrite(1, KEY, Encoded(b""), at(9), WriteKind.WRITE, 0)
-    sent = WriteOp(
-        request, message, version("a1"), record(version("a1")),
-        origin=0, holders=(1, 2, 3), started_us=NOW, epoch=4,
-    )  # fmt: skip
-    assert ops.lasting(sent) == ()
+    request = ops.with_current_keyspace(put())
+    sent = WriteOp(0, (1, 2, 3), (), started_us=NOW, epoch=4)
+    sent.writes = [request]
+    assert ops.lasting_holders(sent) == ()
     sent.epoch = 5
-    assert len(ops.lasting(sent)) == 5
+    assert len(ops.lasting_holders(sent)) == 5

@@ -5,23 +5,23 @@ from __future__ import annotations
 from kvnode.core.keys import Partition
 from kvnode.core.replica.dots import DotIssuer, new_actor
 from kvnode.core.versions.dvvset import Dot
-from tests.unit.core.builders import WALL_MS, put
+from tests.unit.core.builders import WALL_MS
 
 HERE, THERE = Partition(3), Partition(4)
 
 
 def test_write_that_is_not_stored_leaves_no_gap_in_the_dots() -> None:
     issuer = DotIssuer(7)
-    assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)
-    assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)
+    assert issuer.next(HERE) == Dot(7, 1)
+    assert issuer.next(HERE) == Dot(7, 1)
     issuer.spend(HERE, Dot(7, 1))
-    assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 2)
+    assert issuer.next(HERE) == Dot(7, 2)
 
 
 def test_each_partition_has_its_own_counter() -> None:
     issuer = DotIssuer(7)
     issuer.spend(HERE, Dot(7, 1))
-    assert issuer.seal_next(put(), THERE, memory=b"").dot == Dot(7, 1)
+    assert issuer.next(THERE) == Dot(7, 1)
 
 
 def test_older_dots_and_dots_of_other_actors_do_not_change_the_counter() -> None:
@@ -29,7 +29,7 @@ def test_older_dots_and_dots_of_other_actors_do_not_change_the_counter() -> None
     issuer.spend(HERE, Dot(7, 5))
     issuer.spend(HERE, Dot(8, 9))
     issuer.spend(HERE, Dot(7, 2))
-    assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 6)
+    assert issuer.next(HERE) == Dot(7, 6)
 
 
 def test_actor_ids_are_distinct_and_increase_across_incarnations() -> None:

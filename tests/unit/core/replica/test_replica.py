@@ -14,7 +14,7 @@ from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import Instant, ReplicaRead, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, Record, Version, Vote, is_same_state, with_vote
 from kvnode.core.versions.hlc import HybridClock
@@ -26,9 +26,11 @@ from tests.unit.core.builders import (
     NOW,
     SECOND_US,
     WALL_MS,
+    Written,
     at,
     cart,
     context,
+    decoded,
     dot,
     lives_of_carts,
     names,
@@ -89,9 +91,9 @@ class Owner:
         self.end()
         return reply
 
-    def coordinate(self, name: str = "put", now: Instant = NOW, **changes: Any) -> AppliedWrite:
+    def coordinate(self, name: str = "put", now: Instant = NOW, **changes: Any) -> Written:
         self.begin()
-        local = self.replica.coordinate(put(name, **changes), now)
+        local = decoded(self.replica.coordinate(put(name, **changes), now), KEY)
         self.end()
         return local
 
@@ -129,11 +131,12 @@ def test_coordinated_write_gets_the_next_dot_and_the_local_vote() -> None:
 
 
 def test_coordinated_write_carries_the_fields_of_the_request() -> None:
-    local = Owner().coordinate(value=b"x", ms=4, expires_ms=77, is_explicit=True, is_delete=True)
+    local = Owner().coordinate(value=b"x", ms=4, expires_ms=77, is_explicit=True)
     written = local.version
     assert (written.timestamp, written.expires_ms) == (stamp(4), 77)
-    assert (written.value, written.is_tombstone, written.is_explicit) == (b"x", True, True)
+    assert (written.value, written.is_tombstone, written.is_explicit) == (b"x", False, True)
     assert written.write_id == write_id("put")
+    assert Owner().coordinate(is_delete=True).version.is_tombstone
 
 
 def test_plain_put_supersedes_a_version_beyond_the_allowed_clock_skew() -> None:

@@ -18,8 +18,8 @@ from kvnode.core.messages import (
     ReplicaRead,
     SessionId,
 )
-from kvnode.core.replica import fetched
-from kvnode.core.replica.fast_path import apply
+from kvnode.core.replica import record_store
+from kvnode.core.replica import replica as replicas
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
@@ -27,6 +27,8 @@ from kvnode.core.turns import precompute as precomputing
 from kvnode.core.turns.precompute import PRECOMPUTE_FROM, precompute
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
+from kvnode.core.writes import put as puts
+from tests.support.c_writes import needs_c
 from tests.unit.core.builders import (
     DEFAULT,
     KEY,
@@ -47,6 +49,8 @@ SESSION = SessionId(1)
 HELD = encode(KEY, record(version("b1", LARGE)))
 OTHER = StorageKey(KEY + b"2")
 COPIED = encode(OTHER, record(version("c1", LARGE, key=OTHER)))
+
+pytestmark = needs_c
 
 
 @pytest.fixture
@@ -69,11 +73,11 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return call
 
     for name, modules in {
-        "apply_at_coordinator": (apply,),
-        "apply_at_replica": (apply,),
-        "visible_value": (fetched, precomputing),
-        "verified_digest": (fetched, precomputing),
-        "verify": (fetched, precomputing),
+        "_put_encoded": (puts,),
+        "_accept_encoded": (replicas,),
+        "visible_value": (record_store, precomputing),
+        "verified_digest": (record_store, precomputing),
+        "verify": (record_store, precomputing),
     }.items():
         noted = noting(getattr(modules[0], name))
         for module in modules:
@@ -88,9 +92,9 @@ PUT = put(value=LARGE, ms=9)
 @pytest.mark.parametrize(
     ("event", "act"),
     [
-        (ClientOps(SESSION, (), [PUT]), lambda it: it.renew(PUT, NOW)),
-        (PeerRequests(2, forwards=[PUT]), lambda it: it.renew(PUT, NOW)),
-        (PeerRequests(2, writes=[WRITE]), lambda it: it.take(WRITE)),
+        (ClientOps(SESSION, (), [PUT]), lambda it: it.coordinate(PUT, NOW)),
+        (PeerRequests(2, forwards=[PUT]), lambda it: it.coordinate(PUT, NOW)),
+        (PeerRequests(2, writes=[WRITE]), lambda it: it.on_write(WRITE, NOW)),
         (ClientOps(SESSION, [get(epoch=1)], ()), lambda it: it.visible_value(KEY)),
         (
             ClientOps(SESSION, (), (), [ClientDigest(1, KEY, DEFAULT, 1)]),
@@ -150,12 +154,15 @@ def test_precomputed_result_is_redone_after_an_intervening_write(
     other = OTHER
     replica.begin({KEY: HELD, other: None}, frozenset(), WALL_MS)
     precompute(replica, [ClientOps(SESSION, (), [PUT])], KEY, HELD)
-    first = replica.renew(put("first", key=other), NOW)
-    second = replica.renew(PUT, NOW)
+    first = replica.coordinate(put("first", key=other), NOW)
+    second = replica.coordinate(PUT, NOW)
     assert first is not None
     assert second is not None
-    assert (first.dot.counter, second.dot.counter) == (1, 2)
-    assert called == ["apply_at_coordinator"] * 3
+    assert (first.decoded(other).version.dot.counter, second.decoded(KEY).version.dot.counter) == (
+        1,
+        2,
+    )
+    assert len(called) == 3
 
 
 @pytest.mark.parametrize("brought", [[put()], [put(), put()]])

@@ -12,7 +12,6 @@ from kvnode.core.versions.duplicates import (
     decode_replaced,
     drop_duplicates,
     encode_replaced,
-    encode_replaced_one,
     has_replaced,
     identity_of,
     is_replaced_by,
@@ -85,26 +84,6 @@ def test_only_the_newest_replaced_writes_are_remembered() -> None:
 
 def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
     assert encode_replaced(plain("a", 1), [], ()) == b""
-    assert encode_replaced_one(plain("a", 1), WriteIdentity(b"", is_explicit=False), b"") == b""
-
-
-@pytest.mark.parametrize("new", [plain("a", 2), explicit("a", 2), plain("b", 1)])
-@pytest.mark.parametrize("old", [plain("a", 1), explicit("a", 1)])
-@pytest.mark.parametrize(
-    "memory",
-    [
-        b"",
-        b"\x01of another format",
-        heir(plain("c", 7)),
-        heir(plain("b", 1), plain("c", 7)),
-        heir(*(plain(f"c{number}", 7) for number in range(4))),
-        heir(plain("c", 7), explicit("a", 1)),
-    ],
-)
-def test_remember_one_matches_remember(
-    new: WriteIdentity, old: WriteIdentity, memory: bytes
-) -> None:
-    assert encode_replaced_one(new, old, memory) == encode_replaced(new, [old], [memory])
 
 
 @pytest.mark.parametrize("strange", [b"\x01" + bytes(8), b"\x02\x01short", b"\x03"])

@@ -8,19 +8,19 @@ from kvnode.core.constants import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.counter_update import NeedsRemoteState, after, increment_result
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.types.counter import (
     COUNTER,
     CounterBase,
     CounterState,
-    NotCountable,
-    RemoteCounterState,
     WriterTotal,
+    encode,
     first_writer_id,
 )
-from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, topology
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
+from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, record, topology, version
 
 WRITER = first_writer_id(WALL_MS // 60_000) + 5
 
@@ -32,10 +32,12 @@ class Owner:
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         self.held: bytes | None = None
 
-    def take(self, request: ClientWrite) -> Record:
+    def take(self, request: ClientWrite) -> Record | None:
+        """Return the record after the write, or None if other replicas must be read first."""
         self.replica.begin({KEY: self.held}, frozenset(), WALL_MS)
         try:
-            return self.replica.coordinate(request, NOW).record
+            applied = self.replica.coordinate(request, NOW)
+            return applied and applied.decoded(KEY).record
         finally:
             self.held = self.replica.held(KEY)
             self.replica.end()
@@ -45,9 +47,19 @@ class Owner:
         return COUNTER.state_of(self.replica.peek(KEY).versions).value(now_ms)
 
 
-def increment(number: int, total: int, writer: int = WRITER, **changes: object) -> ClientWrite:
+def increment(
+    number: int, total: int, writer: int = WRITER, expires_ms: int = 0, **changes: object
+) -> ClientWrite:
     name = writer.to_bytes(8) + number.to_bytes(8)
-    return put(value=b"%d" % total, write_id=name, is_increment=True, **changes)
+    return put(operation=Increment(b"%d" % total, expires_ms), write_id=name, **changes)
+
+
+def read(count: CounterState) -> RemoteRecord:
+    """Return the result of a quorum read that found this counter state."""
+    return RemoteRecord(record(version("b1", encode(count), type_tag=COUNTER.tag)), True)
+
+
+ALONE = RemoteRecord(EMPTY, True)
 
 
 def test_increments_add_up_and_a_repeated_attempt_changes_nothing() -> None:
@@ -69,7 +81,7 @@ def test_increment_continues_from_a_number_stored_by_a_put() -> None:
 def test_increment_of_a_non_integer_value_fails_and_leaves_it_unchanged() -> None:
     owner = Owner()
     owner.take(put(value=b"text"))
-    with pytest.raises(NotCountable, match="not an integer"):
+    with pytest.raises(InvalidWrite, match="not an integer"):
         owner.take(increment(1, 5))
     assert owner.shows() == b"text"
 
@@ -77,10 +89,9 @@ def test_increment_of_a_non_integer_value_fails_and_leaves_it_unchanged() -> Non
 def test_put_over_a_counter_reads_other_replicas_first_and_resets_their_increments() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
-    with pytest.raises(NeedsRemoteState):
-        owner.take(put(value=b"0", ms=1))
+    assert owner.take(put(value=b"0", ms=1)) is None
     elsewhere = CounterState().add(WRITER + 1, WriterTotal(1, 20))
-    owner.take(put(value=b"0", ms=1, beside=RemoteCounterState(elsewhere, is_sure=True)))
+    owner.take(put(value=b"0", ms=1, remote=read(elsewhere)))
     assert owner.shows() == b"0"
     owner.take(increment(2, 6))
     assert owner.shows() == b"1"
@@ -89,21 +100,17 @@ def test_put_over_a_counter_reads_other_replicas_first_and_resets_their_incremen
 def test_late_attempt_of_a_put_keeps_later_increments() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
-    reset = put(value=b"0", ms=1, beside=RemoteCounterState(CounterState(), is_sure=True))
+    reset = put(value=b"0", ms=1, remote=ALONE)
     owner.take(reset)
     owner.take(increment(2, 6))
     owner.take(reset)
     assert owner.shows() == b"1"
 
 
-ALONE = RemoteCounterState(CounterState(), is_sure=True)
-
-
 def test_only_the_first_increment_of_a_window_sets_its_expiry() -> None:
     owner = Owner()
-    with pytest.raises(NeedsRemoteState):
-        owner.take(increment(1, 1, expires_ms=WALL_MS + 60))
-    owner.take(increment(1, 1, expires_ms=WALL_MS + 60, beside=ALONE))
+    assert owner.take(increment(1, 1, expires_ms=WALL_MS + 60)) is None
+    owner.take(increment(1, 1, expires_ms=WALL_MS + 60, remote=ALONE))
     owner.take(increment(2, 2, expires_ms=WALL_MS + 90))
     assert (owner.shows(), owner.shows(WALL_MS + 59)) == (b"2", b"2")
     assert owner.shows(WALL_MS + 60) is None
@@ -116,48 +123,44 @@ def test_increments_of_a_window_that_expired_on_another_replica_are_not_counted(
         .add(WRITER + 1, WriterTotal(1, 20))
     )
     owner = Owner()
-    owner.take(
-        increment(1, 1, expires_ms=WALL_MS + 60, beside=RemoteCounterState(over, is_sure=True))
-    )
+    owner.take(increment(1, 1, expires_ms=WALL_MS + 60, remote=read(over)))
     assert owner.shows() == b"1"
 
 
 def test_increment_with_a_ttl_restarts_a_deleted_counter() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
-    owner.take(put(is_delete=True, value=b"", ms=1, beside=ALONE))
+    owner.take(put(is_delete=True, value=b"", ms=1, remote=ALONE))
     assert owner.shows() is None
-    owner.take(increment(2, 6, expires_ms=WALL_MS + 60, beside=ALONE))
+    owner.take(increment(2, 6, expires_ms=WALL_MS + 60, remote=ALONE))
     assert (owner.shows(), owner.shows(WALL_MS + 60)) == (b"1", None)
 
 
 def test_expired_counter_restarts_at_zero() -> None:
     owner = Owner()
-    owner.take(increment(1, 5, expires_ms=WALL_MS - 1, beside=ALONE))
+    owner.take(increment(1, 5, expires_ms=WALL_MS - 1, remote=ALONE))
     assert owner.shows() is None
-    with pytest.raises(NeedsRemoteState):
-        owner.take(increment(2, 7))
-    owner.take(
-        increment(
-            2, 7, beside=RemoteCounterState(CounterState(), is_sure=True), expires_ms=WALL_MS + 9
-        )
-    )
+    assert owner.take(increment(2, 7)) is None
+    owner.take(increment(2, 7, remote=ALONE, expires_ms=WALL_MS + 9))
     assert owner.shows() == b"2"
 
 
 def test_writer_id_older_than_a_day_is_refused() -> None:
     old = first_writer_id((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
-    with pytest.raises(NotCountable, match="more than a day old"):
-        after(EMPTY, increment(1, 5, writer=old), WALL_MS)
+    with pytest.raises(InvalidWrite, match="more than a day old"):
+        Owner().take(increment(1, 5, writer=old))
 
 
 def test_increment_result_has_the_value_and_reveals_a_reused_writer_id() -> None:
     known = CounterState().add(WRITER, WriterTotal(3, 9)).add(WRITER + 1, WriterTotal(1, 1))
-    assert increment_result(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
-    assert increment_result(increment(2, 8), known, WALL_MS).latest == 3
-
-
-NOTHING_ELSEWHERE = RemoteCounterState(CounterState(), True)
+    state = read(known).record
+    change = Change(state, state.versions[0])
+    current, reused = (
+        write.operation.outcome(write, change, [state], WALL_MS)
+        for write in (increment(3, 9), increment(2, 8))
+    )
+    assert (current.latest, current.number) == (0, b"10")
+    assert reused.latest == 3
 
 
 @pytest.mark.parametrize(
@@ -167,8 +170,8 @@ NOTHING_ELSEWHERE = RemoteCounterState(CounterState(), True)
         [put(value=b"5", expires_ms=2**64 - 1)],
         [put(value=b"5", ms=50)],  # from a clock that is ahead of the increment's
         [
-            increment(1, 9, WRITER + 1, expires_ms=WALL_MS - 1, beside=NOTHING_ELSEWHERE),
-            increment(2, 14, WRITER + 1, beside=NOTHING_ELSEWHERE),
+            increment(1, 9, WRITER + 1, expires_ms=WALL_MS - 1, remote=ALONE),
+            increment(2, 14, WRITER + 1, remote=ALONE),
         ],
     ],
     ids=["counted", "never-on-an-old-node", "put", "restarted-after-expiry"],
@@ -177,7 +180,7 @@ def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) 
     owner = Owner()
     for request in earlier:
         owner.take(request)
-    owner.take(increment(1, 1, expires_ms=WALL_MS + 100, beside=NOTHING_ELSEWHERE))
+    owner.take(increment(1, 1, expires_ms=WALL_MS + 100, remote=ALONE))
     owner.take(increment(2, 2, expires_ms=WALL_MS + 900))
     assert (owner.shows(WALL_MS + 99), owner.shows(WALL_MS + 100)) == (b"7", None)
 
@@ -186,16 +189,15 @@ def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
     owner = Owner()
     held = COUNTER.state_of(owner.take(increment(1, 5)).versions)
     request = increment(2, 6, expires_ms=WALL_MS + 900, ms=5)
-    with pytest.raises(NeedsRemoteState):
-        owner.take(request)
-    owner.take(request._replace(beside=RemoteCounterState(held.touch(1, WALL_MS + 100), True)))
+    assert owner.take(request) is None
+    owner.take(request._replace(remote=read(held.touch(1, WALL_MS + 100))))
     assert (owner.shows(WALL_MS + 99), owner.shows(WALL_MS + 100)) == (b"6", None)
 
 
 def test_a_late_attempt_of_an_increment_does_not_restore_a_removed_expiry() -> None:
     owner = Owner()
-    request = increment(1, 5, expires_ms=WALL_MS + 100, beside=NOTHING_ELSEWHERE)
+    request = increment(1, 5, expires_ms=WALL_MS + 100, remote=ALONE)
     owner.take(request)
-    owner.take(put(value=b"8", ms=1, beside=NOTHING_ELSEWHERE))
+    owner.take(put(value=b"8", ms=1, remote=ALONE))
     owner.take(request)
     assert owner.shows(WALL_MS + 100) == b"8"

@@ -63,15 +63,15 @@ def turn(
     data = encode(KEY, before) if before else None
     each.begin({KEY: data}, frozenset(), WALL_MS)
     for state in after:
-        each._store(KEY, state, was_open=is_open(each._load(KEY)))
+        each.store(KEY, state, was_open=is_open(each.peek(KEY)))
     return {(family, key): value for family, key, value in each.end().changes}
 
 
 def test_stored_record_is_visible_for_the_rest_of_the_turn() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset(), WALL_MS)
-    each._store(KEY, ALIVE, was_open=False)
-    assert each._load(KEY) == ALIVE
+    each.store(KEY, ALIVE, was_open=False)
+    assert each.peek(KEY) == ALIVE
     assert each.is_dirty(KEY)
 
 
@@ -79,8 +79,8 @@ def test_record_without_versions_is_deleted_but_its_encoding_is_returned() -> No
     each = shelf()
     gone = Record(context("a1"), (), ())
     each.begin({KEY: encode(KEY, ALIVE)}, frozenset(), WALL_MS)
-    assert each._store(KEY, gone, was_open=False) == encode(KEY, gone)
-    assert each._load(KEY) == EMPTY
+    assert each.store(KEY, gone, was_open=False) == encode(KEY, gone)
+    assert each.peek(KEY) == EMPTY
     assert each.is_dirty(KEY)
     assert (Family.RECORDS, KEY, None) in each.end().changes
 
@@ -173,7 +173,7 @@ def test_removed_tombstone_is_not_remembered_if_no_node_has_older_data() -> None
 def test_unreadable_record_is_never_treated_as_absent() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset((KEY,)), WALL_MS)
-    for read in (each._read_raw, each._load, each._read):
+    for read in (each._read_raw, each.peek, each.held):
         with pytest.raises(UnreadableRecord):
             read(KEY)
     assert each.has_fetched(KEY)
@@ -182,7 +182,7 @@ def test_unreadable_record_is_never_treated_as_absent() -> None:
 def test_damaged_record_is_unreadable_and_raises_an_alarm() -> None:
     each = shelf()
     each.begin({KEY: Encoded(b"\x01\x02")}, frozenset(), WALL_MS)
-    for read in (each._load, each._read):
+    for read in (each.peek, each.held):
         with pytest.raises(UnreadableRecord):
             read(KEY)
     assert len(each.alarms) == 2
@@ -191,7 +191,7 @@ def test_damaged_record_is_unreadable_and_raises_an_alarm() -> None:
 def test_node_clock_trees_and_unproven_marks_share_the_batch_with_the_records() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset(), WALL_MS)
-    each._store(KEY, ALIVE, was_open=False)
+    each.store(KEY, ALIVE, was_open=False)
     each.floors.add(each.trees.partition_of(KEY), ALIVE.versions[0].dot)
     each.proving.doubt([each.trees.partition_of(KEY)])
     families = {family for family, _, _ in each.end().changes}
@@ -253,7 +253,7 @@ def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
     each, engine = shelf(), MemoryEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
-    each._store(KEY, ALIVE, was_open=False)
+    each.store(KEY, ALIVE, was_open=False)
     each.floors.add(partition, dot("a1"))
     engine.write(each.end())
 
@@ -265,7 +265,7 @@ def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
     assert not each.floors.has_seen(partition, dot("a1"))
     assert each.floors.drops_of(partition) == 1
     each.begin({KEY: encode(KEY, ALIVE)}, frozenset(), WALL_MS)
-    assert each._load(KEY) == ALIVE
+    assert each.peek(KEY) == ALIVE
     engine.write(each.end())
 
     again = reopened(engine, moved(7))
@@ -303,21 +303,21 @@ def test_clearing_a_partition_removes_all_its_data_but_keeps_later_writes() -> N
     partition = each.trees.partition_of(KEY)
     twins = record(version("a1"), version("b1"))
     each.begin({KEY: None, OTHER: None, BESIDE: None}, frozenset(), WALL_MS)
-    each._store(KEY, twins, was_open=False)
-    each._store(BESIDE, record(tombstone("a2", key=BESIDE)), was_open=False)
-    each._store(OTHER, record(version("a1", key=OTHER)), was_open=False)
+    each.store(KEY, twins, was_open=False)
+    each.store(BESIDE, record(tombstone("a2", key=BESIDE)), was_open=False)
+    each.store(OTHER, record(version("a1", key=OTHER)), was_open=False)
     for name in ("a1", "b1"):
         each.floors.add(partition, dot(name))
     engine.write(each.end())
     held = {KEY: encode(KEY, twins), BESIDE: encode(BESIDE, record(tombstone("a2", key=BESIDE)))}
 
     each.begin(held, frozenset(), WALL_MS, tombstones={KEY: bytes(24)})
-    each._store(KEY, record(version("a3")), was_open=True)
+    each.store(KEY, record(version("a3")), was_open=True)
     each.clear(partition)
-    assert each._load(KEY) == EMPTY
+    assert each.peek(KEY) == EMPTY
     assert each.reaped(KEY) is None
     assert not each.floors.has_seen(partition, dot("a1"))
-    each._store(BESIDE, record(version("c1", key=BESIDE)), was_open=False)
+    each.store(BESIDE, record(version("c1", key=BESIDE)), was_open=False)
     engine.write(each.end())
 
     assert stored(engine) == {"RECORDS": 2, "CONFLICTS": 0, "TOMBSTONES": 0, "FLOORS": 0}
@@ -331,9 +331,9 @@ def test_unreadable_record_is_absent_after_its_partition_is_cleared() -> None:
     each = shelf()
     each.begin({}, frozenset((KEY, OTHER)), WALL_MS)
     each.clear(each.trees.partition_of(KEY))
-    assert each._load(KEY) == EMPTY
+    assert each.peek(KEY) == EMPTY
     with pytest.raises(UnreadableRecord):
-        each._load(OTHER)
+        each.peek(OTHER)
 
 
 def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven() -> None:
@@ -362,3 +362,24 @@ def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven
     assert (again.floors.drops, again.proving.is_whole) == (0, True)
     again.follow(replace(filling, keyspaces=before.keyspaces, epoch=8))
     assert again.proving.is_whole
+
+
+def test_damaged_record_is_reported_once_and_only_for_its_turn() -> None:
+    each, valid = shelf(), encode(KEY, ALIVE)
+    each.begin({KEY: valid[:-1] + b"?"}, frozenset(), WALL_MS)
+    for read in (each.peek, each.held):
+        with pytest.raises(UnreadableRecord):
+            read(KEY)
+    assert list(each.damaged) == [KEY]
+    assert each.alarms[0].startswith("a local record is damaged")
+    assert each.is_damaged(KEY)
+    each.begin({KEY: valid}, frozenset(), WALL_MS)
+    assert (each.damaged, each.is_damaged(KEY), each.held(KEY)) == ({}, False, valid)
+
+
+def test_read_error_is_not_reported_as_damage() -> None:
+    each = shelf()
+    each.begin({KEY: None}, frozenset((KEY,)), WALL_MS)
+    with pytest.raises(UnreadableRecord):
+        each.peek(KEY)
+    assert (each.damaged, each.is_damaged(KEY)) == ({}, False)

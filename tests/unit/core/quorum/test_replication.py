@@ -13,6 +13,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import (
     ClientWrite,
+    ErrorCode,
     Outbox,
     Outcome,
     PutResult,
@@ -20,7 +21,7 @@ from kvnode.core.messages import (
     SessionId,
     Status,
 )
-from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
+from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
@@ -55,12 +56,14 @@ def puts(**changes: Any) -> list[ClientWrite]:
 class Desk:
     """Node 1 of three. Each call is one turn, whose outbox is kept."""
 
-    def __init__(self, held: Record | None = None, *, away: Sequence[int] = ()) -> None:
+    def __init__(
+        self, held: Record | None = None, *, away: Sequence[int] = (), limits: Limits | None = None
+    ) -> None:
         """`held` is the stored record of the first key."""
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
-        self.desk = BatchingCoordinator(
-            self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
+        self.desk = Coordinator(
+            self.replica, stand_in, limits or Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.store: dict[Any, Any] = dict.fromkeys(KEYS)
         if held is not None:
@@ -69,7 +72,7 @@ class Desk:
             if node not in away:
                 self.desk.on_peer_up(node)
 
-    def turn(self, act: Callable[[BatchingCoordinator], object], after_us: int = 10) -> list[Any]:
+    def turn(self, act: Callable[[Coordinator], object], after_us: int = 10) -> list[Any]:
         """Run one turn and return the responses to the client."""
         self.out = Outbox()
         self.replica.begin(self.store, frozenset(), WALL_MS, tombstones=dict.fromkeys(KEYS))
@@ -82,7 +85,7 @@ class Desk:
         return self.out.clients.get(SESSION, [])
 
     def write(self, requests: Sequence[ClientWrite]) -> list[Any]:
-        return self.turn(lambda desk: desk.on_puts(SESSION, requests))
+        return self.turn(lambda desk: desk.on_writes(SESSION, requests))
 
     def hear(self, node: int, number: int = FIRST, more: int = 3, **changes: Any) -> list[Any]:
         reply = ReplicaWriteReply(number, Status.DONE, Encoded(b""), more)._replace(**changes)
@@ -98,21 +101,23 @@ def test_batch_is_sent_to_each_replica_and_its_puts_complete_together() -> None:
     assert desk.out.held_peers == {1: [ReplicaWriteReply(FIRST, Status.DONE, Encoded(b""), 3)]}
     assert desk.desk.in_flight == 4
     assert desk.hear(2) == []
-    told = desk.hear(1)
-    assert [(result.id, result.acked, result.newer) for result in told] == [
-        (number, (1, 2), 0) for number in range(4)
+    results = desk.hear(1)
+    assert [(result.id, result.acked, result.newer) for result in results] == [
+        (number, (2, 1), 0) for number in range(4)
     ]
-    assert all(result.context for result in told)
+    assert all(result.context for result in results)
     assert desk.desk.in_flight == 0
     assert desk.hear(3) == []
 
 
-def test_put_that_misses_the_fast_path_is_not_batched() -> None:
+def test_put_that_meets_siblings_shares_the_batch() -> None:
     held = record(version("b1", ms=9, key=KEYS[0]), version("c1", ms=9, key=KEYS[0]))
     desk = Desk(held)
     desk.write(puts())
     assert [message.id for message in desk.out.peers[2]] == [101, 102, 103, 104]
-    assert desk.out.peers[2][-1].key == KEYS[0]
+    assert [message.key for message in desk.out.peers[2]] == KEYS
+    desk.hear(1)
+    assert [bool(result.newer) for result in desk.hear(2)] == [True, False, False, False]
 
 
 def test_put_leaves_the_batch_if_a_replica_returns_a_record_for_it() -> None:
@@ -121,9 +126,8 @@ def test_put_leaves_the_batch_if_a_replica_returns_a_record_for_it() -> None:
     desk.hear(1)
     newer = record(version("b1", ms=9, key=KEYS[1]), seen=context("a9", "b1"))
     assert desk.hear(2, FIRST + 1, 0, record=encode(KEYS[1], newer)) == []
-    desk.hear(2, FIRST, 0)
-    told = desk.hear(2, FIRST + 2, 1)
-    assert [result.id for result in told] == [0, 2, 3]
+    results = desk.hear(2, FIRST, 0) + desk.hear(2, FIRST + 2, 1)
+    assert [result.id for result in results] == [0, 2, 3]
     (late,) = desk.hear(3, FIRST, 3)
     assert late.id == 1
 
@@ -144,8 +148,8 @@ def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None
     desk.write(puts())
     desk.hear(1)
     desk.turn(lambda each: getattr(each, event)(3))
-    told = [desk.hear(2, FIRST + number, 0) for number in range(4)]
-    assert [(result.id, set(result.acked)) for (result,) in told] == [
+    results = [desk.hear(2, FIRST + number, 0) for number in range(4)]
+    assert [(result.id, set(result.acked)) for (result,) in results] == [
         (number, {1, 2}) for number in range(4)
     ]
 
@@ -153,15 +157,14 @@ def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None
 def test_batched_put_needs_pending_replicas_once_its_partition_starts_moving() -> None:
     desk = Desk()
     desk.write(puts())
-    for node in (1, 2):
-        assert desk.hear(node, FIRST, 2) == [], "the last one is not acknowledged"
+    desk.hear(1)
     before = desk.replica.topology
     moved, *_ = [partition_of_key(key, before.partition_bits) for key in KEYS]
     moves = Transfer(moved, (4, 5, 6), TransferStage.FILLING, 2)
     after = replace(topology(6), epoch=2, owner_numbers=before.owner_numbers, transfers=(moves,))
     desk.replica.follow(after)
-    told = desk.turn(lambda at_desk: at_desk.follow())
-    assert [result.id for result in told if isinstance(result, PutResult)] == [1, 2]
+    assert desk.turn(lambda at_desk: at_desk.follow())[0].outcome is Outcome.UNCERTAIN
+    assert [result.id for result in desk.hear(2)] == [1, 2, 3]
 
 
 def test_unacknowledged_batch_fails_at_its_deadline() -> None:
@@ -173,11 +176,34 @@ def test_unacknowledged_batch_fails_at_its_deadline() -> None:
     assert {result.outcome for result in failed} == {Outcome.UNCERTAIN}
 
 
-def test_put_with_a_short_deadline_is_not_batched() -> None:
+def test_each_put_of_a_batch_fails_at_its_own_deadline() -> None:
+    desk, requests = Desk(), puts()
+    requests[2] = requests[2]._replace(deadline_us=at(SECOND_US // 10))
+    desk.write(requests)
+    (failed,) = desk.turn(lambda _: None, after_us=SECOND_US // 8)
+    assert (failed.id, failed.outcome) == (2, Outcome.UNCERTAIN)
+    assert [result.id for result in desk.turn(lambda _: None, after_us=6 * SECOND_US)] == [0, 1, 3]
+
+
+def test_both_parts_of_a_partly_acknowledged_batch_fail_at_their_deadline() -> None:
     desk = Desk()
-    desk.write(puts(deadline_us=at(SECOND_US // 10))[:1])
-    (told,) = desk.turn(lambda _: None, after_us=SECOND_US // 8)
-    assert told.outcome is Outcome.UNCERTAIN
+    desk.write(puts())
+    assert desk.hear(2, FIRST + 1, 1) == []
+    failed = desk.turn(lambda _: None, after_us=6 * SECOND_US)
+    assert sorted(result.id for result in failed) == [0, 1, 2, 3]
+
+
+def test_refusal_that_claims_a_range_applies_to_its_first_write_only() -> None:
+    desk = Desk()
+    desk.write(puts())
+    desk.hear(3, status=Status.REFUSED_INVALID)
+    assert [result.id for result in desk.hear(2, status=Status.REFUSED_INVALID)] == [0]
+
+
+def test_writes_beyond_the_limit_are_refused_within_one_frame() -> None:
+    desk = Desk(limits=Limits(operations_in_flight=3))
+    (refused,) = desk.write(puts())
+    assert (refused.id, refused.code) == (3, ErrorCode.OVERLOADED)
 
 
 def test_batched_put_can_be_traced_to_its_session_and_request() -> None:
@@ -187,18 +213,15 @@ def test_batched_put_can_be_traced_to_its_session_and_request() -> None:
     assert asked == [*((SESSION, number) for number in range(4)), None]
 
 
-def test_puts_are_not_batched_while_a_replica_is_down() -> None:
+def test_batch_completes_without_a_replica_that_is_down() -> None:
     desk = Desk(away=(3,))
     desk.write(puts())
-    assert len(desk.out.held_peers[1]) == 4
-    told = [result for number in range(4) for result in desk.hear(1, FIRST + number, 0)]
-    assert told == []
-    (result,) = desk.hear(2, FIRST, 0)
-    assert isinstance(result, PutResult)
+    assert desk.hear(1) == []
+    assert [type(result) for result in desk.hear(2)] == [PutResult] * 4
 
 
 def test_puts_of_the_same_key_keep_their_order() -> None:
     desk = Desk(record(version("b1", ms=9, key=KEYS[0]), version("c1", ms=9, key=KEYS[0])))
     twice = [put("1", id=1, key=KEYS[0], ms=1), put("2", id=2, key=KEYS[0], ms=99), *puts()[1:]]
     desk.write(twice)
-    assert [message.id for message in desk.out.peers[2] if message.key == KEYS[0]] == [104, 105]
+    assert [message.id for message in desk.out.peers[2] if message.key == KEYS[0]] == [101, 102]

@@ -32,9 +32,6 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write_coordinator import WriteCoordinator
-from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
@@ -113,7 +110,7 @@ class Desk:
 
     def put(self, origin: int = SESSION, **changes: Any) -> None:
         request = put(**({"key": self.key} | changes))
-        self.turn(lambda desk: desk.on_put(origin, request))
+        self.turn(lambda desk: desk.on_writes(origin, [request]))
 
     def hear(
         self, node: NodeNumber, status: Status = Status.DONE, state: Record | None = None
@@ -368,7 +365,9 @@ def test_strict_write_is_refused_immediately_if_too_few_replicas_are_up() -> Non
         ErrorCode.UNAVAILABLE,
         Outcome.NOT_APPLIED,
     )
-    assert desk.failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
+    assert desk.failure.message == (
+        "write quorum not met: 1 of 2 required replicas are reachable; n2 and n4 are down"
+    )
     assert desk.out.peers == {}
 
 
@@ -394,7 +393,9 @@ def test_write_is_refused_unapplied_if_there_are_too_few_fallbacks() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare[1:]])
     desk.put(w=3)
     assert desk.failure.outcome is Outcome.NOT_APPLIED
-    assert desk.failure.message == "write quorum not met: 2 of 3 required replicas are reachable"
+    assert desk.failure.message == (
+        "write quorum not met: 2 of 3 required replicas are reachable; n2 and n4 are down"
+    )
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
@@ -741,29 +742,19 @@ def test_forwarded_write_keeps_waiting_if_its_target_responds_again() -> None:
 
 
 def test_write_woken_before_its_deadline_schedules_another_wakeup() -> None:
-    desk, out = Desk(), Outbox()
-    ops = Operations(desk.replica, first_id=100)
-    writes = WriteCoordinator(
-        ops, desk.replica, desk.stand_in, Limits(), cluster_key=CLUSTER_KEY, read=lambda *_: None
-    )
-    desk.replica.begin({OURS: None}, frozenset(), WALL_MS)
-    ops.begin(out, at(0), WALL_MS)
-    writes.begin(SESSION, put(key=OURS, w=1))
-    [(op_id, op)] = ops.table.items()
-    assert isinstance(op, WriteOp)
-    ops.wheel.take_due(at(2 * SECOND_US))
-    ops.begin(out, at(2 * SECOND_US), WALL_MS)
-    writes.on_wake(op_id, op)
-    assert out.clients == {}
-    due = ops.wheel.next_due(ops.table)
-    assert due is not None
-    assert at(2 * SECOND_US) < due <= op.request.deadline_us
+    desk = Desk()
+    desk.put(w=1)
+    desk.turn(lambda _: None, 2 * SECOND_US)
+    assert desk.answers == []
+    assert at(2 * SECOND_US) < desk.desk.next_wake() <= put().deadline_us + 5_000
 
 
 def test_no_hint_is_stored_for_a_write_that_cannot_reach_w() -> None:
     desk = Desk(THEIRS, away=range(2, 7))
     desk.put(w=2)
-    assert desk.failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
+    assert desk.failure.message == (
+        "write quorum not met: 1 of 2 required replicas are reachable; n4, n5 and n6 are down"
+    )
     assert desk.failure.outcome is Outcome.NOT_APPLIED
     assert not any(desk.kept.values())
 

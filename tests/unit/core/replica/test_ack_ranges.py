@@ -1,4 +1,4 @@
-"""Tests for applying a frame's fast-path writes and acknowledging them in ranges."""
+"""Tests for applying a frame's client writes and acknowledging them in ranges."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
-from kvnode.core.replica.fast_path.ack_ranges import take_common
+from kvnode.core.replica.ack_ranges import apply_client_writes
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
@@ -23,12 +23,12 @@ def write(number: int, **changes: Any) -> ReplicaWrite:
     return message._replace(**{"record": encode(key, state)} | changes)
 
 
-def heard(*writes: ReplicaWrite, as_ranges: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
-    """Return the writes that are left for the general path, and the acknowledgements."""
+def applied(*writes: ReplicaWrite, as_ranges: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
+    """Return the writes that are left to the caller, and the held acknowledgements."""
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
-    left = [*take_common(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
+    left = [*apply_client_writes(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
     return left, out.held_peers.get(2, [])
 
 
@@ -37,21 +37,20 @@ def done(number: int, more: int = 0) -> ReplicaWriteReply:
 
 
 def test_consecutive_ids_are_acknowledged_as_one_range() -> None:
-    assert heard(*map(write, range(4))) == ([], [done(10, 3)])
-    assert heard(write(0), write(1), write(3)) == ([], [done(10, 1), done(13)])
+    assert applied(*map(write, range(4))) == ([], [done(10, 3)])
+    assert applied(write(0), write(1), write(3)) == ([], [done(10, 1), done(13)])
 
 
 def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> None:
-    assert heard(write(0), write(1), as_ranges=False) == ([], [done(10), done(11)])
+    assert applied(write(0), write(1), as_ranges=False) == ([], [done(10), done(11)])
 
 
-def test_general_path_write_is_left_over_and_splits_the_ack_range() -> None:
-    late, stood_in_for = write(1, deadline_us=at(-1)), write(3, stand_in_for=3)
-    left, answers = heard(write(0), late, write(2), stood_in_for)
-    assert left == [late, stood_in_for]
+def test_refused_write_splits_the_range_and_a_hint_is_left_to_the_caller() -> None:
+    late, hint = write(1, deadline_us=at(-1)), write(3, stand_in_for=3)
+    left, answers = applied(write(0), late, write(2), hint)
+    assert left == [hint]
     assert answers == [done(10), done(12)]
 
 
-def test_write_with_id_zero_is_not_acknowledged() -> None:
-    assert heard(write(0, id=0)) == ([], [])
-    assert heard(write(0, id=0), write(1, id=1)) == ([], [done(1)])
+def test_write_with_id_zero_is_left_to_the_caller() -> None:
+    assert applied(write(0, id=0), write(1, id=1)) == ([write(0, id=0)], [done(1)])

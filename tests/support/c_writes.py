@@ -1,0 +1,53 @@
+"""The C extension's two write functions, each checked against the Python definition of a write.
+
+The C functions may decline any input. If they return a record, it must be the one that decoding,
+applying and encoding in Python gives.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
+from kvnode.core.replica import replica
+from kvnode.core.replica.leaves import fingerprint
+from kvnode.core.versions.duplicates import drop_duplicates
+from kvnode.core.versions.dvvset import EMPTY, Vote, with_vote
+from kvnode.core.versions.merge import accept
+from kvnode.core.versions.record import HAS_EXTENSION, decode, encode
+from kvnode.core.writes.operation import Site
+
+needs_c = pytest.mark.skipif(not HAS_EXTENSION, reason="the C extension is not built")
+
+
+def c_put(write, stored, dot, voter):
+    """Return the record that C computes for a client's write, or None if it declines."""
+    found = write.operation.apply_encoded(write, stored, dot, voter)
+    if found is None:
+        return None
+    old = decode(write.key, stored) if stored else EMPTY
+    assert write.operation.earlier_attempt(write, old) is None
+    change = write.operation.apply(write, old, Site(dot, 0, 1 << 64, holds_all=True))
+    _compare(found, write.key, stored, with_vote(change.record, Vote(voter, dot)))
+    return found[0]
+
+
+def c_accept(key, stored, sent, voter):
+    """Return the record that C computes for a coordinator's write, or None if it declines."""
+    found = replica._accept_encoded(key, stored, sent, voter, CONTEXT_ENTRIES_MAX)
+    if found is None:
+        return None
+    mine, theirs = decode(key, stored) if stored else EMPTY, decode(key, sent)
+    dot = theirs.versions[0].dot
+    merged = with_vote(accept(mine, theirs, dot), Vote(voter, dot))
+    _compare(found, key, stored, drop_duplicates(merged, mine, theirs))
+    return found[0]
+
+
+def _compare(found, key, stored, expected):
+    data, (version,) = encode(key, expected), expected.versions
+    versions = (version, *(decode(key, stored).versions if stored else ()))
+    is_permanent = not any(each.is_tombstone or each.expires_ms for each in versions)
+    before = fingerprint(key, stored) if stored else 0
+    after = fingerprint(key, data)
+    assert found == (data, *version.dot, version.timestamp, before, after, is_permanent)

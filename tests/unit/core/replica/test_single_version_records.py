@@ -1,0 +1,103 @@
+"""Tests for the writes that the C extension applies without decoding, and for those it declines."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.messages import Status
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote
+from kvnode.core.versions.record import decode, encode
+from tests.support.c_writes import c_accept, c_put, needs_c
+from tests.unit.core.builders import (
+    KEY,
+    NOW,
+    SECOND_US,
+    at,
+    context,
+    put,
+    record,
+    tombstone,
+    version,
+)
+from tests.unit.core.replica.test_replica import Owner
+
+pytestmark = needs_c
+
+SINGLE = [
+    record(version("a1")),
+    record(version("a1", b"", extension=b"ext", expires_ms=5), seen=context("a4", "b2")),
+    record(tombstone("c3", ms=8), votes=((3, "c3"), (4, "c3"))),
+]
+OTHERS = [
+    EMPTY,
+    record(version("a1"), version("b1")),
+    record(version("a1", type_tag=1)),
+    record(version("a1"), seen=context("a1", single=("b1",))),
+]
+
+
+@pytest.mark.parametrize("state", OTHERS)
+def test_c_declines_records_that_are_not_one_ordinary_version(state: Record) -> None:
+    data = encode(KEY, state)
+    assert c_accept(KEY, None, data, 1) is None
+    assert c_put(put(ms=9), data, Dot(9, 1), 1) is None
+
+
+@pytest.mark.parametrize("state", SINGLE)
+def test_c_declines_a_record_with_any_flipped_bit_or_truncation(state: Record) -> None:
+    data = encode(KEY, state)
+    flipped = [
+        data[:place] + bytes((data[place] ^ 1 << bit,)) + data[place + 1 :]
+        for place in range(len(data))
+        for bit in range(8)
+    ]
+    for bad in [*flipped, *(data[:end] for end in range(len(data))), data + b"#"]:
+        assert c_accept(KEY, None, bad, 1) is None
+
+
+@pytest.mark.parametrize("state", SINGLE)
+@pytest.mark.parametrize("voter", [0, 1, 2, 9, 0xFFFF_FFFF])
+def test_c_adds_the_replicas_vote_in_order(state: Record, voter: int) -> None:
+    data = c_accept(KEY, None, encode(KEY, state), voter)
+    assert Vote(voter, state.versions[0].dot) in decode(KEY, data).votes
+
+
+def test_c_declines_a_write_whose_context_does_not_cover_the_stored_one() -> None:
+    stored = encode(KEY, record(version("a1"), seen=context("a1", "b2")))
+    for seen in (context("a2"), context("a2", "b1"), context("a2", "c9")):
+        assert c_accept(KEY, stored, encode(KEY, record(version("a2"), seen=seen)), 1) is None
+    newer = encode(KEY, record(version("a2"), seen=context("a2", "b2", "c1")))
+    assert c_accept(KEY, stored, newer, 1) is not None
+
+
+def test_c_declines_a_put_that_leaves_a_sibling_or_is_a_retry() -> None:
+    stored = encode(KEY, record(version("b1", ms=5)))
+    for write in (put(ms=5), put(ms=9, is_explicit=True), put("b1", ms=9)):
+        assert c_put(write, stored, Dot(1, 1), 1) is None
+
+
+@pytest.mark.parametrize("write", [put(ms=6), put(ms=6, is_delete=True)])
+def test_c_applies_a_put_that_replaces_the_stored_version(write) -> None:
+    stored = encode(KEY, record(version("b1", ms=5)))
+    state = decode(KEY, c_put(write, stored, Dot(1, 1), 1))
+    assert state.context == context("a1", "b1")
+    assert state.votes == (Vote(1, Dot(1, 1)),)
+
+
+def test_replica_does_not_decode_a_put_that_c_has_applied() -> None:
+    owner = Owner()
+    owner.begin()
+    assert owner.replica.coordinate(put(), NOW).change is None
+    partition = owner.replica.trees.partition_of(KEY)
+    assert owner.replica.floors.has_seen(partition, Dot(1, 1))
+    assert owner.replica.trees.root(partition, 3) != 0
+    assert owner.replica.is_dirty(KEY)
+
+
+def test_late_write_and_full_disk_are_left_to_python() -> None:
+    owner = Owner()
+    owner.begin()
+    late = owner.replica.coordinate(put(), at(5 * SECOND_US))
+    assert late.change.record.votes == ()
+    owner.replica.refuses = Status.REFUSED_FULL
+    assert owner.replica.coordinate(put("next", ms=1, is_delete=True), NOW).change is not None
