@@ -21,9 +21,9 @@ class MemoryBudget:
         self.free = size
         """The remaining bytes. Negative if more was taken than the budget allows."""
 
-    def has_room(self, size: int, *, beside: int = 0) -> bool:
-        """Return whether a holder that already has `beside` bytes may take `size` more."""
-        return beside + size <= self.free - size
+    def has_room(self, size: int, *, held: int = 0) -> bool:
+        """Return whether a holder that already has `held` bytes may take `size` more."""
+        return held + size <= self.free - size
 
     def take(self, size: int) -> None:
         """Take bytes from the budget, even if that exceeds it."""

@@ -95,7 +95,7 @@ class InFlight:
 
     def __init__(self) -> None:
         self.count = 0
-        self.answers = ResponseTime()
+        self.response_time = ResponseTime()
         """The response time of the operations in `count`."""
         self._slow_ids: set[int] = set()
 
@@ -120,7 +120,7 @@ class InFlight:
             else:
                 count += 1
         if count:
-            self.answers.begin(count)
+            self.response_time.begin(count)
             self.count += count
 
     def end(self, responses: Iterable[Any]) -> None:
@@ -134,8 +134,8 @@ class InFlight:
             elif number <= OPERATION_ID_MAX:
                 count += 1
         if count:
-            self.answers.end(count)
-            self.count = self.answers.outstanding
+            self.response_time.end(count)
+            self.count = self.response_time.outstanding
 
 
 class FrameWriter(Protocol):
@@ -244,7 +244,7 @@ class Outgoing(Generic[MessageT]):
     def _fits(self, size: int) -> bool:
         if self._bytes + size > self._offer_bytes:
             return False
-        return self._budget is None or self._budget.has_room(size, beside=self._bytes)
+        return self._budget is None or self._budget.has_room(size, held=self._bytes)
 
     def poll(self) -> None:
         """Write or schedule a frame if one is due. Call this when responses have arrived."""

@@ -248,8 +248,8 @@ class ChunkedStore(RocksStore):
         """Return the keys that may need a disk read, which includes every chunked record."""
         if family is not Family.RECORDS or not self.has_chunks:
             return super().cold(family, keys)
-        look: Any = self._families[family].key_may_exist
-        seen = [(key, look(key, True)) for key in keys]
+        may_exist: Any = self._families[family].key_may_exist
+        seen = [(key, may_exist(key, True)) for key in keys]
         return [key for key, it in seen if it == UNKNOWN or (it[1] and it[1][0] == _FIRST)]
 
     def known_large(self, keys: Sequence[bytes]) -> list[bytes]:

@@ -135,8 +135,8 @@ def forget_rebuilds(store: Path) -> None:
 
 def is_rebuilt(store: Path, why: str) -> bool:
     """Return whether the store was rebuilt for this reason, and no node has started on it since."""
-    told = " ".join(f"{_MARK}{why};".split())
-    return any(line.startswith(told) for line in known_damage(store))
+    entry = " ".join(f"{_MARK}{why};".split())
+    return any(line.startswith(entry) for line in known_damage(store))
 
 
 def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
@@ -166,10 +166,10 @@ def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
     shutil.rmtree(new, ignore_errors=True)
     try:
         salvage = _fill(store, new, tuning)
-        told = " ".join(f"{_MARK}{why}; {salvage}".split())
-        write_file(rebuilds, f"{before}{told}\n")
+        entry = " ".join(f"{_MARK}{why}; {salvage}".split())
+        write_file(rebuilds, f"{before}{entry}\n")
         # Write the damage file last, because its presence marks the new store as finished.
-        note_damage(new, (*known_damage(store), told))
+        note_damage(new, (*known_damage(store), entry))
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
         raise
@@ -221,7 +221,7 @@ def copy_readable(
 ) -> None:
     """Copy the usable entries of a damaged store, and count them in `salvage`."""
     batch = WriteBatch()
-    size, told = 0, time.monotonic()
+    size, logged_at = 0, time.monotonic()
     for family in _COPIED:
         for key, value in readable(source, family, salvage):
             if family is Family.RECORDS and not _index(batch, key, value):
@@ -237,8 +237,8 @@ def copy_readable(
             if size > _BATCH_BYTES:
                 write(batch)
                 batch, size = WriteBatch(), 0
-            if time.monotonic() - told > _LOG_EVERY_S:
-                told = time.monotonic()
+            if time.monotonic() - logged_at > _LOG_EVERY_S:
+                logged_at = time.monotonic()
                 log.info("rebuilding kept=%d", salvage.kept)
     write(batch)
 

@@ -258,8 +258,8 @@ class RocksStore:
         """
         # `key_may_exist` is the only RocksDB call that never reads the disk. It cannot report
         # errors, so the values that it finds are never used.
-        look = self._families[family].key_may_exist
-        return [key for key in keys if look(key, True) == UNKNOWN]
+        may_exist = self._families[family].key_may_exist
+        return [key for key in keys if may_exist(key, True) == UNKNOWN]
 
     def is_resident(self) -> bool:
         """Return whether the cache is as large as all files, so that reads rarely need the disk.

@@ -77,20 +77,20 @@ def take(detector: FailureDetector, step: str, number: int, now: Instant) -> lis
     """Apply one event, and return the names of the resulting state changes."""
     match step:
         case "look":
-            changes = detector.look(now).changes
+            changes = detector.poll(now).changes
         case "open":
             changes = detector.on_opened(2, number, now)
         case "lose":
             changes = detector.on_lost(2, "lost", now)
         case "answer" | "owe":
-            changes = detector.on_answered(2, now, owes=step == "owe")
+            changes = detector.on_responses(2, now, has_more=step == "owe")
         case "leave":
             changes = detector.on_leaving(2, now)
         case "echo":
             changes = detector.on_echo(2, number, now)
         case "ask":
             changes = []
-            detector.on_asked(2, now)
+            detector.on_requests(2, now)
         case _:
             changes = []
             detector.begin_beat(2, now)
@@ -118,12 +118,12 @@ def test_events_are_valid_transitions_that_match_the_peer_state(
         times = number if step == "look" else 1
         for _ in range(times):
             if step == "look":
-                now = max(now, detector.next_look())
+                now = max(now, detector.next_poll())
             for what in take(detector, step, number, now):
                 standing = NEXT[standing][what]
             detector.check()
-            assert detector.standing(2) is standing
-            assert detector.next_look() <= now + 1_000 * Limits().heartbeat_ms
+            assert detector.state(2) is standing
+            assert detector.next_poll() <= now + 1_000 * Limits().heartbeat_ms
 
 
 @given(STEPS)

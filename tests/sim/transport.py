@@ -140,7 +140,7 @@ class CheckedLinks(Links):
 
     def standing(self, peer: NodeNumber) -> PeerState:
         """Return a peer's state according to the failure detector."""
-        return self.detector.standing(peer)
+        return self.detector.state(peer)
 
     def report(self, changes: list[PeerStateChange]) -> None:
         """Record state changes for the checker, and submit them to the core."""
@@ -468,7 +468,7 @@ class Transport:
         """Hand a frame's requests to the node, unless they are of an older epoch."""
         codec, epoch = self._wire.codec, self._identity.topology.epoch
         requests, failures = codec.requests(number, frame)
-        asks = codec.asks(number, frame)
+        asks = codec.background_requests(number, frame)
         if self._identity.refuses(frame):
             self.reply(number, refused_by_epoch(requests, frame, epoch))
         else:
@@ -486,7 +486,7 @@ class Transport:
                 self._take_asks(number, asks)
         if failures:
             self.reply(number, list(failures))
-        for letter in codec.letters(number, frame):
+        for letter in codec.control_events(number, frame):
             self.host.hear(letter)
 
     def _take_asks(self, number: NodeNumber, asks: BackgroundRequests) -> None:

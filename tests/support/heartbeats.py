@@ -128,14 +128,14 @@ class Pair:
         if one in self.stopped:
             return
         detector = self.detectors[one]
-        look = detector.look(self._now)
+        look = detector.poll(self._now)
         self._note(one, look.changes)
         for _ in look.redials:
             self.lose(one)
             self._dial(one)
         for _ in look.beats:
             self._beat(one)
-        self._later(detector.next_look() - self.now_us, lambda: self._look(one))
+        self._later(detector.next_poll() - self.now_us, lambda: self._look(one))
 
     def _beat(self, one: int) -> None:
         number = self.detectors[one].begin_beat(3 - one, self._now)
@@ -155,10 +155,10 @@ class Pair:
         self._later(self.asks_every_us, lambda: self._ask(one))
         if one not in self.stopped:
             self._unanswered[one] += 1
-            self.detectors[one].on_asked(3 - one, self._now)
+            self.detectors[one].on_requests(3 - one, self._now)
             self._send(one, lambda: self._send(3 - one, lambda: self._answer(one)))
 
     def _answer(self, one: int) -> None:
         self._unanswered[one] -= 1
-        owes = self._unanswered[one] > 0
-        self._note(one, self.detectors[one].on_answered(3 - one, self._now, owes=owes))
+        has_more = self._unanswered[one] > 0
+        self._note(one, self.detectors[one].on_responses(3 - one, self._now, has_more=has_more))

@@ -64,5 +64,11 @@ def check_sendable(messages: Sequence[PeerMessage]) -> None:
         data = _CODEC.encode(new_frame(_HEADER), batch.messages)
         check_message_size(len(data))
         frame = parse_frame(data)
-        for decode in (_CODEC.requests, _CODEC.replies, _CODEC.asks, _CODEC.tells, _CODEC.letters):
+        for decode in (
+            _CODEC.requests,
+            _CODEC.replies,
+            _CODEC.background_requests,
+            _CODEC.background_responses,
+            _CODEC.control_events,
+        ):
             decode(1, frame)

@@ -84,7 +84,7 @@ class PollResult(NamedTuple):
 class FailureDetector:
     """Tracks the state of all peers of one node.
 
-    The runtime reports link events to it, and calls `look` at the time that `next_look` returns.
+    The runtime reports link events to it, and calls `poll` at the time that `next_poll` returns.
     Events of unknown peers are ignored.
     """
 
@@ -144,18 +144,20 @@ class FailureDetector:
         peer.is_open = False
         return self._set(node, peer, PeerState.DOWN, why, at)
 
-    def on_asked(self, node: NodeNumber, now: Instant) -> None:
+    def on_requests(self, node: NodeNumber, now: Instant) -> None:
         """Record that requests were sent to a peer."""
         peer = self._peers.get(node)
         if peer is not None and peer.waiting_since == NOT_WAITING:
             peer.waiting_since = self._active_time_us(now)
 
-    def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[PeerStateChange]:
-        """Record a peer's responses. `owes` means that other requests are still outstanding."""
+    def on_responses(
+        self, node: NodeNumber, now: Instant, *, has_more: bool
+    ) -> list[PeerStateChange]:
+        """Record a peer's responses. `has_more` means that other requests are still outstanding."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
-        peer.waiting_since = at if owes else NOT_WAITING
+        peer.waiting_since = at if has_more else NOT_WAITING
         return self._on_response(node, peer, at)
 
     def begin_beat(self, node: NodeNumber, now: Instant) -> int:
@@ -192,16 +194,16 @@ class FailureDetector:
 
     # ---- polling -------------------------------------------------------------------------
 
-    def standing(self, node: NodeNumber) -> PeerState:
+    def state(self, node: NodeNumber) -> PeerState:
         """Return a peer's state. An unknown peer is DOWN."""
         peer = self._peers.get(node)
         return PeerState.DOWN if peer is None else peer.state
 
-    def next_look(self) -> Instant:
-        """Return when `look` must be called next."""
+    def next_poll(self) -> Instant:
+        """Return when `poll` must be called next."""
         return Instant(self._due_us)
 
-    def look(self, now: Instant) -> PollResult:
+    def poll(self, now: Instant) -> PollResult:
         """Update the states of all peers. Takes a microsecond or two for each."""
         at, found = self._active_time_us(now), PollResult([], [], [])
         # Local variables are faster in the loop.

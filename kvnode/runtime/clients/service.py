@@ -433,7 +433,7 @@ class ClientService:
         if stream.outstanding_bytes > self.limits.client_bytes:
             text = f"this client has more than {self.limits.client_bytes:,} bytes in flight"
             return ErrorCode.OVERLOADED, text
-        if not self._requests.has_room(size, beside=stream.held_bytes):
+        if not self._requests.has_room(size, held=stream.held_bytes):
             return ErrorCode.OVERLOADED, self._memory_error
         return None
 

@@ -172,7 +172,9 @@ class PeerCodec:
             replies.forwards = [*replies.forwards, *failures]
         return replies
 
-    def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundRequests | None:
+    def background_requests(
+        self, sender: int, frame: peer_pb2.PeerFrame
+    ) -> BackgroundRequests | None:
         """Return a frame's anti-entropy, scan and conflict resolution requests, or None if it has
         none.
 
@@ -189,7 +191,9 @@ class PeerCodec:
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"background requests: {exc}") from exc
 
-    def tells(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundResponses | None:
+    def background_responses(
+        self, sender: int, frame: peer_pb2.PeerFrame
+    ) -> BackgroundResponses | None:
         """Return a frame's anti-entropy, scan and conflict resolution responses, or None if it has
         none.
 
@@ -206,7 +210,7 @@ class PeerCodec:
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"background responses: {exc}") from exc
 
-    def letters(self, sender: int, frame: peer_pb2.PeerFrame) -> list[ControlEvent]:
+    def control_events(self, sender: int, frame: peer_pb2.PeerFrame) -> list[ControlEvent]:
         """Return the frame's Paxos ballots and its sender's status report.
 
         Raises:
@@ -247,9 +251,10 @@ class PeerCodec:
 
 def new_frame(header: Header) -> peer_pb2.PeerFrame:
     """Return an empty frame with this header."""
-    return peer_pb2.PeerFrame(
-        format=FORMAT, cluster=header.cluster, epoch=header.epoch, hlc=header.hlc
-    )
+    frame = peer_pb2.PeerFrame()  # Assigning fields is faster than passing keyword arguments.
+    frame.format = FORMAT
+    frame.cluster, frame.epoch, frame.hlc = header
+    return frame
 
 
 def parse_frame(data: bytes) -> peer_pb2.PeerFrame:

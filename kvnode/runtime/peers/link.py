@@ -234,7 +234,7 @@ class Peer:
     @property
     def is_up(self) -> bool:
         """Whether the failure detector considers the peer up."""
-        return self._detector.standing(self.number) is PeerState.UP
+        return self._detector.state(self.number) is PeerState.UP
 
     def send(self, messages: list[PeerMessage]) -> None:
         """Send requests. Those larger than `bulk_bytes` use the bulk stream."""
@@ -247,7 +247,7 @@ class Peer:
         if messages:
             self.link.push(messages, sum(sizes))
         if not self.in_flight.is_empty:
-            self._detector.on_asked(self.number, self._clock.now_us())
+            self._detector.on_requests(self.number, self._clock.now_us())
 
     @property
     def redial_s(self) -> float:
@@ -330,7 +330,7 @@ class Peer:
         if replies.writes or replies.reads or replies.forwards:
             self.pump.submit(replies)  # Submit first, because a client may be waiting.
             self._on_responses((*replies.writes, *replies.reads, *replies.forwards))
-        if (background := self.codec.tells(self.number, frame)) is not None:
+        if (background := self.codec.background_responses(self.number, frame)) is not None:
             self._on_responses(background.responses)
             self.pump.submit(background)
 
@@ -342,8 +342,10 @@ class Peer:
 
     def _on_responses(self, responses: Iterable[PeerMessage]) -> None:
         self.in_flight.end(responses)
-        owes = not self.in_flight.is_empty
-        if changes := self._detector.on_answered(self.number, self._clock.now_us(), owes=owes):
+        has_more = not self.in_flight.is_empty
+        if changes := self._detector.on_responses(
+            self.number, self._clock.now_us(), has_more=has_more
+        ):
             self._report(changes)
         if self.link.outgoing is not None:
             self.link.outgoing.poll()

@@ -139,7 +139,7 @@ class Links:
     def _poll(self) -> None:
         """Poll the failure detector, execute its decisions, and schedule the next poll."""
         try:
-            result = self.detector.look(self._clock.now_us())
+            result = self.detector.poll(self._clock.now_us())
             self.report(result.changes)
             for node in result.redials:
                 self.peers[node].end("silent")
@@ -147,7 +147,7 @@ class Links:
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
             return
-        delay_us = max(0, self.detector.next_look() - self._clock.now_us())
+        delay_us = max(0, self.detector.next_poll() - self._clock.now_us())
         self._poll_timer = self._clock.call_later(delay_us / 1e6, self._poll)
 
     def _add(self, member: Member, address: str) -> None:

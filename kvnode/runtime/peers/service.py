@@ -83,7 +83,7 @@ class InboundLink:
             payload,
             # On the stream for large messages, do not delay sending in order to batch.
             lambda: 0 if is_bulk else self.in_flight.count,
-            lambda: self.in_flight.answers.ms,
+            lambda: self.in_flight.response_time.ms,
             service.limits,
         )
 
@@ -388,13 +388,13 @@ class PeerService:
 
     def _take_background_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         """Submit a frame's background requests, Paxos messages and status report."""
-        if (background := self.codec.asks(accepted.number, frame)) is not None:
+        if (background := self.codec.background_requests(accepted.number, frame)) is not None:
             accepted.in_flight.begin(background.requests, is_bulk=accepted.is_bulk)
             if rejections := self.identity.reject_stale(frame, background):
                 accepted.push([*rejections])
             if background.requests:
                 self._pump.submit(background)
-        for event in self.codec.letters(accepted.number, frame):
+        for event in self.codec.control_events(accepted.number, frame):
             # No epoch check here: Paxos messages and status reports carry their own epoch.
             self._pump.submit(event)
 

@@ -116,7 +116,7 @@ class Dialler:
             link.encode,
             payload,
             lambda: 0 if link.is_bulk else peer.in_flight.count,
-            lambda: peer.in_flight.answers.ms,
+            lambda: peer.in_flight.response_time.ms,
             peer.limits,
         )
         self._last_why = ""

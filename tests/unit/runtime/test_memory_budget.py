@@ -10,7 +10,7 @@ from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 def fill(budget: MemoryBudget) -> int:
     """Take as much as one holder is allowed, and return the amount."""
     held = 0
-    while budget.has_room(1, beside=held):
+    while budget.has_room(1, held=held):
         budget.take(1)
         held += 1
     return held

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from kvnode.core.messages import ReplicaWriteReply, Status
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
+from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import InFlight, Outgoing, ResponseTime
 from tests.unit.runtime.builders import run
 
@@ -36,6 +38,7 @@ class Rig:
         outstanding: int = 0,
         response_ms: float = 0,
         is_writable: bool = False,
+        budget: MemoryBudget | None = None,
         **limits: Any,
     ) -> None:
         self.outstanding = outstanding
@@ -50,6 +53,7 @@ class Rig:
             lambda: self.outstanding,
             lambda: response_ms,
             Limits(**settings),
+            budget,
         )
         self.is_writable = is_writable
         self.task = asyncio.create_task(self.outgoing.run(self._write, self))
@@ -531,5 +535,31 @@ def test_range_acknowledgement_counts_once_for_each_write() -> None:
         rig.outgoing.push([reply._replace(record=Encoded(b""))])  # type: ignore[list-item]
         await rig.settle()
         assert rig.frames == [[1]]  # it is more than half of the outstanding operations
+
+    run(test)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_budget_holds_exactly_the_bytes_that_have_not_been_written(seed: int) -> None:
+    async def test() -> None:
+        chance, budget = random.Random(seed), MemoryBudget(1 << 20)
+        rig = Rig(budget=budget, frame_operations=3, bulk_bytes=1_000)
+        sizes: list[int] = []
+        while len(sizes) < 200:
+            rig.outstanding = chance.choice((0, 1, 3, 50))
+            rig.is_writable = chance.random() < 0.7
+            chance.choice((rig.reads.set, rig.reads.set, rig.reads.clear))()
+            first = len(sizes)
+            sizes += [chance.choice((10, 10, 2_000)) for _ in range(chance.randrange(6))]
+            rig.outgoing.push([Message(at, sizes[at]) for at in range(first, len(sizes))])
+            if chance.random() < 0.5:
+                await rig.settle()
+            written = [number for frame in rig.frames for number in frame]
+            assert written == list(range(len(written)))
+            assert budget.free == (1 << 20) - sum(sizes[len(written) :])
+        rig.outgoing.close()
+        rig.reads.set()
+        await rig.task
+        assert budget.free == 1 << 20
 
     run(test)

@@ -67,6 +67,12 @@ def check(data):
         frame = parse_hello(data)
     except BadFrame:
         return
-    for decode in (_CODEC.requests, _CODEC.replies, _CODEC.asks, _CODEC.tells, _CODEC.letters):
+    for decode in (
+        _CODEC.requests,
+        _CODEC.replies,
+        _CODEC.background_requests,
+        _CODEC.background_responses,
+        _CODEC.control_events,
+    ):
         with suppress(BadFrame):
             decode(2, frame)

@@ -29,15 +29,15 @@ def silent_after_ms(
     for wait_ms in (2, 150) * 20:
         numbers = {node: detector.begin_beat(node, Instant(now)) for node in peers}
         now += wait_ms * MS
-        while (due := detector.next_look()) < now:
-            assert not detector.look(due).changes
+        while (due := detector.next_poll()) < now:
+            assert not detector.poll(due).changes
         for node, number in numbers.items():
             detector.on_echo(node, number, Instant(now))
     for node in asked:
-        detector.on_asked(node, Instant(now))
+        detector.on_requests(node, Instant(now))
     found = {}
-    while (due := detector.next_look()) < now + 900 * MS:
-        look = detector.look(due)
+    while (due := detector.next_poll()) < now + 900 * MS:
+        look = detector.poll(due)
         for change in look.changes:
             assert isinstance(change.event, PeerSuspect)
             found[change.event.node] = (due - now) // MS
@@ -46,7 +46,7 @@ def silent_after_ms(
             if node in heard:
                 detector.on_echo(node, number, due)
         for node in heard:
-            detector.on_answered(node, due, owes=False)
+            detector.on_responses(node, due, has_more=False)
     return found
 
 

@@ -39,21 +39,21 @@ class Bench:
         self.note(self.detector.on_lost(2, "connection lost", self.now))
 
     def ask(self) -> None:
-        self.detector.on_asked(2, self.now)
+        self.detector.on_requests(2, self.now)
 
-    def answer(self, *, owes: bool = False) -> None:
-        self.note(self.detector.on_answered(2, self.now, owes=owes))
+    def answer(self, *, has_more: bool = False) -> None:
+        self.note(self.detector.on_responses(2, self.now, has_more=has_more))
 
     def run(self, for_us: int) -> None:
         """Poll the detector whenever it is due, and echo heartbeats if `answers` is set."""
         end = Instant(self.now + for_us)
-        while self.detector.next_look() <= end:
-            self.now = max(self.now, self.detector.next_look())
+        while self.detector.next_poll() <= end:
+            self.now = max(self.now, self.detector.next_poll())
             self.look()
         self.now = end
 
     def look(self) -> None:
-        look = self.detector.look(self.now)
+        look = self.detector.poll(self.now)
         self.note(look.changes)
         self.redials += [self.now] * len(look.redials)
         for node in look.beats:
@@ -69,7 +69,7 @@ class Bench:
 
     @property
     def standing(self) -> PeerState:
-        return self.detector.standing(2)
+        return self.detector.state(2)
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ def test_responses_to_requests_count_like_heartbeat_echoes(bench: Bench) -> None
     bench.ask()
     for _ in range(50):
         bench.run(100 * MS)
-        bench.answer(owes=True)
+        bench.answer(has_more=True)
     assert bench.changes == []
 
 
@@ -205,12 +205,12 @@ def test_removed_member_is_marked_down_and_forgotten(bench: Bench) -> None:
     assert bench.told == ["PeerDown"]
     detector, now = bench.detector, bench.now
     assert detector.on_opened(2, LIFE, now) == detector.on_lost(2, "", now) == []
-    assert detector.on_answered(2, now, owes=False) == detector.on_echo(2, 1, now) == []
+    assert detector.on_responses(2, now, has_more=False) == detector.on_echo(2, 1, now) == []
     assert detector.on_leaving(2, now) == []
     assert detector.begin_beat(2, now) == 0
     bench.ask()
     assert bench.standing is PeerState.DOWN
-    assert detector.look(now) == ([], [], [])
+    assert detector.poll(now) == ([], [], [])
 
 
 # --- heartbeats --------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ def test_steadily_responding_peer_gets_no_extra_heartbeats(bench: Bench) -> None
     bench.ask()
     for _ in range(1_000):
         bench.run(10 * MS)
-        bench.answer(owes=True)
+        bench.answer(has_more=True)
     assert len(bench.beats) <= 51
 
 
@@ -250,11 +250,11 @@ def accused_in_vain(bench: Bench) -> int:
     """Cause a false suspicion, and return the µs from the peer's first response until it is up."""
     bench.answers = False
     bench.ask()
-    while bench.detector.standing(2) is PeerState.UP:
+    while bench.detector.state(2) is PeerState.UP:
         bench.run(10 * MS)
     bench.answers = True
     begun = bench.now
-    while bench.detector.standing(2) is not PeerState.UP:
+    while bench.detector.state(2) is not PeerState.UP:
         bench.run(10 * MS)
     bench.answer()
     assert bench.told[-2:] == ["PeerSuspect", "PeerResponsive"]
@@ -292,11 +292,11 @@ def test_new_connection_is_trusted_immediately_if_the_previous_one_was_stable(be
     for _ in range(20):  # a brief outage every ten seconds
         bench.answers = False
         bench.run(5 * S)
-        assert bench.detector.standing(2) is PeerState.DOWN
+        assert bench.detector.state(2) is PeerState.DOWN
         bench.answers = True
         bench.lose()
         bench.open()
-        assert bench.detector.standing(2) is PeerState.UP
+        assert bench.detector.state(2) is PeerState.UP
         bench.run(4 * S)  # The rest of the five seconds went into detecting the recovery.
 
 
@@ -307,7 +307,7 @@ def test_probation_restarts_if_the_peer_stops_responding(bench: Bench) -> None:
         bench.run(2_500 * MS)
     bench.lose()
     bench.open()  # The probation is now four seconds.
-    judged = bench.detector.standing
+    judged = bench.detector.state
     for _ in range(10):
         bench.answers = True
         bench.run(3 * S)
@@ -408,7 +408,7 @@ def test_frames_read_right_after_a_local_pause_do_not_delay_later_detection(
 def test_frequently_paused_node_still_detects_a_failed_peer(bench: Bench) -> None:
     bench.answers = False
     for _ in range(60):
-        bench.now = Instant(bench.detector.next_look() + 300 * MS)
+        bench.now = Instant(bench.detector.next_poll() + 300 * MS)
         bench.look()
     assert bench.told == ["PeerDown"]
 
@@ -417,7 +417,7 @@ def test_busy_node_that_polls_slightly_late_detects_failure_in_time(bench: Bench
     bench.answers = False
     begun = bench.now
     while bench.standing is PeerState.UP:
-        bench.now = Instant(bench.detector.next_look() + 45 * MS)
+        bench.now = Instant(bench.detector.next_poll() + 45 * MS)
         bench.look()
     assert bench.now - begun <= 2 * S
 
@@ -490,7 +490,7 @@ def test_flapping_peer_is_marked_up_again_on_a_high_jitter_link(seed: int) -> No
             pair.resume(2)
             pair.run(3 * S)
         pair.run(MINUTE_US // 2)
-        assert pair.detectors[1].standing(2) is PeerState.UP
+        assert pair.detectors[1].state(2) is PeerState.UP
 
 
 def test_state_changes_name_the_peer_and_the_reason(bench: Bench) -> None:

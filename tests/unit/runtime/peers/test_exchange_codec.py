@@ -91,7 +91,7 @@ def test_exchange_response_round_trips(tell: ExchangeResponse) -> None:
 
 def test_one_frame_carries_every_kind_of_exchange_message() -> None:
     frame = sent(*ASKS, *TELLS)
-    asks, tells = codec().asks(2, frame), codec().tells(2, frame)
+    asks, tells = codec().background_requests(2, frame), codec().background_responses(2, frame)
     assert asks is not None
     assert tells is not None
     assert (asks.sender, tells.sender) == (2, 2)
@@ -100,8 +100,8 @@ def test_one_frame_carries_every_kind_of_exchange_message() -> None:
 
 
 def test_a_frame_without_exchanges_has_none() -> None:
-    assert codec().asks(2, sent()) is None
-    assert codec().tells(2, sent()) is None
+    assert codec().background_requests(2, sent()) is None
+    assert codec().background_responses(2, sent()) is None
 
 
 def test_columns_of_different_lengths_are_refused() -> None:
@@ -165,6 +165,6 @@ def test_malformed_exchange_makes_a_bad_frame() -> None:
     frame.exchange_asks.roots[0].floors.append(3)
     frame.exchange_tells.roots[0].verdict[0] = 9
     with pytest.raises(BadFrame, match="background requests: "):
-        codec().asks(2, frame)
+        codec().background_requests(2, frame)
     with pytest.raises(BadFrame, match="background responses: "):
-        codec().tells(2, frame)
+        codec().background_responses(2, frame)

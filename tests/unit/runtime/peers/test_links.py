@@ -442,7 +442,7 @@ def test_requests_use_the_outgoing_link_and_replies_the_peers_own_stream() -> No
 def test_exception_while_polling_the_failure_detector_stops_the_node() -> None:
     async def test() -> None:
         async with Rig(starts=False) as rig:
-            rig.links.detector.look = Mock(side_effect=ZeroDivisionError)
+            rig.links.detector.poll = Mock(side_effect=ZeroDivisionError)
             while not rig.events.failures:
                 await turns()
             assert type(rig.events.failures.pop()) is ZeroDivisionError

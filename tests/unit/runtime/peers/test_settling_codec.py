@@ -65,13 +65,13 @@ def test_settling_responses_round_trip() -> None:
 
 
 def test_settling_messages_round_trip_in_peer_frames() -> None:
-    asks = codec().asks(2, sent(*ASKS))
+    asks = codec().background_requests(2, sent(*ASKS))
     assert asks is not None
     assert asks.requests == ASKS
-    tells = codec().tells(2, sent(*TELLS))
+    tells = codec().background_responses(2, sent(*TELLS))
     assert tells is not None
     assert tells.responses == TELLS
-    assert codec().asks(2, sent(*TELLS)) is None
+    assert codec().background_requests(2, sent(*TELLS)) is None
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_malformed_settling_request_is_rejected(broken: peer_pb2.SettleAsks) -> 
     with pytest.raises(BadSettling):
         decode_settle_requests(broken)
     with pytest.raises(BadFrame):
-        codec().asks(2, peer_pb2.PeerFrame(settle_asks=broken))
+        codec().background_requests(2, peer_pb2.PeerFrame(settle_asks=broken))
 
 
 def test_a_large_record_counts_with_its_bytes() -> None:
