@@ -177,7 +177,7 @@ def test_write_must_satisfy_both_old_and_new_replication_settings() -> None:
         "it was asked for less"
     )
     assert [row.w for row in ops.route(request._replace(w=3)).joint] == [3, 3]
-    assert operations().rows(put()) == ()
+    assert operations().route(put()).joint == ()
 
 
 def test_request_is_adjusted_to_the_current_replication_settings() -> None:
