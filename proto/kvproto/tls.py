@@ -151,6 +151,9 @@ class TLS:
             user: The user. The default is `admin`, or the owner of tls.crt in a directory that has
                 this file and no admin.crt.
             password: The user's password. Without one, the user's certificate is presented.
+
+        Returns:
+            The credentials. A missing or invalid file is reported only when they are first used.
         """
         home, name = Path(folder), user or ADMIN
         if password is not None:
@@ -162,10 +165,17 @@ class TLS:
         return found
 
     def of_node(self, node: str) -> Self:
-        """Return a copy that accepts only the certificate of the given node."""
-        meant = copy.copy(self)
-        meant.host = node_name(node)
-        return meant
+        """Return a copy that accepts only the certificate of one node.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The same credentials, for connections to that node at any address.
+        """
+        restricted = copy.copy(self)
+        restricted.host = node_name(node)
+        return restricted
 
     def _made(self) -> ssl.SSLContext:
         if self._missing and self.files[0].exists() and not self.files[1].exists():

@@ -273,7 +273,7 @@ def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflo
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remembered = 2
-    monkeypatch.setattr(increments, "TALLIES", remembered)
+    monkeypatch.setattr(increments, "COUNTERS_MAX", remembered)
     lowered = {
         "kvnode.core.constants.DROPPED_MAX": remembered,
         "kvnode.core.constants.CHANGES_KNOWN": remembered,

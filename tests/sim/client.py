@@ -108,7 +108,7 @@ class Client:
             random_bytes=random.Random(f"{cluster.seed} writes of client {self.number}").randbytes,
             alarm=self._set_alarm,
             suspect=self._suspect,
-            ask_for_hints=self._ask_for_hints,
+            poll_hints=self._ask_for_hints,
             bounds=self.bounds,
         )
         assert engine.session is not None
@@ -322,7 +322,7 @@ class Client:
                 former = life.background.schedule.former
                 answers.append(life.hints.pending > 0 or former.holds_unread)
             if len(answers) == len(hosts):
-                self.engine.on_hints(self.now_s, are_kept=any(answers))
+                self.engine.on_hints(self.now_s, has_hints=any(answers))
 
         for host in hosts:
             self.cluster.later(self._hints_chance.randint(*_DELAY_US), partial(ask, host))

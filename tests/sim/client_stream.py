@@ -85,7 +85,7 @@ class Stream:
             self._probe(now, self.suspected_at)
         elif (
             self.connection.has_outstanding
-            and now - self.connection.heard_at >= _BEAT_S
+            and now - self.connection.last_activity_at >= _BEAT_S
             and self._is_heard()
         ):
             self._client.engine.on_frame(self.connection, now)

@@ -130,7 +130,7 @@ def test_session_does_not_give_up_a_write_that_unreachable_fallbacks_may_hold(se
 def test_checker_detects_a_session_that_gives_up_a_write_still_held_as_a_hint(seed: int) -> None:
     client = only_stand_ins_have_it(seed)
     told = client.engine.on_hints
-    client.engine.on_hints = lambda now, *, are_kept: told(now, are_kept=False)  # type: ignore[method-assign]
+    client.engine.on_hints = lambda now, *, has_hints: told(now, has_hints=False)  # type: ignore[method-assign]
     with pytest.raises(Broken, match="gives up what node"):
         client.get(KEY)
 

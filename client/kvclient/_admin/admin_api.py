@@ -162,7 +162,7 @@ class AdminApi:
             Unavailable: A majority of the nodes could not be reached. Nothing was changed.
             Uncertain: The change may or may not have been made.
         """
-        changes, epoch = plans.wanted_by(wanted)
+        changes, epoch = plans.changes_and_epoch(wanted)
         self._make(*changes, epoch=epoch, timeout=timeout)
 
     def transfers(self, *, timeout: float = ANSWER_S) -> Transfers:

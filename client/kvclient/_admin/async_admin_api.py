@@ -161,7 +161,7 @@ class AsyncAdminApi:
             Unavailable: A majority of the nodes could not be reached. Nothing was changed.
             Uncertain: The change may or may not have been made.
         """
-        changes, epoch = plans.wanted_by(wanted)
+        changes, epoch = plans.changes_and_epoch(wanted)
         await self._make(*changes, epoch=epoch, timeout=timeout)
 
     async def transfers(self, *, timeout: float = ANSWER_S) -> Transfers:

@@ -32,7 +32,7 @@ Watch = Callable[[Convergence], object]
 
 
 async def fetch_hints(cluster: ClusterConnection, timeout_s: float) -> Ledgers:
-    answers = await cluster.ask_members("GetHints", pb.GetHintsRequest(), pb.Hints, timeout_s)
+    answers = await cluster.call_members("GetHints", pb.GetHintsRequest(), pb.Hints, timeout_s)
     return {
         node: None if answer is None else tuple(map(ledger_of, answer.ledgers))
         for node, answer in answers.items()
@@ -51,7 +51,7 @@ async def _convergence(
     cluster: ClusterConnection, timeout_s: float, *, triggers_repair: bool
 ) -> Convergence:
     request = pb.GetConvergenceRequest(kick=triggers_repair)
-    answers = await cluster.ask_members("GetConvergence", request, pb.Convergence, timeout_s)
+    answers = await cluster.call_members("GetConvergence", request, pb.Convergence, timeout_s)
     if any(answer is not None and answer.epoch > cluster.epoch for answer in answers.values()):
         await cluster.refresh(timeout_s)
     return outstanding(cluster.topology, answers)

@@ -9,7 +9,14 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kvclient._admin.transfers import Transfers, transfers_of
-from kvclient._transport.topology_change import OLD, PAUSES_S, SILENT_S, listed, places, told
+from kvclient._transport.topology_change import (
+    OLD,
+    PAUSES_S,
+    STAGGER_S,
+    addresses_to_try,
+    format_replies,
+    with_node_ids,
+)
 from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, Unavailable
 from kvproto import kv_pb2 as pb
@@ -72,18 +79,18 @@ class Plan:
     changes: tuple[pb.Change, ...] = field(repr=False)
 
 
-def changes_of(wanted: tuple[str, ...]) -> list[pb.Change]:
+def changes_of(changes: tuple[str, ...]) -> list[pb.Change]:
     """Parse changes in the CLI's syntax, or raise TypeError or InvalidRequest."""
-    for each in wanted:
+    for each in changes:
         if not isinstance(each, str):
             raise TypeError(f"a change must be a str, got {type(each).__name__}")
     try:
-        return read_changes(shlex.split(f" {AND} ".join(wanted)))
+        return read_changes(shlex.split(f" {AND} ".join(changes)))
     except ValueError as fault:
         raise InvalidRequest(str(fault)) from None
 
 
-def wanted_by(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
+def changes_and_epoch(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
     """Return the changes to apply, and the topology version (epoch) that they were planned for, or
     0 if any version will do.
     """
@@ -91,14 +98,14 @@ def wanted_by(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
 
 
 async def request_plan(
-    cluster: ClusterConnection, wanted: list[pb.Change], timeout_s: float
+    cluster: ClusterConnection, changes: list[pb.Change], timeout_s: float
 ) -> Plan:
     """Request a plan from any node, or raise InvalidRequest, PermissionDenied or Unavailable."""
-    request = pb.ChangeTopologyRequest(changes=wanted, cluster_id=cluster.cluster_id)
+    request = pb.ChangeTopologyRequest(changes=changes, cluster_id=cluster.cluster_id)
 
     async def attempt(address: str, left_s: float) -> pb.TopologyPlan | InvalidRequest:
         try:
-            return await cluster.asker.ask(
+            return await cluster.unary.call(
                 address, "PlanTopology", request, pb.TopologyPlan, left_s
             )
         except StreamEnded as ended:
@@ -110,19 +117,19 @@ async def request_plan(
 
     try:
         answer = await first_answer(
-            places(cluster), attempt, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
+            addresses_to_try(cluster), attempt, timeout_s, stagger_s=STAGGER_S, pauses_s=PAUSES_S
         )
     except Unavailable as error:
-        replies = told(cluster, error.replies)
+        replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
-            f"no node could compute the plan: {listed(replies)}", replies=replies
+            f"no node could compute the plan: {format_replies(replies)}", replies=replies
         ) from None
     if isinstance(answer, InvalidRequest):
         raise answer
-    return _plan_of(answer, wanted)
+    return _plan_of(answer, changes)
 
 
-def _plan_of(response: pb.TopologyPlan, wanted: list[pb.Change]) -> Plan:
+def _plan_of(response: pb.TopologyPlan, changes: list[pb.Change]) -> Plan:
     return Plan(
         epoch=response.epoch,
         copies=response.copies,
@@ -138,7 +145,7 @@ def _plan_of(response: pb.TopologyPlan, wanted: list[pb.Change]) -> Plan:
             for each in response.nodes
         },
         warnings=tuple(response.warnings),
-        changes=tuple(wanted),
+        changes=tuple(changes),
     )
 
 
@@ -150,17 +157,19 @@ async def transfers(cluster: ClusterConnection, timeout_s: float) -> Transfers:
     """
     deadline = asyncio.get_running_loop().time() + timeout_s
     request = pb.GetTopologyRequest()
-    answers = await cluster.ask_members("GetTopology", request, pb.Topology, timeout_s)
+    answers = await cluster.call_members("GetTopology", request, pb.Topology, timeout_s)
     known = {node: answer for node, answer in answers.items() if answer is not None}
     if not known:
         raise Unavailable(f"none of {len(answers)} nodes answered in {timeout_s:g} s")
     node = max(known, key=lambda each: known[each].epoch)
     cluster.on_topology(known[node])
     found = transfers_of(known[node])
-    place = next((each.address for each in known[node].members if each.id == node), None)
-    if found.is_over or place is None:
+    address = next((each.address for each in known[node].members if each.id == node), None)
+    if found.is_over or address is None:
         return found
     left_s = max(LEAST_S, deadline - asyncio.get_running_loop().time())
     planned = pb.ChangeTopologyRequest(cluster_id=cluster.cluster_id)
-    response = await cluster.asker.said_by(place, "PlanTopology", planned, pb.TopologyPlan, left_s)
+    response = await cluster.unary.try_call(
+        address, "PlanTopology", planned, pb.TopologyPlan, left_s
+    )
     return found if response is None else replace(found, waits=tuple(response.waiting))

@@ -12,7 +12,7 @@ from typing import Literal, TypeAlias, get_args
 from kvclient._calls import validation
 from kvclient._calls.validation import Key
 from kvclient._transport.cluster_connection import ClusterConnection
-from kvclient._transport.topology_change import PAUSES_S, SILENT_S, places
+from kvclient._transport.topology_change import PAUSES_S, STAGGER_S, addresses_to_try
 from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
@@ -76,14 +76,14 @@ async def fetch_users(cluster: ClusterConnection, timeout_s: float) -> list[User
     async def attempt(address: str, left_s: float) -> pb.Users | KVError:
         request = pb.ListUsersRequest()
         try:
-            return await cluster.asker.ask(address, "ListUsers", request, pb.Users, left_s)
+            return await cluster.unary.call(address, "ListUsers", request, pb.Users, left_s)
         except StreamEnded as ended:
             if ended.status.code is Code.INVALID_ARGUMENT:
                 return InvalidRequest(ended.status.details)
             raise
 
     answer = await first_answer(
-        places(cluster), attempt, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
+        addresses_to_try(cluster), attempt, timeout_s, stagger_s=STAGGER_S, pauses_s=PAUSES_S
     )
     if isinstance(answer, KVError):
         raise answer

@@ -1,12 +1,10 @@
 """The values that a write accepts as its `ttl` argument.
 
-    None            the keyspace's default TTL, if it has one
-    seconds         counted from when the write is sent
-    timedelta       the same as its number of seconds
-    math.inf        no expiry, even in a keyspace with a default TTL
-    ExpiresAt(ms)   exactly this expiry time, however long the write takes
-
-Tests: tests/unit/client/base/test_ttl.py.
+None            the keyspace's default TTL, if it has one
+seconds         counted from when the write is sent
+timedelta       the same as its number of seconds
+math.inf        no expiry, even in a keyspace with a default TTL
+ExpiresAt(ms)   exactly this expiry time, however long the write takes
 """
 
 from __future__ import annotations

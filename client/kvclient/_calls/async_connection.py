@@ -58,7 +58,7 @@ class AsyncConnection(AsyncConnectionBase):
             self._seeds,
             session=self._session,
             bounds=self.bounds,
-            usual_s=self.timeout_s,
+            default_s=self.timeout_s,
             tls=self._tls,
         )
         self._loop: asyncio.AbstractEventLoop | None = None

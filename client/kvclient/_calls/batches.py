@@ -290,7 +290,7 @@ class Batch:
             return ()
         most_bytes = self._share(bounds.batch_bytes_in_flight)
         ends_at = now + self._timeout_s if self._ends_at is None else self._ends_at
-        patience_s = self._timeout_s if self._ends_at is None else 0.0
+        own_timeout_s = self._timeout_s if self._ends_at is None else 0.0
         has_room = self._cluster.engine.has_room if ends_at > now else lambda *_: True
         chunk = [*islice(queue, most - len(in_flight))]
         size = sum([operation.size for operation in chunk])
@@ -299,7 +299,7 @@ class Batch:
         if not (total_bytes <= most_bytes and is_free and has_room(len(chunk), size)):
             chunk, size = self._fitting(chunk, most_bytes, answer_bytes, has_room)
         for operation in chunk:
-            operation.deadline, operation.patience_s = ends_at, patience_s
+            operation.deadline, operation.timeout_s = ends_at, own_timeout_s
             queue.popleft()
         in_flight.update(dict.fromkeys(chunk))
         shared.in_flight += len(chunk)
@@ -323,8 +323,8 @@ class Batch:
             # Other batches may occupy the shared in-flight limit for a long time, so each batch is
             # always allowed a few operations.
             is_crowded = shared.in_flight + len(chunk) >= most and count >= _MIN_IN_FLIGHT
-            is_too_much = count and (total_bytes > most_bytes or is_crowded)
-            if is_too_much or not has_room(len(chunk) + 1, size + operation.size):
+            exceeds_limit = count and (total_bytes > most_bytes or is_crowded)
+            if exceeds_limit or not has_room(len(chunk) + 1, size + operation.size):
                 break
             size += operation.size
             chunk.append(operation)
@@ -415,8 +415,8 @@ class BatchResults(Generic[T]):
         if not self._errors:
             return self._answers
         results: dict[Key, object] = {}
-        for place, key in enumerate(self._keys):
+        for index, key in enumerate(self._keys):
             # If a key occurs twice and either operation failed, report the error.
             if not isinstance(results.get(key), KVError):
-                results[key] = self._errors.get(place, self._answers[place])
+                results[key] = self._errors.get(index, self._answers[index])
         raise PartialFailure(results)

@@ -137,7 +137,7 @@ class RawKeyspace:
         request = pb.RestoreConflictsRequest(conflicts=messages)
         cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         kind = pb.RestoreConflictsResponse
-        answers = await cluster.ask_members("RestoreConflicts", request, kind, left_s)
+        answers = await cluster.call_members("RestoreConflicts", request, kind, left_s)
         failed = tuple(
             Reply(node, "unreached", 0) for node, response in answers.items() if response is None
         )

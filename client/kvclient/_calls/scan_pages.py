@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._routing.operation import ConnectionState
 from kvclient._transport.codec import time_left_ms
-from kvclient._transport.topology_change import listed, told
+from kvclient._transport.topology_change import format_replies, with_node_ids
 from kvclient._transport.unary import first_answer
 from kvclient.errors import (
     InvalidRequest,
@@ -84,9 +84,9 @@ async def page_of(
             addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=_PAUSES_S
         )
     except Unavailable as error:
-        replies = told(cluster, error.replies)
+        replies = with_node_ids(cluster, error.replies)
         raise Unavailable(
-            f"scan failed on every node: {listed(replies)}", replies=replies
+            f"scan failed on every node: {format_replies(replies)}", replies=replies
         ) from None
     if isinstance(answer, KVError):
         raise answer
@@ -101,7 +101,7 @@ async def restore_page(
     async def attempt(address: str, left_s: float) -> pb.RestoreResponse | KVError:
         kind = pb.RestoreResponse
         try:
-            return await cluster.asker.ask(address, "Restore", request, kind, left_s, service="KV")
+            return await cluster.unary.call(address, "Restore", request, kind, left_s, service="KV")
         except StreamEnded as ended:
             if ended.status.code in _REFUSED:
                 return _REFUSED[ended.status.code](ended.status.details)

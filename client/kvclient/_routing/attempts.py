@@ -84,18 +84,18 @@ class Attempts:
 
     def begin_all(self, operations: Sequence[Operation], now: float) -> None:
         """Send the operations of a batch. Those with the same replicas go to the same nodes."""
-        rows: dict[tuple[NodeConnection, ...], list[Operation]] = {}
+        groups: dict[tuple[NodeConnection, ...], list[Operation]] = {}
         owners, apart = self._router.owners_of, self._router.avoided | self.direct.suspended(now)
         for operation in operations:
             if operation.partition in apart:
                 self.begin(operation, now)
             else:
-                rows.setdefault(owners[operation.partition], []).append(operation)
-        for row in rows.values():
-            for at in range(0, len(row), TOGETHER):
-                self._begin_alike(row[at : at + TOGETHER], now)
+                groups.setdefault(owners[operation.partition], []).append(operation)
+        for group in groups.values():
+            for at in range(0, len(group), TOGETHER):
+                self._begin_group(group[at : at + TOGETHER], now)
 
-    def _begin_alike(self, operations: list[Operation], now: float) -> None:
+    def _begin_group(self, operations: list[Operation], now: float) -> None:
         """Send operations that have the same replicas to the nodes chosen for the first of them."""
         first, *others = operations
         self.begin(first, now)
@@ -216,11 +216,11 @@ class Attempts:
 
     def _postpone(self, operation: Operation, refusal: Refusal, now: float) -> None:
         """Extend an operation's deadline because an overloaded node did not start it. This applies
-        only to batch operations with a per-operation timeout (`patience_s`).
+        only to batch operations with a per-operation timeout (`timeout_s`).
         """
-        if operation.patience_s and not is_in_doubt(operation):
-            at = now + refusal.retry_after_ms / 1000 + operation.patience_s
-            latest = operation.began + operation.patience_s * self._bounds.postponed_times
+        if operation.timeout_s and not is_in_doubt(operation):
+            at = now + refusal.retry_after_ms / 1000 + operation.timeout_s
+            latest = operation.began + operation.timeout_s * self._bounds.postponed_times
             operation.deadline = max(operation.deadline, min(at, latest))
 
     def _pause_s(self, operation: Operation, refusal: Refusal) -> float | None:
@@ -229,7 +229,7 @@ class Attempts:
         When the retry budget is exhausted, operations are retried more slowly instead of failing.
         The exception is an operation that an overloaded node refused to start.
         """
-        asked_s = refusal.retry_after_ms / 1000
+        requested_s = refusal.retry_after_ms / 1000
         if refusal.is_quorum_unreachable:
             # The coordinator could not reach a quorum, as in a network partition. Only another
             # coordinator can succeed, so a retry on one does not use the retry budget.
@@ -238,12 +238,12 @@ class Attempts:
             is_free, rounds = False, min(operation.attempts, 5)
         self._credit_budgets()
         if is_free or self.budget.spend():
-            return asked_s
+            return requested_s
         is_refused = refusal.code is Code.OVERLOADED and not is_in_doubt(operation)
-        if is_refused and not operation.patience_s:
+        if is_refused and not operation.timeout_s:
             return None
         self.budget.owe()
-        return max(asked_s, self._bounds.retry_scarce_ms / 1000 * rounds)
+        return max(requested_s, self._bounds.retry_scarce_ms / 1000 * rounds)
 
     def on_broken(
         self, connection: NodeConnection, reason: str, now: float, *, is_unread: bool

@@ -63,15 +63,15 @@ class DigestMatch:
     """
 
     __slots__ = (
-        "asked", "digest", "digests", "epoch", "ids", "is_over", "lead", "missing", "together",
+        "digest", "digests", "epoch", "ids", "is_over", "lead", "missing", "replicas", "together",
     )  # fmt: skip
 
-    def __init__(self, asked: tuple[NodeConnection, ...], epoch: int) -> None:
-        self.asked = asked
+    def __init__(self, replicas: tuple[NodeConnection, ...], epoch: int) -> None:
+        self.replicas = replicas
         """Every replica that was asked, so that no replica is counted twice."""
-        self.lead: NodeConnection | None = asked[0]
+        self.lead: NodeConnection | None = replicas[0]
         """The replica that is asked for the value; None once the value has arrived."""
-        self.missing = asked[1:]
+        self.missing = replicas[1:]
         """The replicas whose digests have not arrived yet."""
         self.epoch = epoch
         """The epoch of the topology under which the replicas were asked."""
@@ -99,8 +99,8 @@ class DigestMatch:
         """Return whether a replica's digests for the group match the earlier ones, in the same
         epoch.
         """
-        is_alike = self.digests in ([], digests) and 0 not in digests
-        return is_alike and self.epoch == epoch and not self.is_over
+        is_equal = self.digests in ([], digests) and 0 not in digests
+        return is_equal and self.epoch == epoch and not self.is_over
 
     def split(self) -> None:
         """Split a group of reads into single reads, each with its own copy of this comparison
@@ -109,7 +109,7 @@ class DigestMatch:
         together, self.together = self.together, ()
         digests = self.digests or [0] * len(together)
         for operation, digest in zip(together, digests, strict=True):
-            own = operation.direct = DigestMatch(self.asked, self.epoch)
+            own = operation.direct = DigestMatch(self.replicas, self.epoch)
             own.lead, own.missing = self.lead, self.missing
             own.is_over, own.digest = self.is_over, digest
 
@@ -164,7 +164,7 @@ class DirectReads:
         """Reads that have their value and still wait for digests. Each is listed once, with the
         deadline for those digests.
         """
-        self._patience_s = LATE_S
+        self._digest_timeout_s = LATE_S
         self._backoffs: dict[int, _Backoff] = {}
         """The backoff after digest mismatches, by partition. The number of partitions bounds its
         size.
@@ -195,7 +195,7 @@ class DirectReads:
     def suspended(self, now: float) -> frozenset[int]:
         """Return the partitions whose direct reads are currently suspended."""
         return frozenset(
-            [place for place, backoff in self._backoffs.items() if backoff.until > now]
+            [partition for partition, backoff in self._backoffs.items() if backoff.until > now]
         )
 
     def join(self, operations: Sequence[Operation], now: float) -> None:
@@ -234,12 +234,12 @@ class DirectReads:
         is_first = {each.connection for each in operations} == {lead}
         if not (lead and is_whole and is_first and match.may_take(digests, self._router.epoch)):
             return False
-        self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
+        self._digest_timeout_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         match.lead, match.digests = None, digests
         if match.missing:
             for operation in operations:
                 operation.connection = match.missing[0]
-            self._waiting.append((now + self._patience_s, operations))
+            self._waiting.append((now + self._digest_timeout_s, operations))
         else:
             self._settle(match)
         return True
@@ -278,7 +278,7 @@ class DirectReads:
             return True
         lead, match.lead = match.lead, None
         assert lead is not None
-        self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
+        self._digest_timeout_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         match.take(operation.digest)
         # The value came late, and the read has already been sent to another node.
         if operation.connection is not lead:
@@ -288,7 +288,7 @@ class DirectReads:
             return False
         is_result = self._evaluate(operation, match, now)
         if not (is_result or match.is_over):
-            self._waiting.append((now + self._patience_s, (operation,)))
+            self._waiting.append((now + self._digest_timeout_s, (operation,)))
         return is_result
 
     def on_digests(
@@ -352,12 +352,12 @@ class DirectReads:
         match: DigestMatch = operation.direct
         for connection in match.missing:
             connection.digests_from = now + BACKOFF_LATE_S
-        if not self._ask_another(operation, match, now):
+        if not self._request_spare(operation, match, now):
             self._restart_read(operation, now)
 
     def lose(self, operation: Operation, connection: NodeConnection) -> None:
         """Handle the loss of a digest request, after which the direct read cannot succeed."""
-        match = _own(operation)
+        match = _single_match(operation)
         if match is not None and connection in match.missing:
             match.missing = tuple(each for each in match.missing if each is not connection)
             match.is_over = True
@@ -369,7 +369,7 @@ class DirectReads:
         match: DigestMatch | None = operation.direct
         if match is None or (match.is_over and not match.missing):
             return  # The common case: no digest is outstanding.
-        match = _own(operation)
+        match = _single_match(operation)
         assert match is not None
         match.is_over = True
         for connection in match.missing:
@@ -406,20 +406,20 @@ class DirectReads:
         if backoff is not None and backoff.is_over():
             del self._backoffs[operation.partition]
 
-    def _ask_another(self, operation: Operation, match: DigestMatch, now: float) -> bool:
+    def _request_spare(self, operation: Operation, match: DigestMatch, now: float) -> bool:
         """Request the digest from a spare replica instead of a late one. Return whether that was
         possible.
         """
-        asked, owners = match.asked, self._router.first_owners(operation)
-        spares = _ready(owners, asked, now)
+        replicas, owners = match.replicas, self._router.first_owners(operation)
+        spares = _ready(owners, replicas, now)
         if not spares or len(match.missing) > 1:
             return False
         spare = spares[0]
         _cancel_digest(match.missing[0], operation)
-        match.asked = (*asked, spare)
+        match.replicas = (*replicas, spare)
         match.missing, operation.connection = (spare,), spare
         spare.queue(operation, now)
-        self._waiting.append((now + self._patience_s, (operation,)))
+        self._waiting.append((now + self._digest_timeout_s, (operation,)))
         return True
 
     def _restart_read(self, operation: Operation, now: float) -> None:
@@ -428,7 +428,7 @@ class DirectReads:
         self._begin(operation, now)
 
 
-def _own(operation: Operation) -> DigestMatch | None:
+def _single_match(operation: Operation) -> DigestMatch | None:
     """Return a `DigestMatch` for this read alone, splitting the read's group if it is in one."""
     if operation.direct is not None:
         operation.direct.split()

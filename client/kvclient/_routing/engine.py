@@ -57,7 +57,7 @@ class Engine:
         random_bytes: The source of write ids.
         alarm: Called with the time by which `on_alarm` must next be called.
         suspect: Called with the connection to a node that has stopped responding.
-        ask_for_hints: Called to find out whether any member holds hints; see `on_hints`.
+        poll_hints: Called to find out whether any member holds hints; see `on_hints`.
         on_loss: Called with a read whose session has seen writes that the cluster has lost.
         slept_s: Returns the total time for which the clock behind `now` has been suspended.
     """
@@ -70,7 +70,7 @@ class Engine:
         random_bytes: Callable[[int], bytes],
         alarm: Callable[[float], None],
         suspect: Callable[[NodeConnection], None],
-        ask_for_hints: Callable[[], None] = lambda: None,
+        poll_hints: Callable[[], None] = lambda: None,
         on_loss: Callable[[Operation], None] = lambda _: None,
         slept_s: Callable[[], float] = lambda: 0.0,
         bounds: Bounds = BOUNDS,
@@ -92,7 +92,7 @@ class Engine:
         self._attempts = Attempts(
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
-        self._losses = LostWrites(self.router, bounds, ask_for_hints=ask_for_hints, on_loss=on_loss)
+        self._losses = LostWrites(self.router, bounds, poll_hints=poll_hints, on_loss=on_loss)
         self._increments = IncrementQueue(self, self.router, self.clock, random_bytes)
         self._next_id = 1
         self._alarm_at = math.inf
@@ -174,8 +174,8 @@ class Engine:
             # Always admit one operation, or one above the byte limit would wait forever.
             return True
         bounds = self._bounds
-        has_place = len(self.pending) + count <= bounds.operations_in_flight
-        return has_place and self.bytes_in_flight + size <= bounds.bytes_in_flight
+        has_capacity = len(self.pending) + count <= bounds.operations_in_flight
+        return has_capacity and self.bytes_in_flight + size <= bounds.bytes_in_flight
 
     def abandon(self, operation: Operation) -> None:
         """Drop an operation that its caller no longer waits for. A request already sent may still
@@ -276,11 +276,11 @@ class Engine:
             self._losses.on_refusal(operation, refusal, owners)
         self._increments.send_waiting(now)
 
-    def on_hints(self, now: float, *, are_kept: bool) -> None:
-        """Handle the result of asking all nodes whether they hold hints (`ask_for_hints`). A node
+    def on_hints(self, now: float, *, has_hints: bool) -> None:
+        """Handle the result of asking all nodes whether they hold hints (`poll_hints`). A node
         that did not respond counts as holding hints.
         """
-        for read in self._losses.on_hints(are_kept=are_kept):
+        for read in self._losses.on_hints(has_hints=has_hints):
             self.submit(read, now)
 
     def on_broken(
@@ -296,7 +296,7 @@ class Engine:
     def on_connected(self, connection: NodeConnection, now: float) -> None:
         """Mark a node as ready, because its stream has opened."""
         connection.state = ConnectionState.READY
-        connection.heard_at = now
+        connection.last_activity_at = now
 
     # ---- timers ----
 
@@ -383,7 +383,7 @@ class Engine:
         self._assign_new_id(operation)
         stamp = self.clock.tick(now, above=operation.newer)
         operation.restart_write(self._preparer.ids_of(operation.session).draw(stamp), stamp)
-        self._preparer.stamp_expiry(operation, now)
+        self._preparer.set_expiry(operation, now)
         self._attempts.begin(operation, now)
 
     # ---- finishing operations ----

@@ -13,7 +13,7 @@ Invariants:
 - This module performs no I/O.
 - A node without outstanding requests is never suspected.
 - When this process itself was stalled, each node's timeout restarts, but only once until the node
-  is next heard from. Otherwise a process that stalls repeatedly would never detect a failure.
+  next responds. Otherwise a process that stalls repeatedly would never detect a failure.
 - The timeout never exceeds `MAX_TIMEOUT_FACTOR` times the configured one.
 
 See Hayashibara et al., "The phi accrual failure detector" (2004), for measuring the timeout instead
@@ -51,31 +51,31 @@ class FailureDetector:
         self._longest_s = self._silence_s * MAX_TIMEOUT_FACTOR / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
-        self._spared: set[NodeConnection] = set()
+        self._restarted: set[NodeConnection] = set()
         """The nodes whose failure timeout was restarted because this process stalled. A node is
         removed from the set when it next sends something.
         """
 
     def on_activity(self, connection: NodeConnection, at: float) -> None:
         """Record that a node sent a frame, or gave another sign of life."""
-        if self._spared:
-            self._spared.discard(connection)
+        if self._restarted:
+            self._restarted.discard(connection)
         # A gap of at most `_shortest_s` would not stretch the timeout, so it is not recorded.
-        if at - connection.heard_at > self._shortest_s and connection.has_outstanding:
-            gap_s = min(at - connection.heard_at, self._longest_s)
+        if at - connection.last_activity_at > self._shortest_s and connection.has_outstanding:
+            gap_s = min(at - connection.last_activity_at, self._longest_s)
             if gap_s > self._recent_gap_s(at):
                 self._gap_s, self._gap_at = gap_s, at
-        connection.heard_at = at
+        connection.last_activity_at = at
 
     def _listen(self, connection: NodeConnection, now: float) -> None:
         """Count partial transfers to or from a node as a sign that the node is alive."""
-        own_at, bulk_at = connection.listen(now)
-        connection.main_stream_at = max(connection.main_stream_at, own_at)
+        main_at, bulk_at = connection.listen(now)
+        connection.main_stream_at = max(connection.main_stream_at, main_at)
         if connection.has_outstanding_small:
             # Progress on the stream for large values counts only for a limited time: a stopped
             # node's kernel can keep that stream moving while small operations go unanswered.
             bulk_at = min(bulk_at, connection.main_stream_at + self._silence_s * MAX_TIMEOUT_FACTOR)
-        if (at := max(own_at, bulk_at)) > connection.heard_at:
+        if (at := max(main_at, bulk_at)) > connection.last_activity_at:
             self.on_activity(connection, at)
 
     def timed_out(
@@ -88,23 +88,23 @@ class FailureDetector:
         for connection in connections:
             if connection.has_outstanding and connection.state < ConnectionState.SUSPECTED:
                 self._listen(connection, now)
-                if now - connection.heard_at >= self._silence_s:
+                if now - connection.last_activity_at >= self._silence_s:
                     quiet.append(connection)
         if late_s > self._silence_s / 2:
-            self._spare(connections, now)
+            self._restart_timeouts(connections, now)
         if not quiet:
             return quiet
         factor = self._timeout_factor(connections, now)
         return [connection for connection in quiet if connection.is_silent(now, factor)]
 
-    def _spare(self, connections: Sequence[NodeConnection], now: float) -> None:
+    def _restart_timeouts(self, connections: Sequence[NodeConnection], now: float) -> None:
         """Restart the timeouts after this process was stalled, since responses may be waiting
         unread.
         """
         for connection in connections:
-            if connection.has_outstanding and connection not in self._spared:
-                self._spared.add(connection)
-                connection.heard_at = now
+            if connection.has_outstanding and connection not in self._restarted:
+                self._restarted.add(connection)
+                connection.last_activity_at = now
 
     def _timeout_factor(self, connections: Sequence[NodeConnection], now: float) -> float:
         """Return the factor by which to stretch the timeout, given how slow the nodes currently

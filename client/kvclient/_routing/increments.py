@@ -29,7 +29,7 @@ from kvclient._routing.router import Router
 from kvclient.errors import KVError, UnknownKeyspace
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
-TALLIES = 16_384
+COUNTERS_MAX = 16_384
 """The maximum number of counters for which a client remembers the running total of its own
 increments. To increment any other counter, it starts a new total under a new writer id.
 """
@@ -59,7 +59,7 @@ class IncrementQueue:
         self._router = router
         self._clock = clock
         self._random_bytes = random_bytes
-        self._writers: CounterWriters[Operation] = CounterWriters(most=TALLIES)
+        self._writers: CounterWriters[Operation] = CounterWriters(most=COUNTERS_MAX)
         self._finished: list[CounterWriter[Operation]] = []
         """The per-counter writers whose combined write has finished, and which may send their next
         one.

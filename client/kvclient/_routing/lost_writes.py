@@ -44,7 +44,7 @@ class LostWrites:
 
     Args:
         router: Provides the topology.
-        ask_for_hints: Polls all members for pending hints. The result is passed to `on_hints`.
+        poll_hints: Polls all members for pending hints. The result is passed to `on_hints`.
         on_loss: Called with each read whose session has seen writes that no longer exist.
     """
 
@@ -53,10 +53,10 @@ class LostWrites:
         router: Router,
         bounds: Bounds,
         *,
-        ask_for_hints: Callable[[], None],
+        poll_hints: Callable[[], None],
         on_loss: Callable[[Operation], None],
     ) -> None:
-        self._ask_for_hints = ask_for_hints
+        self._poll_hints = poll_hints
         self._on_loss = on_loss
         self._router = router
         self._bounds = bounds
@@ -64,9 +64,9 @@ class LostWrites:
         """The refused reads that wait for the next check for pending hints. Some may have finished
         since.
         """
-        self._asked: dict[int, Operation] = {}
+        self._polled: dict[int, Operation] = {}
         """The refused reads that wait for the result of the hint check that is in flight."""
-        self._asked_in = 0
+        self._poll_epoch = 0
         """The topology epoch in which the current check for pending hints began."""
         self.found: list[Operation] = []
         """The reads that `take_found` will return."""
@@ -76,21 +76,21 @@ class LostWrites:
         answered = {reply.node for reply in refusal.replies if reply.answer in ANSWERED}
         if refusal.is_quorum_unreachable and answered.issuperset(owners):
             self._refused[operation.id] = operation
-            self._ask()
+            self._start_poll()
 
-    def on_hints(self, *, are_kept: bool) -> list[Operation]:
+    def on_hints(self, *, has_hints: bool) -> list[Operation]:
         """Handle the result of a poll, and return the verification reads to start.
 
-        `are_kept` is true if any member holds hints or did not respond.
+        `has_hints` is true if any member holds hints or did not respond.
         """
-        asked, self._asked, epoch = self._asked, {}, self._asked_in
-        self._ask()
-        if are_kept:
+        polled, self._polled, epoch = self._polled, {}, self._poll_epoch
+        self._start_poll()
+        if has_hints:
             return []
         # Skip reads that were restarted meanwhile. They have a new id, and no longer require the
         # missing write.
-        left = (op for number, op in asked.items() if not op.is_done and op.id == number)
-        return [self._witness(op, epoch) for op in left]
+        left = (op for number, op in polled.items() if not op.is_done and op.id == number)
+        return [self._verification_read(op, epoch) for op in left]
 
     def take_found(self) -> list[Operation]:
         """Return the reads to restart, now that their session no longer requires the lost
@@ -99,34 +99,34 @@ class LostWrites:
         found, self.found = self.found, []
         return [operation for operation in found if not operation.is_done]
 
-    def _ask(self) -> None:
-        if self._refused and not self._asked:
-            self._asked, self._refused = self._refused, {}
-            self._asked_in = self._router.epoch
-            self._ask_for_hints()
+    def _start_poll(self) -> None:
+        if self._refused and not self._polled:
+            self._polled, self._refused = self._refused, {}
+            self._poll_epoch = self._router.epoch
+            self._poll_hints()
 
-    def _witness(self, operation: Operation, epoch: int) -> Operation:
+    def _verification_read(self, operation: Operation, epoch: int) -> Operation:
         """Return a read of the same key in an empty session, to find out which versions still
         exist.
         """
-        witness = Operation(operation.keyspace, operation.key, GET, flags=GET_EXPLAIN)
-        witness.session = Session(bounds=self._bounds)
-        witness.deadline = operation.deadline
-        witness.waiter = _Witnessed(operation, partial(self._on_witness, epoch))
-        return witness
+        read = Operation(operation.keyspace, operation.key, GET, flags=GET_EXPLAIN)
+        read.session = Session(bounds=self._bounds)
+        read.deadline = operation.deadline
+        read.waiter = _VerificationWaiter(operation, partial(self._on_verified, epoch))
+        return read
 
-    def _on_witness(self, epoch: int, operation: Operation, witness: Operation) -> None:
+    def _on_verified(self, epoch: int, operation: Operation, read: Operation) -> None:
         session = operation.session
-        if session is not None and epoch == self._router.epoch and _all_owners_answered(witness):
-            place = operation.keyspace, operation.key, operation.partition
+        if session is not None and epoch == self._router.epoch and _all_owners_answered(read):
+            location = operation.keyspace, operation.key, operation.partition
             unmet = operation.context, operation.watermark
-            if session.renounce(*place, unmet=unmet, found=witness.seen):
+            if session.renounce(*location, unmet=unmet, found=read.seen):
                 self._on_loss(operation)
             # Restart the read even if another response had already updated the session.
             self.found.append(operation)
 
 
-class _Witnessed:
+class _VerificationWaiter:
     """Waits for the read that checks which versions of a key still exist, on behalf of a refused
     session read.
     """
@@ -142,18 +142,18 @@ class _Witnessed:
         """
         return self._operation.is_done or self._operation.id != self._number
 
-    def set_result(self, witness: Operation, /) -> None:
+    def set_result(self, read: Operation, /) -> None:
         """Report that the verification read has finished."""
-        witness.waiter = None  # break the reference cycle
-        self._then(self._operation, witness)
+        read.waiter = None  # break the reference cycle
+        self._then(self._operation, read)
 
 
-def _all_owners_answered(witness: Operation) -> bool:
+def _all_owners_answered(read: Operation) -> bool:
     """Return whether all replicas reported their record, and none of them may be missing
     acknowledged writes.
     """
-    detail: pb.Detail | None = witness.detail
-    if witness.error is not None or detail is None:
+    detail: pb.Detail | None = read.detail
+    if read.error is not None or detail is None:
         return False
     owners = [each for each in detail.explain.replicas if each.primary]
     return bool(owners) and all(each.proven and each.answer in ANSWERED for each in owners)

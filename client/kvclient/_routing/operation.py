@@ -95,7 +95,6 @@ class Operation:
         "newer",
         "others",
         "partition",
-        "patience_s",
         "quorum",
         "refused",
         "replies",
@@ -105,6 +104,7 @@ class Operation:
         "session",
         "shown",
         "size",
+        "timeout_s",
         "timestamp",
         "trace",
         "tries",
@@ -145,7 +145,7 @@ class Operation:
         self.id = 0
         self.partition = 0
         self.began = self.deadline = self.sent_at = 0.0
-        self.patience_s = 0.0
+        self.timeout_s = 0.0
         """The operation's own timeout in seconds, which restarts when an overloaded node asks for a
         later retry; 0 if the deadline is fixed.
         """
@@ -191,7 +191,7 @@ class Operation:
         self.replies = (*self.replies[-31:], reply)
 
 
-_FRESH = 8
+_LATENCY_WINDOW = 8
 """The number of responses over which a connection's moving average of latency is taken."""
 
 
@@ -213,7 +213,7 @@ class NodeConnection:
         "dial",
         "digests_from",
         "has_bulk_stream",
-        "heard_at",
+        "last_activity_at",
         "listen",
         "main_stream_at",
         "node",
@@ -271,7 +271,7 @@ class NodeConnection:
         self.queued_at = 0.0
         self.answer_ms = 0.0
         """The moving average of the node's response latency, in milliseconds."""
-        self.heard_at = 0.0
+        self.last_activity_at = 0.0
         self.main_stream_at = 0.0
         """The time since which small operations have waited without any sign of life on the main
         stream: the node's last activity there, or the last moment at which none was outstanding.
@@ -289,7 +289,9 @@ class NodeConnection:
     def queue(self, operation: Operation, now: float) -> None:
         """Queue an operation for sending."""
         if not (self.unanswered or self.outbox or self.bulk):
-            self.heard_at = now  # The failure timeout starts with the first outstanding request.
+            self.last_activity_at = (
+                now  # The failure timeout starts with the first outstanding request.
+            )
         if operation.size > self._bounds.bulk_bytes and self.has_bulk_stream:
             self.bulk.append(operation)
             self.wake_bulk()
@@ -319,13 +321,13 @@ class NodeConnection:
         if len(self.outbox) >= small:
             return 0.0
         bounds = self._bounds
-        patience_ms = min(bounds.flush_share * self.answer_ms, bounds.flush_most_ms)
-        wait_ms = max(bounds.flush_ms, patience_ms)
+        share_ms = min(bounds.flush_share * self.answer_ms, bounds.flush_most_ms)
+        wait_ms = max(bounds.flush_ms, share_ms)
         return max(0.0, self.queued_at + wait_ms / 1000 - now)
 
     def note_answer(self, took_s: float) -> None:
         """Add a latency sample to the moving average."""
-        self.answer_ms += (1_000 * took_s - self.answer_ms) / _FRESH
+        self.answer_ms += (1_000 * took_s - self.answer_ms) / _LATENCY_WINDOW
 
     def take(self) -> list[Operation]:
         """Return the operations of the next frame, and mark them as unanswered."""
@@ -423,11 +425,11 @@ class NodeConnection:
             self._bulk_ids &= self.unanswered.keys()
         return len(self.unanswered) - len(self._bulk_ids)
 
-    def is_silent(self, now: float, patience: float = 1.0) -> bool:
+    def is_silent(self, now: float, factor: float = 1.0) -> bool:
         """Return whether the node has outstanding requests and has sent nothing for too long."""
         return (
             self.has_outstanding
-            and now - self.heard_at >= self._bounds.silence_ms / 1000 * patience
+            and now - self.last_activity_at >= self._bounds.silence_ms / 1000 * factor
         )
 
     def check(self) -> None:

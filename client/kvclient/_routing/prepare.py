@@ -58,7 +58,7 @@ class OperationPreparer:
             operation.timestamp = stamp = self._clock.tick(now)
             operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
             if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
-                self.stamp_expiry(operation, now)
+                self.set_expiry(operation, now)
 
     def prepare_all(
         self, operations: Sequence[Operation], session: Session | None, now: float
@@ -74,9 +74,11 @@ class OperationPreparer:
                 operation.session = session
                 operation.context, operation.watermark = context, watermark
         if operations[0].is_put:
-            self._stamp_all([put for put in operations if not put.timestamp], session, now)
+            self._assign_timestamps([put for put in operations if not put.timestamp], session, now)
 
-    def _stamp_all(self, puts: Sequence[Operation], session: Session | None, now: float) -> None:
+    def _assign_timestamps(
+        self, puts: Sequence[Operation], session: Session | None, now: float
+    ) -> None:
         if not puts:
             return
         first = self._clock.tick(now, count=len(puts))
@@ -84,10 +86,10 @@ class OperationPreparer:
         for stamp, (put, name) in enumerate(zip(puts, names, strict=True), first):
             put.timestamp, put.write_id = stamp, put.write_id or name
             if put.ttl_ms:
-                self.stamp_expiry(put, now)
+                self.set_expiry(put, now)
         if puts[0].keyspace in self._router.default_ttl_ms:
             for put in puts:
-                self.stamp_expiry(put, now)
+                self.set_expiry(put, now)
 
     def ids_of(self, session: Session | None) -> WriteIds:
         """Return a session's write id generator. Write ids are ordered only within one session."""
@@ -97,7 +99,7 @@ class OperationPreparer:
             session.write_ids = WriteIds(self._random_bytes)
         return session.write_ids
 
-    def stamp_expiry(self, operation: Operation, now: float) -> None:
+    def set_expiry(self, operation: Operation, now: float) -> None:
         """Set a write's expiry time from its own TTL or from the keyspace's default TTL.
 
         With the default TTL, the time is only a local estimate and is not sent, because the node

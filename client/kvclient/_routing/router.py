@@ -34,7 +34,17 @@ _READY = ConnectionState.READY  # cached, because looking up an enum member is s
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member of the cluster, as listed in the topology."""
+    """A member of the cluster, as listed in the topology.
+
+    Attributes:
+        id: The node's id, such as `n1`.
+        number: The node's numeric id, which never changes and is never reused.
+        address: The `host:port` at which clients reach the node.
+        rack: The node's rack, or empty. A partition's replicas are placed in different racks where
+            possible.
+        weight: The node's share of the partitions, relative to the other members' weights.
+        state: `joining`, `joined`, `leaving`, or `withdrawing` (leaving before it had joined).
+    """
 
     id: str
     number: int
@@ -46,7 +56,19 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class KeyspaceSettings:
-    """A keyspace's name and the defaults for its requests."""
+    """A keyspace's name and the defaults for its requests.
+
+    Attributes:
+        name: The keyspace's name.
+        n: The replication factor: the number of replicas of each key.
+        r: The number of replicas that must answer a read, unless the call passes its own `r`.
+        w: The number of replicas that must acknowledge a write, unless the call passes its own `w`.
+        is_sloppy: Whether fallback nodes may take the place of unreachable replicas in a quorum.
+        resolve: How concurrent versions are resolved: `majority`, `newest` or `siblings`.
+        ttl_ms: The TTL in milliseconds of a write that gives none; 0 for no expiry.
+        durability: `fsync` if replicas sync a write to disk before they acknowledge it, or
+            `periodic` if they sync it shortly afterwards.
+    """
 
     name: str
     n: int
@@ -63,7 +85,12 @@ class Topology:
     """The members and keyspaces of a cluster, and the preference list of each partition.
 
     Attributes:
+        cluster_id: The id that distinguishes this cluster from all others.
+        name: The cluster's name.
+        epoch: The topology's version number, which increases with every change.
         partitions: The number of partitions, a power of two.
+        members: The nodes of the cluster, including those that are joining or leaving.
+        keyspaces: The settings of each keyspace, by name.
         walks: The preference list of each partition, as node numbers.
         generations: For each keyspace, a number above 0 that changes when the keyspace is dropped
             and created again.
@@ -84,7 +111,7 @@ class Topology:
         return self.partitions.bit_length() - 1
 
 
-_MUCH = 64
+_BUSY_OPERATIONS = 64
 """The number of unanswered operations at which a node counts as busy. Messages to a busy node are
 already large, so its operations are not diverted into another replica's pending message.
 """
@@ -102,7 +129,7 @@ class Router:
         self.topology: Topology | None = None
         self.epoch = 0
         """The epoch of the current topology; 0 if there is none."""
-        self._company = bounds.company_operations
+        self._shared_frame_operations = bounds.company_operations
         self._avoid_s = bounds.avoid_ms / 1000
         self._avoided: dict[int, dict[NodeConnection, float]] = {}
         """For each partition, the nodes that recently failed to reach a quorum for it, and the time
@@ -218,12 +245,12 @@ class Router:
         one key then go to one coordinator instead of conflicting on two. As on the server, the
         first n nodes count as the replicas even if they are down.
         """
-        if not owners[0].outbox and len(owners[0].unanswered) < _MUCH:
+        if not owners[0].outbox and len(owners[0].unanswered) < _BUSY_OPERATIONS:
             for connection in owners[1 : self._n_of.get(operation.keyspace, 1)]:
                 if (
                     connection.outbox
                     and connection.state is _READY
-                    and len(connection.outbox) < self._company
+                    and len(connection.outbox) < self._shared_frame_operations
                 ):
                     return connection
         return owners[0]

@@ -140,6 +140,14 @@ class Session(ForkAware):
     dropped and counted in `forgotten`. Reads of the affected keys may then return older values.
 
     A session is thread-safe, and a forked child continues from what the parent had seen.
+    Applications normally call only `export`; the client calls the other methods.
+
+    Args:
+        token: A token from `export`, to resume that session. None starts an empty one.
+        bounds: The limits on the session's size.
+
+    Raises:
+        InvalidRequest: The token is damaged or of another version.
     """
 
     def __init__(self, token: str | None = None, *, bounds: Bounds = BOUNDS) -> None:
@@ -185,6 +193,10 @@ class Session(ForkAware):
     def bind(self, cluster_id: bytes, partition_bits: int) -> None:
         """Bind the session to a cluster.
 
+        Args:
+            cluster_id: The cluster's id.
+            partition_bits: The base-2 logarithm of the cluster's number of partitions.
+
         Raises:
             InvalidRequest: The session belongs to another cluster.
         """
@@ -195,8 +207,16 @@ class Session(ForkAware):
             self.is_bound = True
 
     def recall(self, keyspace: str, key: Name, partition: int) -> tuple[bytes, bytes]:
-        """Return what the session has seen of a key, to send with a request: the key's causal
-        context, and further version vector entries (the watermark).
+        """Return what the session has seen of a key, to send with a request.
+
+        Args:
+            keyspace: The keyspace's name.
+            key: The key, with its collection if it has one.
+            partition: The key's partition.
+
+        Returns:
+            The key's causal context, and further version vector entries (the watermark) that the
+            response must cover. Either may be empty.
         """
         with self._lock:
             entry = self._entries.get((keyspace, key))
@@ -205,7 +225,14 @@ class Session(ForkAware):
             return self._recall_unknown(partition) if self._marks else _NOTHING_SEEN
 
     def recall_all(self, keys: Sequence[tuple[str, Name, int]]) -> Sequence[tuple[bytes, bytes]]:
-        """Like `recall`, for several (keyspace, key, partition) tuples."""
+        """Return what the session has seen of several keys.
+
+        Args:
+            keys: The (keyspace, key, partition) of each key.
+
+        Returns:
+            The result of `recall` for each key, in order.
+        """
         with self._lock:
             if not (self._entries or self._marks):
                 return [_NOTHING_SEEN] * len(keys)
@@ -232,13 +259,24 @@ class Session(ForkAware):
     ) -> None:
         """Record the causal context that a node returned for a key.
 
-        `sent` is the context that the request carried, and `watermark` the further version vector
-        entries that a read carried. The response is at least as new as both.
+        Args:
+            keyspace: The keyspace's name.
+            key: The key, with its collection if it has one.
+            partition: The key's partition.
+            context: The context in the response. An empty one is ignored.
+            sent: The context that the request carried. The response is at least as new.
+            watermark: The further version vector entries that a read carried. The response covers
+                them too.
         """
         self.remember_all([((keyspace, key), partition, context, sent, watermark)])
 
     def remember_all(self, answers: Iterable[Answer]) -> None:
-        """Like `remember`, for several responses in order."""
+        """Record several responses in order, as `remember` does.
+
+        Args:
+            answers: For each response: (keyspace, key), the partition, the context returned, and
+                the context and watermark that the request carried.
+        """
         entries = self._entries
         with self._lock:
             for name, partition, context, sent, watermark in answers:
@@ -260,11 +298,15 @@ class Session(ForkAware):
     def renounce(
         self, keyspace: str, key: Name, partition: int, *, unmet: tuple[bytes, bytes], found: bytes
     ) -> bool:
-        """Accept data loss for a key: replace what the session has seen with the older context
-        `found`.
+        """Accept data loss for a key: replace what the session has seen with an older context.
 
-        `unmet` is the context and watermark that no replica could satisfy. If the session's state
-        for the key has changed since, this does nothing.
+        Args:
+            keyspace: The keyspace's name.
+            key: The key, with its collection if it has one.
+            partition: The key's partition.
+            unmet: The context and watermark that no replica could satisfy. If the session's state
+                for the key has changed since, this method does nothing.
+            found: The context of the versions that still exist.
 
         Returns:
             Whether a write was certainly lost. An unsatisfied watermark does not prove that,
@@ -286,6 +328,9 @@ class Session(ForkAware):
 
         If the token would be too long, the least recently used keys are first folded into
         per-partition summaries. That also changes this session.
+
+        Returns:
+            The token, as ASCII text.
         """
         with self._lock:
             self._shorten()

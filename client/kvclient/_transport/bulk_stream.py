@@ -79,7 +79,7 @@ class BulkStream:
         """Wake the writer, because an operation was queued."""
         self._has_work.set()
 
-    def last_sign_at(self, now: float) -> float:
+    def last_activity_at(self, now: float) -> float:
         """Return the time of the node's last activity on this stream."""
         return 0.0 if self._progress is None else self._progress.last_at(now)
 

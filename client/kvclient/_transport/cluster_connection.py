@@ -29,7 +29,7 @@ from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.page_streams import PageStreams
 from kvclient._transport.topology_codec import status_of, topology_of
-from kvclient._transport.unary import Question, Seat, UnaryCaller, first_answer
+from kvclient._transport.unary import Request, SeedInfo, UnaryCaller, first_answer
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import Unavailable
 from kvclient.results import Conflict, Status
@@ -73,11 +73,11 @@ class ClusterConnection:
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, NodeStream] = {}
         self.tls = tls
-        self.asker, self.pages = UnaryCaller(tls), PageStreams(tls)
+        self.unary, self.pages = UnaryCaller(tls), PageStreams(tls)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rediscovery: asyncio.TimerHandle | None = None
-        self._asks_for_hints_at = self._next_loss_warning_at = 0.0
+        self._next_hint_poll_at = self._next_loss_warning_at = 0.0
         self._search: asyncio.Task[None] | None = None
         """The running task that looks up the current addresses of unresponsive members. Concurrent
         callers share it.
@@ -89,7 +89,7 @@ class ClusterConnection:
             random_bytes=os.urandom,
             alarm=self._set_alarm,
             suspect=self._on_suspected,
-            ask_for_hints=self._start_hint_poll,
+            poll_hints=self._start_hint_poll,
             on_loss=self._on_loss,
             slept_s=slept_s,
             bounds=bounds,
@@ -126,13 +126,13 @@ class ClusterConnection:
         """
         deadline = self._loop.time() + timeout_s
         topology, status, address = await self._first(
-            self.seeds, self.asker.seat, timeout_s, is_patient=True
+            self.seeds, self.unary.seed_info, timeout_s, retries=True
         )
         # The seed does not trust its own clock, so get the time from another node.
         if not status.hlc:
             others = [each.address for each in topology.members if each.address != address]
             left_s = deadline - self._loop.time()
-            status = await self._first(others, self._ask_time, left_s, is_patient=True)
+            status = await self._first(others, self._fetch_time, left_s, retries=True)
         number = {each.id: each.number for each in topology.members}.get(status.node, 0)
         self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
         self.engine.clock.observe(status.hlc, status.wall_ms, self._loop.time(), number)
@@ -147,31 +147,31 @@ class ClusterConnection:
     async def _first(
         self,
         addresses: Iterable[str],
-        question: Question[T],
+        send: Request[T],
         timeout_s: float,
         *,
-        is_patient: bool = False,
+        retries: bool = False,
     ) -> T:
-        """Return the first response from any address. With `is_patient`, retry unreachable ones."""
+        """Return the first response from any address. With `retries`, retry unreachable ones."""
         bounds = self.bounds
         pauses_s = bounds.reconnect_first_ms / 1000, bounds.reconnect_most_ms / 1000
         return await first_answer(
             addresses,
-            question,
+            send,
             timeout_s,
             stagger_s=bounds.seed_stagger_ms / 1000,
-            pauses_s=pauses_s if is_patient else None,
+            pauses_s=pauses_s if retries else None,
         )
 
-    async def _ask_own_seed(self, address: str, timeout_s: float) -> Seat:
-        seat = await self.asker.seat(address, timeout_s)
-        if seat[0].cluster_id != self.cluster_id:
+    async def _fetch_seed_info(self, address: str, timeout_s: float) -> SeedInfo:
+        seed_info = await self.unary.seed_info(address, timeout_s)
+        if seed_info[0].cluster_id != self.cluster_id:
             raise StreamEnded(Code.PERMISSION_DENIED, "the node belongs to another cluster")
-        return seat
+        return seed_info
 
-    async def _ask_time(self, address: str, timeout_s: float) -> pb.Status:
-        asked = pb.GetStatusRequest()
-        status = await self.asker.ask(address, "GetStatus", asked, pb.Status, timeout_s)
+    async def _fetch_time(self, address: str, timeout_s: float) -> pb.Status:
+        request = pb.GetStatusRequest()
+        status = await self.unary.call(address, "GetStatus", request, pb.Status, timeout_s)
         if not status.hlc:
             raise StreamEnded(Code.UNAVAILABLE, "the node's clock seems wrong")
         return status
@@ -200,7 +200,7 @@ class ClusterConnection:
     def _install(self, topology: Topology) -> None:
         if (session := self.engine.session) is not None:
             self.bind(session, topology)
-        self.asker.cluster_id = topology.cluster_id
+        self.unary.cluster_id = topology.cluster_id
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)
@@ -276,82 +276,84 @@ class ClusterConnection:
 
     async def _find_members(self, timeout_s: float) -> None:
         """Fetch the members' current addresses from any seed or known member that responds."""
-        places = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
+        addresses = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
         with suppress(Unavailable):
-            topology, _, _ = await self._first(places, self._ask_own_seed, timeout_s)
+            topology, _, _ = await self._first(addresses, self._fetch_seed_info, timeout_s)
             self.on_topology(topology)
 
     # ---- requests about the cluster ----
 
     async def status(self, timeout_s: float) -> dict[str, Status | None]:
         """Return each node's status, or None for a node that does not respond."""
-        asked = pb.GetStatusRequest()
-        answers = await self.ask_members("GetStatus", asked, pb.Status, timeout_s)
+        request = pb.GetStatusRequest()
+        answers = await self.call_members("GetStatus", request, pb.Status, timeout_s)
         return {
             node: None if response is None else status_of(response)
             for node, response in answers.items()
         }
 
-    async def ask_members(
+    async def call_members(
         self, method: str, request: Any, answer: type[T], timeout_s: float
     ) -> dict[str, T | None]:
         """Call a method on all members concurrently. A member that does not respond maps to
         None.
         """
-        return await self._everyone(
-            lambda address, left_s: self.asker.said_by(address, method, request, answer, left_s),
+        return await self._call_all(
+            lambda address, left_s: self.unary.try_call(address, method, request, answer, left_s),
             timeout_s,
         )
 
-    async def _everyone(
-        self, question: Callable[[str, float], Awaitable[T | None]], timeout_s: float
+    async def _call_all(
+        self, send: Callable[[str, float], Awaitable[T | None]], timeout_s: float
     ) -> dict[str, T | None]:
         """Send a request to every member, at its new address if it has moved."""
         deadline = self._loop.time() + timeout_s
         members = self.topology.members
-        asked = (self._ask_where_it_is(each, question, deadline) for each in members)
-        answers = await asyncio.gather(*asked)
+        calls = (self._call_member(each, send, deadline) for each in members)
+        answers = await asyncio.gather(*calls)
         return {member.id: response for member, response in zip(members, answers, strict=True)}
 
-    async def _ask_where_it_is(
-        self, member: Member, question: Callable[[str, float], Awaitable[T | None]], deadline: float
+    async def _call_member(
+        self, member: Member, send: Callable[[str, float], Awaitable[T | None]], deadline: float
     ) -> T | None:
         response, stream = None, self._streams.get(member.number)
         if stream is None or not stream.is_foreign:
-            response = await question(member.address, deadline - self._loop.time())
+            response = await send(member.address, deadline - self._loop.time())
         left_s = deadline - self._loop.time()
         if response is not None or left_s < LEAST_S:
             return response
         if self._search is None or self._search.done():
             self._search = self._spawn(self._find_members(left_s))
         await asyncio.wait((self._search,), timeout=left_s)
-        place = next((m.address for m in self.topology.members if m.number == member.number), None)
+        address = next(
+            (m.address for m in self.topology.members if m.number == member.number), None
+        )
         left_s = deadline - self._loop.time()
-        if place in (None, member.address) or left_s < LEAST_S:
+        if address in (None, member.address) or left_s < LEAST_S:
             return None
-        return await question(place, left_s)
+        return await send(address, left_s)
 
     def _start_hint_poll(self) -> None:
-        self._spawn(self._ask_for_hints())
+        self._spawn(self._poll_hints())
 
-    async def _ask_for_hints(self) -> None:
+    async def _poll_hints(self) -> None:
         """Find out whether any member holds hints or other data that reads miss, and inform the
         engine.
         """
-        are_kept = True
-        await asyncio.sleep(self._asks_for_hints_at - self._loop.time())
-        self._asks_for_hints_at = self._loop.time() + HINTS_PAUSE_S
+        has_hints = True
+        await asyncio.sleep(self._next_hint_poll_at - self._loop.time())
+        self._next_hint_poll_at = self._loop.time() + HINTS_PAUSE_S
         try:
-            asked = pb.GetStatusRequest()
-            response = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
+            request = pb.GetStatusRequest()
+            response = await self.call_members("GetStatus", request, pb.Status, HINTS_S)
             # Ignore a node of another cluster that has taken over a member's address.
             own = [
                 each for each in response.values() if each and each.cluster_id == self.cluster_id
             ]
             keeps = any(each.pending_hints or each.holds_unread for each in own)
-            are_kept = keeps or len(own) < len(response)
+            has_hints = keeps or len(own) < len(response)
         finally:
-            self.engine.on_hints(self._loop.time(), are_kept=are_kept)
+            self.engine.on_hints(self._loop.time(), has_hints=has_hints)
 
     def _on_loss(self, operation: Operation) -> None:
         if self._loop.time() >= self._next_loss_warning_at:
@@ -360,8 +362,8 @@ class ClusterConnection:
 
     async def refresh(self, timeout_s: float) -> None:
         """Fetch the topology from all members, and apply the newest."""
-        asked = pb.GetTopologyRequest()
-        answers = await self.ask_members("GetTopology", asked, pb.Topology, timeout_s)
+        request = pb.GetTopologyRequest()
+        answers = await self.call_members("GetTopology", request, pb.Topology, timeout_s)
         known = [answer for answer in answers.values() if answer is not None]
         self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
 
@@ -372,8 +374,8 @@ class ClusterConnection:
             Unavailable: No node responded.
         """
         most = self.bounds.conflicts
-        listed = partial(self.asker.conflicts_at, keyspace=keyspace, state=state, most=most)
-        answers = (await self._everyone(listed, timeout_s)).values()
+        fetch = partial(self.unary.conflicts_at, keyspace=keyspace, state=state, most=most)
+        answers = (await self._call_all(fetch, timeout_s)).values()
         if all(answer is None for answer in answers):
             raise Unavailable(f"none of {len(answers)} nodes answered in {timeout_s:g} s")
         return merged_conflicts(answer or [] for answer in answers)

@@ -51,10 +51,10 @@ def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
         holder = opened.get(name)
         if holder is None or all(one.dot != dot for one in holder.siblings):
             winner = "" if alone.winner is None else alone.winner.dot
-            place = (name, alone.settled_ms, winner)
-            settled[place] = _union(settled[place], alone) if place in settled else alone
+            identity = (name, alone.settled_ms, winner)
+            settled[identity] = _union(settled[identity], alone) if identity in settled else alone
     return [_with_one_leader(opened[name]) for name in sorted(opened)] + [
-        settled[place] for place in sorted(settled)
+        settled[identity] for identity in sorted(settled)
     ]
 
 

@@ -56,7 +56,7 @@ class Connector:
     """Opens the connection of an AsyncClient on first use.
 
     Args:
-        usual_s: The client's default timeout. While any caller waits, an attempt lasts at least
+        default_s: The client's default timeout. While any caller waits, an attempt lasts at least
             this long, even if the call that started it had a shorter timeout.
     """
 
@@ -66,7 +66,7 @@ class Connector:
         *,
         session: Session | None,
         bounds: Bounds,
-        usual_s: float,
+        default_s: float,
         tls: TLS | None = None,
     ) -> None:
         self._tls = tls
@@ -74,7 +74,7 @@ class Connector:
         self._seeds = seeds
         self._session = session
         self._bounds = bounds
-        self._usual_s = usual_s
+        self._default_s = default_s
         self._attempt: asyncio.Task[None] | None = None
         self._beginning = threading.Lock()
         """Guards the start of a connection attempt, which event loops in several threads may race
@@ -158,7 +158,7 @@ class Connector:
         with self._beginning:
             self._require_own(loop)
             if self._attempt is None or self._attempt.done():
-                self._ends_at = max(deadline, loop.time() + self._usual_s)
+                self._ends_at = max(deadline, loop.time() + self._default_s)
                 self._attempt = loop.create_task(self._connect(self._ends_at - loop.time()))
                 # Retrieve the exception, so that asyncio does not log it if no caller is left.
                 self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())

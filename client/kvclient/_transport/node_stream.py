@@ -76,7 +76,7 @@ class NodeStream:
         self._probe: asyncio.Task[None] | None = None
         self._stream: ClientEnd | None = None
         self._progress: TransferProgress | None = None
-        self._asked_at = 0.0
+        self._pinged_at = 0.0
         self._bulk: BulkStream | None = None
         self._pair = b""
         """The random id by which the node pairs this stream with the client's second stream for
@@ -350,14 +350,14 @@ class NodeStream:
         """
         if self._stream is None or self._progress is None:
             return 0.0, 0.0
-        own_at = self._progress.last_at(now)
-        bulk_at = 0.0 if self._bulk is None else self._bulk.last_sign_at(now)
-        latest_asked_at = now - self._bounds.silence_ms / 2000
-        is_bulk_active = bulk_at > own_at or self.connection.has_outstanding_large
-        if is_bulk_active and max(own_at, self._asked_at) <= latest_asked_at:
-            self._asked_at = now
+        main_at = self._progress.last_at(now)
+        bulk_at = 0.0 if self._bulk is None else self._bulk.last_activity_at(now)
+        ping_due_at = now - self._bounds.silence_ms / 2000
+        is_bulk_active = bulk_at > main_at or self.connection.has_outstanding_large
+        if is_bulk_active and max(main_at, self._pinged_at) <= ping_due_at:
+            self._pinged_at = now
             self._stream.ping_nowait()
-        return own_at, bulk_at
+        return main_at, bulk_at
 
     async def _probe_until_responsive(self) -> None:
         began = self._loop.time()
@@ -373,7 +373,7 @@ class NodeStream:
     async def _answers(self, timeout_s: float) -> bool:
         if (stream := self._stream) is None:
             return False
-        heard_at = stream.received_at
+        last_activity_at = stream.received_at
         try:
             async with asyncio.timeout(timeout_s):
                 await stream.ping()
@@ -381,7 +381,7 @@ class NodeStream:
             return False
         except TimeoutError:
             # On a slow link, a late reply to an earlier ping also counts.
-            return stream.received_at > heard_at
+            return stream.received_at > last_activity_at
         return True
 
     async def _reset(self) -> None:

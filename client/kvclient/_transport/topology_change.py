@@ -39,7 +39,7 @@ from kvproto.tls import basic
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
-SILENT_S = 1.0
+STAGGER_S = 1.0
 """Seconds without a response after which a topology change is also sent to the next node. Consensus
 normally takes milliseconds.
 """
@@ -60,7 +60,7 @@ _FINAL: dict[Code, type[KVError]] = {
     Code.ABORTED: StalePlan,
 }
 """Errors that every other node would repeat, so they are not retried."""
-_NOWHERE = {
+_NOT_APPLIED = {
     Code.UNAVAILABLE,
     Code.RESOURCE_EXHAUSTED,
     Code.PERMISSION_DENIED,
@@ -75,13 +75,13 @@ _TOO_LATE = Status(Code.UNAVAILABLE, "not tried: too little time was left")
 
 
 async def make(
-    cluster: ClusterConnection, wanted: Sequence[pb.Change], timeout_s: float, *, epoch: int = 0
+    cluster: ClusterConnection, changes: Sequence[pb.Change], timeout_s: float, *, epoch: int = 0
 ) -> None:
     """Apply changes atomically and once, and install the resulting topology.
 
     Args:
         cluster: The connection to the cluster.
-        wanted: The changes.
+        changes: The changes.
         timeout_s: The timeout for the whole call.
         epoch: The epoch of the topology to change; 0 for the current one.
 
@@ -89,25 +89,29 @@ async def make(
         Uncertain: The changes may or may not have been applied.
         KVError: The changes were rejected, or no node could apply them.
     """
-    asked = _Asked(
+    attempts = _ChangeAttempts(
         pb.ChangeTopologyRequest(
-            id=os.urandom(_ID_BYTES), epoch=epoch, changes=wanted, cluster_id=cluster.cluster_id
+            id=os.urandom(_ID_BYTES), epoch=epoch, changes=changes, cluster_id=cluster.cluster_id
         ),
-        cluster.asker,
+        cluster.unary,
     )
     try:
         answer = await first_answer(
-            places(cluster), asked.of, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
+            addresses_to_try(cluster),
+            attempts.send,
+            timeout_s,
+            stagger_s=STAGGER_S,
+            pauses_s=PAUSES_S,
         )
     except Unavailable as unavailable:
-        raise asked.failure(told(cluster, unavailable.replies)) from None
+        raise attempts.failure(with_node_ids(cluster, unavailable.replies)) from None
     except PermissionDenied as denial:
-        if asked.is_in_doubt:
+        if attempts.is_in_doubt:
             raise denied_in_doubt(str(denial), denial.replies) from None
         raise
     except Unauthenticated as refusal:
-        if asked.is_in_doubt:  # The change itself may have invalidated the caller's credentials.
-            raise asked.failure(told(cluster, refusal.replies)) from None
+        if attempts.is_in_doubt:  # The change itself may have invalidated the caller's credentials.
+            raise attempts.failure(with_node_ids(cluster, refusal.replies)) from None
         raise
     if isinstance(answer, KVError):
         raise answer
@@ -115,7 +119,7 @@ async def make(
         cluster.on_topology(answer)
 
 
-def places(cluster: ClusterConnection) -> list[str]:
+def addresses_to_try(cluster: ClusterConnection) -> list[str]:
     """Return the addresses to try: connected members first, then other members, then the seeds."""
     connections = sorted(
         cluster.engine.connections,
@@ -126,7 +130,7 @@ def places(cluster: ClusterConnection) -> list[str]:
     )
 
 
-def told(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply, ...]:
+def with_node_ids(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply, ...]:
     """Return the replies with each member's address replaced by its node id."""
     names = {member.address: member.id for member in cluster.topology.members}
     return tuple(
@@ -135,23 +139,23 @@ def told(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply,
     )
 
 
-def listed(replies: tuple[Reply, ...]) -> str:
+def format_replies(replies: tuple[Reply, ...]) -> str:
     """Format the nodes' replies as one line of an error message."""
     return "; ".join(f"{reply.node}: {reply.answer}" for reply in replies)
 
 
-class _Asked:
+class _ChangeAttempts:
     """Tracks one change request across all the nodes that it is sent to."""
 
-    def __init__(self, wanted: pb.ChangeTopologyRequest, asker: UnaryCaller) -> None:
-        self._wanted = wanted
-        self._asker = asker
+    def __init__(self, request: pb.ChangeTopologyRequest, unary: UnaryCaller) -> None:
+        self._request = request
+        self._unary = unary
         self._may_be_made = False
         self._in_flight = 0
         """The number of requests without a response, including those cancelled at the timeout."""
         self._refusals: dict[str, Status] = {}
 
-    async def of(self, address: str, left_s: float) -> pb.Topology | KVError | None:
+    async def send(self, address: str, left_s: float) -> pb.Topology | KVError | None:
         """Send the change to one node. Return a topology that includes it, or a final error.
 
         None means that the change was made, and that the caller can no longer log in to fetch the
@@ -166,13 +170,13 @@ class _Asked:
         left_s = time_left_ms(left_s) / 1000
         self._in_flight += 1
         try:
-            made = await self._asker.ask(
-                address, "ChangeTopology", self._wanted, pb.ChangeTopologyResponse, left_s
+            made = await self._unary.call(
+                address, "ChangeTopology", self._request, pb.ChangeTopologyResponse, left_s
             )
         except StreamEnded as ended:
             self._in_flight -= 1
             code, details = ended.status
-            if isinstance(ended, Unanswered) or code not in {*_FINAL, *_NOWHERE}:
+            if isinstance(ended, Unanswered) or code not in {*_FINAL, *_NOT_APPLIED}:
                 self._may_be_made = True
             elif code in _FINAL:
                 return self._refusal(code, details)
@@ -182,9 +186,9 @@ class _Asked:
             raise StreamEnded(*self._refusals[address]) from ended
         self._may_be_made = True
         self._use_new_password()
-        asked = pb.GetTopologyRequest()
+        request = pb.GetTopologyRequest()
         try:
-            known = await self._asker.ask(address, "GetTopology", asked, pb.Topology, left_s)
+            known = await self._unary.call(address, "GetTopology", request, pb.Topology, left_s)
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
                 return None
@@ -195,14 +199,14 @@ class _Asked:
 
     def _use_new_password(self) -> None:
         """If the change set the caller's own password, open later connections with the new one."""
-        if (tls := self._asker.tls) is None:
+        if (tls := self._unary.tls) is None:
             return
-        for user in (change.alter_user for change in self._wanted.changes):
+        for user in (change.alter_user for change in self._request.changes):
             if user.password and user.name == tls.user:
                 tls.authorization = basic(user.name, user.password)
 
     def _refusal(self, code: Code, details: str) -> KVError:
-        about = {change.WhichOneof("what") for change in self._wanted.changes}
+        about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
         return _FINAL[code](details)
@@ -214,7 +218,7 @@ class _Asked:
 
     def failure(self, replies: tuple[Reply, ...]) -> KVError:
         """Return the error for a change that no node has confirmed."""
-        tried = listed(replies)
+        tried = format_replies(replies)
         if self.is_in_doubt:
             text = f"the cluster may or may not have been changed: {tried}"
             return Uncertain(text, replies=replies)

@@ -25,9 +25,9 @@ CONFLICTS_A_PAGE = 500
 
 T = TypeVar("T")
 
-Seat: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
+SeedInfo: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
 """A seed's topology, status and address."""
-Question: TypeAlias = Callable[[str, float], Coroutine[Any, Any, T]]
+Request: TypeAlias = Callable[[str, float], Coroutine[Any, Any, T]]
 """A function that sends a request, given a node's address and a timeout in seconds."""
 
 _TRANSIENT = (
@@ -41,7 +41,7 @@ _TRANSIENT = (
 
 async def first_answer(
     addresses: Iterable[str],
-    question: Question[T],
+    request: Request[T],
     timeout_s: float,
     *,
     stagger_s: float,
@@ -52,7 +52,7 @@ async def first_answer(
 
     Args:
         addresses: The nodes to try, in order.
-        question: Sends the request to one node.
+        request: Sends the request to one node.
         timeout_s: The timeout for the whole call.
         stagger_s: How long to wait for a slow node before also trying the next.
         pauses_s: The first and the maximum backoff for retrying a node that is unreachable or not
@@ -63,7 +63,7 @@ async def first_answer(
         Unauthenticated: A node rejected the credentials, and no node answered the request.
         PermissionDenied: A node denied the request, and no node answered it.
     """
-    race = _Race(addresses, question, timeout_s, stagger_s=stagger_s, pauses_s=pauses_s)
+    race = _Race(addresses, request, timeout_s, stagger_s=stagger_s, pauses_s=pauses_s)
     try:
         return await race.winner()
     finally:
@@ -76,14 +76,14 @@ class _Race(Generic[T]):
     def __init__(
         self,
         addresses: Iterable[str],
-        question: Question[T],
+        request: Request[T],
         timeout_s: float,
         *,
         stagger_s: float,
         pauses_s: tuple[float, float] | None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._question = question
+        self._request = request
         self._stagger_s = stagger_s
         self._pauses_s = pauses_s
         self._began = self._loop.time()
@@ -92,7 +92,7 @@ class _Race(Generic[T]):
         self._retry_at: dict[str, float] = {}
         """The addresses to retry, with the time of each retry."""
         self._paused_s: dict[str, float] = {}
-        self._asked: dict[asyncio.Task[T], str] = {}
+        self._in_flight: dict[asyncio.Task[T], str] = {}
         self._replies: dict[str, Reply] = {}
         self._login_failure = ""
         """The error message of a node that rejected the credentials, which a retry cannot fix;
@@ -106,9 +106,9 @@ class _Race(Generic[T]):
     async def winner(self) -> T:
         """Return the first response, or raise the errors listed in `first_answer`."""
         while (now := self._loop.time()) < self._ends_at:
-            self._ask_next(now)
+            self._send_next(now)
             is_final = self._login_failure or self._denial
-            if not self._asked and (is_final or not self._retry_at) and not self._fresh:
+            if not self._in_flight and (is_final or not self._retry_at) and not self._fresh:
                 break
             if (winner := await self._first(self._next_at(now) - now)) is not None:
                 return winner.result()
@@ -116,18 +116,18 @@ class _Race(Generic[T]):
 
     async def close(self) -> None:
         """Cancel the outstanding requests."""
-        for task in self._asked:
+        for task in self._in_flight:
             task.cancel()
-        await asyncio.gather(*self._asked, return_exceptions=True)
+        await asyncio.gather(*self._in_flight, return_exceptions=True)
 
-    def _ask_next(self, now: float) -> None:
+    def _send_next(self, now: float) -> None:
         due = [address for address, at in self._retry_at.items() if at <= now]
         if self._fresh:
             due.append(self._fresh.popleft())
         for address in due:
             self._retry_at.pop(address, None)
-            question = self._question(address, self._ends_at - now)
-            self._asked[self._loop.create_task(question)] = address
+            request = self._request(address, self._ends_at - now)
+            self._in_flight[self._loop.create_task(request)] = address
 
     def _next_at(self, now: float) -> float:
         """Return the time of the next scheduled request, or the deadline if that is earlier."""
@@ -136,14 +136,14 @@ class _Race(Generic[T]):
 
     async def _first(self, wait_s: float) -> asyncio.Task[T] | None:
         """Return the first successful request, or None if a request failed or `wait_s` passed."""
-        if not self._asked:
+        if not self._in_flight:
             await asyncio.sleep(wait_s)
             return None
         done, _ = await asyncio.wait(
-            self._asked, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+            self._in_flight, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
         )
         for task in done:
-            address, error = self._asked.pop(task), task.exception()
+            address, error = self._in_flight.pop(task), task.exception()
             if error is None:
                 return task
             self._note(address, error)
@@ -170,7 +170,7 @@ class _Race(Generic[T]):
 
     def _failure(self) -> KVError:
         after_ms = round((self._loop.time() - self._began) * 1000, 1)
-        for address in (*self._asked.values(), *self._fresh):
+        for address in (*self._in_flight.values(), *self._fresh):
             self._replies.setdefault(address, Reply(address, "pending", after_ms))
         every = tuple(self._replies.values())
         if self._denial:
@@ -192,7 +192,7 @@ class UnaryCaller:
         cluster refuses the call.
         """
 
-    async def ask(
+    async def call(
         self,
         address: str,
         method: str,
@@ -210,28 +210,28 @@ class UnaryCaller:
         response: T = answer.FromString(data)  # type: ignore[attr-defined]
         return response
 
-    async def said_by(
+    async def try_call(
         self, address: str, method: str, request: Any, answer: Callable[..., T], timeout_s: float
     ) -> T | None:
-        """Like `ask`, but return None if the node does not respond.
+        """Like `call`, but return None if the node does not respond.
 
         Raises:
             PermissionDenied: The node denied the request.
         """
         try:
-            return await self.ask(address, method, request, answer, timeout_s)
+            return await self.call(address, method, request, answer, timeout_s)
         except StreamEnded as ended:
             if is_denial(ended.status):
                 raise PermissionDenied(ended.status.details) from ended
             return None
 
-    async def seat(self, address: str, timeout_s: float) -> Seat:
+    async def seed_info(self, address: str, timeout_s: float) -> SeedInfo:
         """Return a seed's topology, status and address, or raise StreamEnded."""
         topology = asyncio.create_task(
-            self.ask(address, "GetTopology", pb.GetTopologyRequest(), pb.Topology, timeout_s)
+            self.call(address, "GetTopology", pb.GetTopologyRequest(), pb.Topology, timeout_s)
         )
         status = asyncio.create_task(
-            self.ask(address, "GetStatus", pb.GetStatusRequest(), pb.Status, timeout_s)
+            self.call(address, "GetStatus", pb.GetStatusRequest(), pb.Status, timeout_s)
         )
         try:
             await asyncio.gather(topology, status)
@@ -247,15 +247,15 @@ class UnaryCaller:
     ) -> list[pb.Conflict] | None:
         """Return the conflicts that a node lists, or None if the request for any page fails."""
         found: list[pb.Conflict] = []
-        asked = pb.ListConflictsRequest(keyspace=keyspace, state=state, limit=CONFLICTS_A_PAGE)
+        request = pb.ListConflictsRequest(keyspace=keyspace, state=state, limit=CONFLICTS_A_PAGE)
         while len(found) < most:
-            page = await self.said_by(
-                address, "ListConflicts", asked, pb.ListConflictsResponse, timeout_s
+            page = await self.try_call(
+                address, "ListConflicts", request, pb.ListConflictsResponse, timeout_s
             )
             if page is None:
                 return None
             found += page.conflicts
             if not page.next:
                 break
-            asked.after = page.next
+            request.after = page.next
         return found

@@ -612,7 +612,7 @@ class Bench:
             self.now = max(self.now, min(self.alarms))
             self.alarms.clear()
             for connection in heard:
-                connection.heard_at = self.now
+                connection.last_activity_at = self.now
             self.engine.on_alarm(self.now)
             self.engine._check()
         self.now = end

@@ -80,9 +80,12 @@ def test_annotations_of_public_classes_can_be_resolved():
 HANDLES = [
     cls
     for name, cls in CLASSES.items()
-    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Listing)$", name)
+    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Listing)$|^(Session|TLS)$", name)
 ]
-CANNOT_FAIL = {"as_text", "as_json", "stored", "decoded", "close"}
+CANNOT_FAIL = {
+    "as_text", "as_json", "stored", "decoded", "close", "of", "of_node", "export", "pause",
+    "resume", "renew", "recall", "recall_all", "remember", "remember_all", "renounce",
+}  # fmt: skip
 """The methods that send no request and validate no argument, and so need no `Raises:` section."""
 
 
@@ -120,24 +123,25 @@ def test_missing_or_wrong_docstring_sections_are_detected():
 def test_every_public_method_documents_its_arguments_result_and_errors(cls):
     faults = {
         name: documentation_faults(method, inspect.getdoc(method) or "")
-        for name, method in inspect.getmembers(cls, inspect.isfunction)
+        for name, method in inspect.getmembers(cls, inspect.isroutine)
         if not name.startswith("_")
     }
     assert faults
     assert {name: found for name, found in faults.items() if found} == {}
 
 
-@pytest.mark.parametrize("cls", [kvclient.Client, kvclient.AsyncClient])
-def test_client_constructors_document_their_arguments_and_errors(cls):
+@pytest.mark.parametrize(
+    "cls", [kvclient.Client, kvclient.AsyncClient, kvclient.Session, kvclient.TLS]
+)
+def test_constructors_document_their_arguments_and_errors(cls):
     assert documentation_faults(cls.__init__, inspect.getdoc(cls)) == []
 
 
 def test_result_classes_and_bounds_document_every_field():
-    topology_classes = {"Topology", "Member", "KeyspaceSettings"}
     undocumented = {
         f"{name}.{field.name}"
         for name, cls in CLASSES.items()
-        if dataclasses.is_dataclass(cls) and name not in topology_classes
+        if dataclasses.is_dataclass(cls)
         for field in dataclasses.fields(cls)
         if field.init and field.name not in entry_names(inspect.getdoc(cls), "Attributes")
     }

@@ -20,14 +20,14 @@ NO_MAJORITY = grpc.StatusCode.UNAVAILABLE, "1 of 3 members reached, 2 are needed
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        topology_change, "SILENT_S", 60.0
+        topology_change, "STAGGER_S", 60.0
     )  # No node counts as unresponsive, however busy the machine is.
     monkeypatch.setattr(topology_change, "PAUSES_S", (0.01, 0.05))
 
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch, _quick: None) -> None:
-    monkeypatch.setattr(topology_change, "SILENT_S", 0.05)
+    monkeypatch.setattr(topology_change, "STAGGER_S", 0.05)
 
 
 def asked(cluster: FakeCluster) -> list[bytes]:
@@ -141,15 +141,15 @@ def test_a_change_abandoned_with_a_request_outstanding_is_uncertain() -> None:
         def __init__(self) -> None:
             self.is_asked = asyncio.Event()
 
-        async def ask(self, *_: object) -> None:
+        async def call(self, *_: object) -> None:
             self.is_asked.set()
             await asyncio.Event().wait()
 
     async def give_up() -> tuple[kvclient.KVError, kvclient.KVError]:
         node = Silent()
-        change = topology_change._Asked(pb.ChangeTopologyRequest(), node)
+        change = topology_change._ChangeAttempts(pb.ChangeTopologyRequest(), node)
         before = change.failure(())
-        question = asyncio.create_task(change.of("a:1", 1.0))
+        question = asyncio.create_task(change.send("a:1", 1.0))
         await node.is_asked.wait()
         question.cancel()
         await asyncio.gather(question, return_exceptions=True)
@@ -198,13 +198,13 @@ def test_a_put_is_retried_elsewhere_if_a_node_does_not_know_a_new_keyspace_yet(
 
 
 def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails():
-    async def ask(address, *_):
+    async def call(address, *_):
         if address == "first":
             raise Unanswered(Code.UNAVAILABLE, "connection lost")
         raise StreamEnded(Code.UNAUTHENTICATED, "wrong name or password")
 
     cluster = SimpleNamespace(
-        asker=SimpleNamespace(ask=ask),
+        unary=SimpleNamespace(call=call),
         cluster_id=b"",
         seeds=("first", "second"),
         engine=SimpleNamespace(connections=[]),

@@ -99,7 +99,7 @@ def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
 ) -> None:
     for node in cluster.nodes:
         node.convergence = [response(node, hints=7)]
-    asked = Known.ask_members
+    asked = Known.call_members
     rounds = 0
 
     async def ask_once(self: Known, *what: Any) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
         answers = await asked(self, *what)
         return answers if rounds == 1 else dict.fromkeys(answers)
 
-    monkeypatch.setattr(Known, "ask_members", ask_once)
+    monkeypatch.setattr(Known, "call_members", ask_once)
     with pytest.raises(kvclient.Timeout, match="n1 keeps hints: 7 for n2") as late:
         db.wait_converged(1.5)
     assert rounds > 1

@@ -373,7 +373,7 @@ def test_uncertain_put_is_retried_slowly_on_overload_instead_of_failing() -> Non
 def test_overload_extends_a_postponable_deadline_up_to_a_limit() -> None:
     bench = Bench(bounds=Bounds(retry_burst=0.0))
     operation = Operation("default", b"k", kinds.PUT, value=b"v")
-    operation.patience_s = 5.0
+    operation.timeout_s = 5.0
     bench.submit(operation, timeout_s=5.0)
     began = bench.now
     while not operation.is_done:
@@ -388,7 +388,7 @@ def test_overload_extends_a_postponable_deadline_up_to_a_limit() -> None:
 def test_overload_does_not_extend_the_deadline_of_an_uncertain_put() -> None:
     bench = Bench()
     operation = Operation("default", b"k", kinds.PUT, value=b"v")
-    operation.patience_s = 5.0
+    operation.timeout_s = 5.0
     bench.submit(operation, timeout_s=5.0)
     first, second = bench.connections[:2]
     first.take()

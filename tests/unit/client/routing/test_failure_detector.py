@@ -55,7 +55,7 @@ def test_regular_heartbeats_do_not_extend_the_timeout() -> None:
     connections = [connection("dead"), connection("alive")]
     for beat in range(1, 11):
         silence.on_activity(connections[1], beat / 10)
-    connections[0].heard_at = 0.8
+    connections[0].last_activity_at = 0.8
     assert names(silence.timed_out(connections, 0.81 + SILENCE_S, 0.0)) == ["dead"]
 
 
@@ -96,21 +96,21 @@ def test_timeout_is_not_extended_while_an_idle_node_is_ready() -> None:
     assert silence.timed_out(connections, SILENCE_S, 0.0) == []
 
 
-@pytest.mark.parametrize(("gap_s", "patience_s"), [(0.15, 0.27), (0.4, 0.64), (3.0, 0.77)])
-def test_timeout_grows_with_recent_gaps_up_to_a_limit(gap_s: float, patience_s: float) -> None:
+@pytest.mark.parametrize(("gap_s", "timeout_s"), [(0.15, 0.27), (0.4, 0.64), (3.0, 0.77)])
+def test_timeout_grows_with_recent_gaps_up_to_a_limit(gap_s: float, timeout_s: float) -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("slow"), connection("quiet")]
     silence.on_activity(connections[0], gap_s)
-    connections[1].heard_at = gap_s
-    assert silence.timed_out(connections[1:], gap_s + patience_s - 0.02, 0.0) == []
-    assert names(silence.timed_out(connections[1:], gap_s + patience_s + 0.02, 0.0)) == ["quiet"]
+    connections[1].last_activity_at = gap_s
+    assert silence.timed_out(connections[1:], gap_s + timeout_s - 0.02, 0.0) == []
+    assert names(silence.timed_out(connections[1:], gap_s + timeout_s + 0.02, 0.0)) == ["quiet"]
 
 
 def test_old_gaps_do_not_extend_the_timeout() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("was stopped"), connection("quiet")]
     silence.on_activity(connections[0], 5.0)
-    connections[1].heard_at = 10.0
+    connections[1].last_activity_at = 10.0
     assert names(silence.timed_out(connections[1:], 10.0 + SILENCE_S + 0.01, 0.0)) == ["quiet"]
 
 
@@ -126,7 +126,7 @@ def test_bulk_progress_keeps_a_node_with_only_large_operations_alive() -> None:
 def test_bulk_progress_excuses_unanswered_small_operations_only_briefly() -> None:
     silence, signs = FailureDetector(Bounds()), [3.0]
     stopped = large("stopped", bulk_at=signs)
-    stopped.heard_at = 3.0
+    stopped.last_activity_at = 3.0
     small = Operation("default", b"k", kinds.GET)
     small.id = 2
     stopped.queue(small, 3.0)

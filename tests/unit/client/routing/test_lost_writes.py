@@ -31,7 +31,7 @@ class Inquiry:
         self.questions = 0
         self.lost: list[Operation] = []
         self.epoch = 1
-        self.losses = LostWrites(self, BOUNDS, ask_for_hints=self.ask, on_loss=self.lost.append)
+        self.losses = LostWrites(self, BOUNDS, poll_hints=self.ask, on_loss=self.lost.append)
         self.session = Session()
         self.session.remember("default", b"k", 0, context=SEEN, sent=b"")
 
@@ -61,7 +61,7 @@ def answer(witness: Operation, *replicas: dict[str, Any], context: bytes = LEFT)
 def test_session_gives_up_a_write_that_no_owner_or_hint_has() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "absent", "record")
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     assert (witness.key, witness.flags, witness.context) == (b"k", GET_EXPLAIN, b"")
     assert witness.session is not inquiry.session
     assert witness.deadline == get.deadline
@@ -94,7 +94,7 @@ def test_hints_are_not_polled_unless_all_owners_answered(
 def test_pending_hints_defer_verification_until_the_next_refusal() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
-    assert inquiry.losses.on_hints(are_kept=True) == []
+    assert inquiry.losses.on_hints(has_hints=True) == []
     assert inquiry.questions == 1
     inquiry.refused("record", "record", "record")
     assert inquiry.questions == 2
@@ -104,7 +104,7 @@ def test_poll_from_an_earlier_epoch_gives_up_nothing() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
     inquiry.epoch += 1
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     answer(witness, {}, {}, {})
     assert (inquiry.lost, inquiry.session.lost) == ([], 0)
 
@@ -114,12 +114,12 @@ def test_poll_covers_only_reads_refused_before_it_began() -> None:
     first = inquiry.refused("record", "record", "record")
     second = inquiry.refused("record", "record", "record")
     assert inquiry.questions == 1
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     assert inquiry.questions == 2
     answer(witness, {}, {}, {})
     assert inquiry.losses.take_found() == [first]
     second.is_done = True
-    assert inquiry.losses.on_hints(are_kept=False) == []
+    assert inquiry.losses.on_hints(has_hints=False) == []
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_session_is_kept_if_an_owner_is_unproven_or_did_not_answer(
 ) -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     answer(witness, *replicas)
     assert inquiry.losses.take_found() == []
     assert inquiry.session.recall("default", b"k", 0) == (SEEN, b"")
@@ -145,7 +145,7 @@ def test_session_is_kept_if_an_owner_is_unproven_or_did_not_answer(
 def test_session_is_kept_if_the_verification_read_fails() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     witness.error = Timeout("late")
     answer(witness, {}, {}, {})
     assert inquiry.losses.take_found() == []
@@ -154,7 +154,7 @@ def test_session_is_kept_if_the_verification_read_fails() -> None:
 def test_context_seen_during_verification_is_kept_and_the_read_restarts() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "record", "record")
-    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    (witness,) = inquiry.losses.on_hints(has_hints=False)
     newer = context_of((7, 5), (9, 1))
     inquiry.session.remember("default", b"k", 0, context=newer, sent=SEEN)
     answer(witness, {}, {}, {})
@@ -166,14 +166,14 @@ def test_context_seen_during_verification_is_kept_and_the_read_restarts() -> Non
 def test_restarted_read_is_not_verified_again() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "record", "record")
-    (first,) = inquiry.losses.on_hints(are_kept=False)
+    (first,) = inquiry.losses.on_hints(has_hints=False)
     for _ in range(2):  # it is refused again before the verification ends
         inquiry.losses.on_refusal(get, REFUSED, OWNERS)
-    (second,) = inquiry.losses.on_hints(are_kept=False)
+    (second,) = inquiry.losses.on_hints(has_hints=False)
     answer(first, {}, {}, {})
     assert inquiry.losses.take_found() == [get]
     inquiry.losses.on_refusal(get, REFUSED, OWNERS)
     get.id = 99  # a restarted read gets a new id
     assert second.waiter is not None
     assert second.waiter.done()
-    assert inquiry.losses.on_hints(are_kept=False) == []
+    assert inquiry.losses.on_hints(has_hints=False) == []

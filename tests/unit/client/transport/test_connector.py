@@ -40,8 +40,8 @@ class Attempts:
             return await attempt
 
 
-def new(*, usual_s: float = 60.0) -> Connector:
-    return Connector(("seed:1", "seed:2"), session=None, bounds=BOUNDS, usual_s=usual_s)
+def new(*, default_s: float = 60.0) -> Connector:
+    return Connector(("seed:1", "seed:2"), session=None, bounds=BOUNDS, default_s=default_s)
 
 
 def after(seconds: float) -> float:
@@ -103,7 +103,7 @@ def test_caller_with_time_left_starts_a_new_attempt_after_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
-        attempts, calls = Attempts(monkeypatch), new(usual_s=0.01)
+        attempts, calls = Attempts(monkeypatch), new(default_s=0.01)
         first = asyncio.create_task(calls.until(after(0.01)))
         await attempts.is_begun.wait()
         attempts.is_begun.clear()
