@@ -55,7 +55,7 @@ class PendingIncrement(NamedTuple, Generic[Rider]):
 class CounterWriter(Generic[Rider]):
     """Tracks this process's increments to one counter: their running total, and the unsent ones."""
 
-    __slots__ = ("_born_ms", "_name", "_number", "_total", "under_way", "waiting")
+    __slots__ = ("_born_ms", "_name", "_number", "_total", "in_flight", "waiting")
 
     def __init__(self) -> None:
         self._name = 0
@@ -63,21 +63,21 @@ class CounterWriter(Generic[Rider]):
         self._number = self._total = 0
         self.waiting: list[tuple[int, Rider]] = []
         """The increments that have not been sent yet, as (amount, the caller's handle)."""
-        self.under_way: PendingIncrement[Rider] | None = None
+        self.in_flight: PendingIncrement[Rider] | None = None
 
     @property
     def is_idle(self) -> bool:
         """Whether no increment is in flight or waiting."""
-        return self.under_way is None and not self.waiting
+        return self.in_flight is None and not self.waiting
 
-    def leave(
+    def next_write(
         self, now_ms: int, random_bytes: Callable[[int], bytes]
     ) -> PendingIncrement[Rider] | None:
         """Combine the waiting increments into the next write, and return that write.
 
         Return None if a write is already in flight, or if no increment is waiting.
         """
-        if self.under_way is not None or not self.waiting:
+        if self.in_flight is not None or not self.waiting:
             return None
         added = sum(by for by, _ in self.waiting)
         riders = tuple(rider for _, rider in self.waiting)
@@ -87,17 +87,15 @@ class CounterWriter(Generic[Rider]):
             self._begin(now_ms, random_bytes)
         return self._send(added, riders)
 
-    def leave_anew(
-        self, now_ms: int, random_bytes: Callable[[int], bytes]
-    ) -> PendingIncrement[Rider]:
+    def reissue(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> PendingIncrement[Rider]:
         """Reissue the write in flight under a new writer id, and return it.
 
         This is needed when the nodes already hold a later write with the current id. That means
         that this process was rolled back or cloned, so its running total is wrong.
         """
-        assert self.under_way is not None
+        assert self.in_flight is not None
         self._begin(now_ms, random_bytes)
-        return self._send(self.under_way.added, self.under_way.riders)
+        return self._send(self.in_flight.added, self.in_flight.riders)
 
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
         """Finish the write in flight, and return the callers' handles (riders) of its increments.
@@ -105,8 +103,8 @@ class CounterWriter(Generic[Rider]):
         `may_count` is true if the write may have been applied. Otherwise its amount is subtracted
         from the running total.
         """
-        assert self.under_way is not None
-        over, self.under_way = self.under_way, None
+        assert self.in_flight is not None
+        over, self.in_flight = self.in_flight, None
         if not may_count:
             self._total -= over.added
         return over.riders
@@ -115,8 +113,8 @@ class CounterWriter(Generic[Rider]):
         self._number += 1
         self._total += added
         write_id = self._name.to_bytes(8, "big") + self._number.to_bytes(8, "big")
-        self.under_way = PendingIncrement(write_id, b"%d" % self._total, added, riders)
-        return self.under_way
+        self.in_flight = PendingIncrement(write_id, b"%d" % self._total, added, riders)
+        return self.in_flight
 
     def _begin(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> None:
         chance = int.from_bytes(random_bytes(_CHANCE_BYTES), "big") % (1 << _CHANCE_BITS)

@@ -18,10 +18,10 @@ def added(tally: CounterWriter[str], by: int, who: str = "a") -> CounterWriter[s
 
 def test_writer_sends_its_total_with_an_increasing_sequence_number() -> None:
     tally: CounterWriter[str] = CounterWriter()
-    first = added(tally, 5).leave(NOW_MS, chance)
+    first = added(tally, 5).next_write(NOW_MS, chance)
     assert first is not None
     assert tally.end(may_count=True) == ("a",)
-    second = added(tally, -2).leave(NOW_MS, chance)
+    second = added(tally, -2).next_write(NOW_MS, chance)
     assert second is not None
     assert (first.value, second.value) == (b"5", b"3")
     assert first.write_id[:8] == second.write_id[:8]
@@ -30,33 +30,33 @@ def test_writer_sends_its_total_with_an_increasing_sequence_number() -> None:
 
 def test_increments_queued_behind_a_write_are_combined() -> None:
     tally: CounterWriter[str] = CounterWriter()
-    assert added(tally, 1).leave(NOW_MS, chance) is not None
+    assert added(tally, 1).next_write(NOW_MS, chance) is not None
     added(added(tally, 2, "b"), 3, "c")
-    assert tally.leave(NOW_MS, chance) is None
+    assert tally.next_write(NOW_MS, chance) is None
     tally.end(may_count=True)
-    leaving = tally.leave(NOW_MS, chance)
+    leaving = tally.next_write(NOW_MS, chance)
     assert leaving is not None
     assert (leaving.value, leaving.riders) == (b"6", ("b", "c"))
 
 
 def test_total_drops_unapplied_increments_and_keeps_uncertain_ones() -> None:
     tally: CounterWriter[str] = CounterWriter()
-    added(tally, 1).leave(NOW_MS, chance)
+    added(tally, 1).next_write(NOW_MS, chance)
     tally.end(may_count=False)
-    added(tally, 10).leave(NOW_MS, chance)
+    added(tally, 10).next_write(NOW_MS, chance)
     tally.end(may_count=True)
-    leaving = added(tally, 100).leave(NOW_MS, chance)
+    leaving = added(tally, 100).next_write(NOW_MS, chance)
     assert leaving is not None
     assert leaving.value == b"110"
 
 
 def test_writer_changes_its_id_when_old_or_before_its_total_overflows() -> None:
     tally: CounterWriter[str] = CounterWriter()
-    first = added(tally, TOTAL_MAX).leave(NOW_MS, chance)
+    first = added(tally, TOTAL_MAX).next_write(NOW_MS, chance)
     tally.end(may_count=True)
-    second = added(tally, 1).leave(NOW_MS, lambda count: b"\x08" * count)
+    second = added(tally, 1).next_write(NOW_MS, lambda count: b"\x08" * count)
     tally.end(may_count=True)
-    third = added(tally, 1).leave(NOW_MS + LIFE_MS, chance)
+    third = added(tally, 1).next_write(NOW_MS + LIFE_MS, chance)
     assert first is not None
     assert second is not None
     assert third is not None
@@ -66,10 +66,10 @@ def test_writer_changes_its_id_when_old_or_before_its_total_overflows() -> None:
 
 def test_copied_process_continues_under_a_new_writer_id() -> None:
     tally: CounterWriter[str] = CounterWriter()
-    added(tally, 50).leave(NOW_MS, chance)
+    added(tally, 50).next_write(NOW_MS, chance)
     tally.end(may_count=True)
-    known = added(tally, 3).leave(NOW_MS, chance)
-    again = tally.leave_anew(NOW_MS, lambda count: b"\x09" * count)
+    known = added(tally, 3).next_write(NOW_MS, chance)
+    again = tally.reissue(NOW_MS, lambda count: b"\x09" * count)
     assert known is not None
     assert again.write_id[:8] != known.write_id[:8]
     assert (again.value, again.riders) == (b"3", ("a",))

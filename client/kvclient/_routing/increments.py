@@ -88,18 +88,18 @@ class IncrementQueue:
             self.join(self._refused.popleft(), now)
         while self._finished:
             writer = self._finished.pop()
-            if writer.under_way is not None:
+            if writer.in_flight is not None:
                 # The nodes have a later write under this writer id, which this client never made.
                 # Send the increments again under a new writer id.
                 wall_ms = self._clock.wall_ms(now)
-                self._submit(writer, writer.leave_anew(wall_ms, self._random_bytes), now)
+                self._submit(writer, writer.reissue(wall_ms, self._random_bytes), now)
             elif writer.waiting:
                 self._send_next(writer, now)
 
     def _send_next(self, writer: CounterWriter[Operation], now: float) -> None:
         # Drop increments that timed out or were cancelled before being sent.
         writer.waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
-        leaving = writer.leave(self._clock.wall_ms(now), self._random_bytes)
+        leaving = writer.next_write(self._clock.wall_ms(now), self._random_bytes)
         if leaving is not None:
             self._submit(writer, leaving, now)
 

@@ -155,16 +155,16 @@ class RepairCalls:
     async def _why_not_reaped(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.WhyNotReapedRequest, data, context)
         try:
-            asked = self._validator.get(Read(request.keyspace, request.key))
-            if is_part(asked.key):
-                require(Role.READ, asked.keyspace.name)
+            read = self._validator.get(Read(request.keyspace, request.key))
+            if is_part(read.key):
+                require(Role.READ, read.keyspace.name)
         except InvalidOperation as refused:
             await context.abort(STATUSES[refused.code], str(refused))
             raise
-        owners = self._node.fallback.owners_of(asked.key)
+        owners = self._node.fallback.owners_of(read.key)
         answer = kv_pb2.WhyNotReapedResponse(node=self._id, owner=self._node.number in owners)
         if answer.owner:
-            self._explain_tombstone(answer, asked.key)
+            self._explain_tombstone(answer, read.key)
         return answer.SerializeToString()
 
     def _explain_tombstone(self, answer: kv_pb2.WhyNotReapedResponse, key: StorageKey) -> None:

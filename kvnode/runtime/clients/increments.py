@@ -76,7 +76,7 @@ class IncrementCombiner:
 
     def _send_next(self, writer: CounterWriter[_Waiter]) -> None:
         writer.waiting = [(by, waiter) for by, waiter in writer.waiting if not waiter.result.done()]
-        if (combined := writer.leave(self._wall_ms(), os.urandom)) is not None:
+        if (combined := writer.next_write(self._wall_ms(), os.urandom)) is not None:
             self._send(writer, combined)
 
     def _send(self, writer: CounterWriter[_Waiter], combined: PendingIncrement[_Waiter]) -> None:
@@ -101,7 +101,7 @@ class IncrementCombiner:
     def _on_result(self, writer: CounterWriter[_Waiter], result: Result) -> None:
         if isinstance(result, PutResult) and result.latest:
             # The replicas have a later write under this writer id, so the total here is wrong.
-            self._send(writer, writer.leave_anew(self._wall_ms(), os.urandom))
+            self._send(writer, writer.reissue(self._wall_ms(), os.urandom))
             return
         may_count = not isinstance(result, Failure) or result.outcome is Outcome.UNCERTAIN
         for waiter in writer.end(may_count=may_count):

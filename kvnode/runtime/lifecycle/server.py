@@ -281,12 +281,12 @@ class Server:
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
         )  # fmt: skip
-        self._leftovers = OrphanCollector.of(self.node, self._clients.executor)
+        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._register_checks()
         self._site.cluster_json = page.cluster_json
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.identity, self._links, stop)
-            work = (health.follow(), self._leftovers.run(), leaving, page.run(), watch(self._gate))
+            work = (health.follow(), self._orphans.run(), leaving, page.run(), watch(self._gate))
             chores = [tasks.create_task(each) for each in work]
             await self._become_ready(stop)
             await stop.wait()
@@ -406,7 +406,7 @@ class Server:
             "counter",
             "leftovers_removed",
             ("Orphaned parts of large values that were removed."),
-            self._leftovers.removed,
+            self._orphans.removed,
         )
         alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
         yield (

@@ -184,13 +184,13 @@ def _known_voter(
     instead.
     """
     voter = Acceptor()
-    life, ballot = found
-    if engine.damage or isinstance(life, ReadFailure) or isinstance(ballot, ReadFailure):
+    store_id, ballot = found
+    if engine.damage or isinstance(store_id, ReadFailure) or isinstance(ballot, ReadFailure):
         batch = WriteBatch()
         voter.reset(incarnation, batch)
         engine.write(batch)  # made durable by the later sync that records this start
     else:
-        voter.load(life, ballot)
+        voter.load(store_id, ballot)
     return voter
 
 

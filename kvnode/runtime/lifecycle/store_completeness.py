@@ -123,15 +123,15 @@ def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tup
     return are_shown, json.dumps(now).encode()
 
 
-def _may_miss(keyspace: Keyspace, asked: int, held: int, *, owners: int) -> bool:
+def _may_miss(keyspace: Keyspace, previous_r: int, held: int, *, owners: int) -> bool:
     """Return whether reads may now miss an old write that was stored on only `held` replicas.
 
-    That happens if r is now below `asked`, the previous r, and a read quorum no longer overlaps the
+    That happens if r is now below `previous_r` and a read quorum no longer overlaps the
     write. It also happens if w was raised, because a replica that has lost writes uses w to decide
     how many others it must catch up with. Unchanged settings whose quorums never overlapped do not
     count.
     """
-    return keyspace.w > held or (held + keyspace.r <= owners and keyspace.r < asked)
+    return keyspace.w > held or (held + keyspace.r <= owners and keyspace.r < previous_r)
 
 
 def is_synced(topology: Topology) -> bool:

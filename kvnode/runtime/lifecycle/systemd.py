@@ -43,5 +43,5 @@ def _notify_loop(address: str, readiness: Readiness, every_s: float, over: threa
 def words(readiness: Readiness) -> str:
     """Return the sd_notify message for the node's current state."""
     status = " ".join((readiness.why_not or "accepting requests").split())
-    lives = "WATCHDOG=1\n" if readiness.is_live() else ""
-    return f"READY=1\n{lives}STATUS={status}\n"
+    watchdog = "WATCHDOG=1\n" if readiness.is_live() else ""
+    return f"READY=1\n{watchdog}STATUS={status}\n"

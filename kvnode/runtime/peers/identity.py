@@ -54,7 +54,7 @@ from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.peers.codec import BadFrame, Header, new_frame
+from kvnode.runtime.peers.codec import FORMAT, BadFrame, Header
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
 from kvnode.runtime.settings.toml import ServeError
@@ -152,6 +152,7 @@ class NodeIdentity:
         """Called after a newer topology has been installed."""
         self.pump: Turns | None = None
         self._node = node
+        self._replica = node.replica
         self._engine = engine
         self._call_later = later
         self._membership: Membership | None = None
@@ -320,17 +321,20 @@ class NodeIdentity:
         self.pump.fail(ServeError(why))
 
     def header(self) -> Header:
-        """Return the header for the next frame."""
-        topology = self._node.topology
+        """Return the header that `begin_frame` would write now, without building a frame."""
+        topology = self._replica.topology
         return Header(topology.cluster_id, topology.epoch, self._node.clock.read(self._wall_ms()))
 
     def begin_frame(self, *, with_topology: bool) -> peer_pb2.PeerFrame:
         """Return a new frame for a peer. The topology is never attached before the cluster's
         bootstrap.
         """
-        frame = new_frame(self.header())
-        if with_topology and not self.topology.is_planned:
-            frame.topology.CopyFrom(encode_topology(self.topology))
+        topology, hlc = self._replica.topology, self._node.clock.read(self._wall_ms())
+        frame = peer_pb2.PeerFrame(
+            format=FORMAT, cluster=topology.cluster_id, epoch=topology.epoch, hlc=hlc
+        )
+        if with_topology and not topology.is_planned:
+            frame.topology.CopyFrom(encode_topology(topology))
         return frame
 
     def observe(self, hlc: int) -> None:
@@ -358,11 +362,10 @@ class NodeIdentity:
             hello.known_start,
             self.start_number,
         )
-        replica = self._node.replica
         batch = WriteBatch()
         # This batch marks the whole store as unproven. The main loop's next write records the
         # individual partitions.
-        replica.doubt(replica.proving.owned())
+        self._replica.doubt(self._replica.proving.owned())
         self._node.proposer.reset(self.incarnation, batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
@@ -400,7 +403,7 @@ class NodeIdentity:
     @property
     def topology(self) -> Topology:
         """The current topology."""
-        return self._node.topology
+        return self._replica.topology
 
     @property
     def why_isolated(self) -> str:
@@ -455,7 +458,7 @@ class NodeIdentity:
             BadFrame: The topology is invalid for this cluster.
         """
         self.observe(frame.hlc)
-        if frame.HasField("topology") and frame.topology.epoch > self._node.topology.epoch:
+        if frame.HasField("topology") and frame.topology.epoch > self._replica.topology.epoch:
             try:
                 self.install(frame.topology)
             except (ValueError, AssertionError) as exc:
@@ -468,10 +471,10 @@ class NodeIdentity:
 
     def is_older(self, frame: peer_pb2.PeerFrame) -> bool:
         """Return whether a frame's epoch is older than this node's."""
-        return frame.epoch < self._node.topology.epoch
+        return frame.epoch < self._replica.topology.epoch
 
     def reject_stale(
-        self, frame: peer_pb2.PeerFrame, asks: BackgroundRequests
+        self, frame: peer_pb2.PeerFrame, event: BackgroundRequests
     ) -> list[BackgroundResponse]:
         """Remove a frame's stale background requests (anti-entropy, scans), and return the
         rejections.
@@ -481,8 +484,8 @@ class NodeIdentity:
         """
         if self._membership is None and not self.is_older(frame):
             return []  # the usual case
-        stale = [request for request in asks.requests if self._is_stale(request, frame.epoch)]
-        asks.requests = [request for request in asks.requests if request not in stale]
+        stale = [request for request in event.requests if self._is_stale(request, frame.epoch)]
+        event.requests = [request for request in event.requests if request not in stale]
         return [response for request in stale if (response := refuse(request)) is not None]
 
     def _is_stale(self, request: BackgroundRequest, epoch: int) -> bool:
@@ -500,7 +503,7 @@ class NodeIdentity:
         That is so if the sender uses an older topology, or if this node has none yet and would
         wrongly answer that keys do not exist.
         """
-        return self.is_older(frame) or self._membership is not None
+        return self._membership is not None or self.is_older(frame)
 
     def install(self, message: kv_pb2.Topology) -> None:
         """Install a newer topology: store it durably, then apply it to the core and the links.
@@ -509,9 +512,9 @@ class NodeIdentity:
             ValueError, AssertionError: The topology is invalid, of another cluster, or not newer.
         """
         topology = decode_topology(message)
-        if topology.cluster_id != self._node.topology.cluster_id:
+        if topology.cluster_id != self._replica.topology.cluster_id:
             raise ValueError("the topology belongs to another cluster")
-        if topology.epoch <= self._node.topology.epoch:
+        if topology.epoch <= self._replica.topology.epoch:
             raise ValueError(f"epoch {topology.epoch} is not newer")
         if self._membership is None:
             self._apply_or_restart(topology)
@@ -595,12 +598,12 @@ class NodeIdentity:
         self._followed.set()
         self._ownership.follow(topology)
         log.info("topology_changed epoch=%d members=%d", topology.epoch, len(topology.members))
-        self._node.replica.follow(topology)
+        self._replica.follow(topology)
         if self.pump is not None:
             self.pump.submit(TopologyChanged(topology))
         self.follow()
         if has_forgotten:
-            self._node.replica.doubt(self._node.replica.proving.owned())
+            self._replica.doubt(self._replica.proving.owned())
 
     def _has_forgotten(self, topology: Topology) -> bool:
         """Return whether this node has lost its data: it is an existing member, but its store is

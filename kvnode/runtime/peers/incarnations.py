@@ -169,8 +169,8 @@ def refusal_of(
     # connected process is dead, or is a copy that will be rejected when it reconnects. Waiting for
     # that one to go quiet would let a copy run forever.
     if beside and not alive:
-        asks = "is a copy of its data directory in use?"
-        return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {asks}", False)
+        hint = "is a copy of its data directory in use?"
+        return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {hint}", False)
     return None
 
 

@@ -125,8 +125,8 @@ class Membership:
         A majority is enough, and so are all voters other than this node.
         """
         voters = {member.id for member in topology.voters}
-        heard = {peer for peer, epoch in self._epochs.items() if epoch <= topology.epoch}
-        return voters <= heard | {self._here} or 2 * len(heard & voters) > len(voters)
+        reported = {peer for peer, epoch in self._epochs.items() if epoch <= topology.epoch}
+        return voters <= reported | {self._here} or 2 * len(reported & voters) > len(voters)
 
     def _on_waited(self) -> None:
         self._bootstrap.has_waited = True
