@@ -164,15 +164,15 @@ class Host:
         """Run a callback now, or when the process is resumed if it is paused."""
         self._fire(self._lives, act)
 
-    def take(self, transport: Transport, hear: Callable[..., None], *args: object) -> None:
+    def take(self, transport: Transport, handler: Callable[..., None], *args: object) -> None:
         """Handle input from a stream, unless the stream belongs to an earlier incarnation."""
         if transport is not self.transport:
             return
         if self._frozen is not None:
-            self._frozen.append((self.take, (transport, hear, *args)))
+            self._frozen.append((self.take, (transport, handler, *args)))
             return
         try:
-            hear(*args)
+            handler(*args)
         except StorageError as exc:
             self.fail(exc)
 
@@ -452,19 +452,19 @@ class Host:
             count = len(self._all(Family.RECORDS))
             assert trees.census.records == count, f"seed {self._world.seed}"
         partitions = self._world.topology.partitions
-        told = [[0] * LEAVES for _ in range(partitions)]
+        expected = [[0] * LEAVES for _ in range(partitions)]
         damaged = set()
         for name, data in self._all(Family.RECORDS):
             key = StorageKey(name)
             partition, leaf = trees.partition_of(key), trees.leaf_of(key)
             try:
                 verify(key, data)
-                told[partition][leaf] ^= fingerprint(key, data)
+                expected[partition][leaf] ^= fingerprint(key, data)
             except DamagedRecord:
                 damaged.add((partition, leaf))
         for partition in filter(trees.is_known, map(Partition, range(partitions))):
             held = trees.leaves(partition, 1, 0, LEAVES)
-            wrong = [leaf for leaf in range(LEAVES) if held[leaf] != told[partition][leaf]]
+            wrong = [leaf for leaf in range(LEAVES) if held[leaf] != expected[partition][leaf]]
             assert damaged.issuperset((partition, leaf) for leaf in wrong), (
                 f"seed {self._world.seed}: node {self.number}: {partition}"
             )

@@ -67,7 +67,7 @@ def copies_go_while_who_stays_is_in_doubt() -> Sequence[Place]:
 
 def writes_go_by_one_set_of_numbers() -> Sequence[Place]:
     """While a keyspace fills, a write is acknowledged by the old numbers alone."""
-    return [(Operations, "rows", lambda self, request: ())]
+    return [(Operations, "_joint_quorum", lambda self, partition, keyspace, w: ())]
 
 
 def what_waited_is_stored() -> Sequence[Place]:

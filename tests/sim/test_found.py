@@ -416,7 +416,7 @@ def _trees_are_believed_without_records() -> list[Place]:
 
 
 def _floors_pass_only_what_came() -> list[Place]:
-    return [(Replica, "_pass_single_dots", lambda self, key, context: None)]
+    return [(Replica, "_note_single_dots", lambda self, key, context: None)]
 
 
 def _looks_are_tried_at_once_again() -> list[Place]:

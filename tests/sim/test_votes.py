@@ -70,7 +70,7 @@ def test_checker_detects_a_wiped_acceptor_that_keeps_voting(
     cluster = cluster_of(seed)
     cluster.change(1, b"zero", CreateKeyspace("first", {}))
     cluster.run(2 * S)
-    monkeypatch.setattr(Acceptor, "begin_anew", lambda self, life, batch: None)
+    monkeypatch.setattr(Acceptor, "reset", lambda self, life, batch: None)
     for number in (3, 4, 5):
         cluster.hosts[number].kill()
     cluster.inject(1, 2, Ballot(BallotKind.PREPARE, cluster.topology.epoch, Round(1_000, 1), 0))

@@ -59,10 +59,10 @@ class Stream:
         "accepted_by",
         "dialled_by",
         "has_echoed",
+        "known_epochs",
         "latest_us",
         "source",
         "target",
-        "told",
         "way",
     )
 
@@ -86,7 +86,7 @@ class Stream:
         """The arrival time of the latest frame in each lane: request, reply, bulk request, bulk
         reply.
         """
-        self.told = [0, 0]
+        self.known_epochs = [0, 0]
         """For the main and the bulk replies, the latest epoch that the dialling node is known to
         have.
         """
@@ -156,12 +156,12 @@ class CheckedLinks(Links):
 class Accepted:
     """A stream that a peer dialled."""
 
-    __slots__ = ("heard_us", "incarnation", "stream")
+    __slots__ = ("incarnation", "received_us", "stream")
 
     def __init__(self, stream: Stream, incarnation: int, now_us: int) -> None:
         self.stream = stream
         self.incarnation = incarnation
-        self.heard_us = now_us
+        self.received_us = now_us
 
 
 class Transport:
@@ -351,8 +351,8 @@ class Transport:
         if why is None:
             return None
         silence_us = 1_000 * self._world.limits.silence_ms
-        is_heard = other is not None and self._now - other.heard_us <= silence_us
-        beside = other.incarnation if other is not None and is_heard else 0
+        is_recent = other is not None and self._now - other.received_us <= silence_us
+        beside = other.incarnation if other is not None and is_recent else 0
         alive, address = self._who_answers(number), f"sim:{number}"
         return incarnations.refusal_of(
             known, hello, why, alive=alive, address=address, beside=beside
@@ -384,18 +384,20 @@ class Transport:
 
     def note_ballots(self, boxes: Mapping[NodeNumber, Sequence[PeerMessage]]) -> None:
         """Pass the ballots that are sent together on open streams to the consensus checks."""
-        told = [
+        sent = [
             [message for message in messages if type(message) is Ballot]
             for number, messages in boxes.items()
             if (dialler := self._diallers.get(number)) is not None and dialler.peer.link.is_open
         ]
-        if not any(told):
+        if not any(sent):
             return
         votes, number, life = self._world.votes, self._identity.number, self.host.life
-        votes.on_ballots(number, told)
+        votes.on_ballots(number, sent)
         own = life.rebalancer.view.standings.get(number) if life is not None else None
-        is_asking = any(ballot.kind is BallotKind.PREPARE for ballots in told for ballot in ballots)
-        if is_asking and own is not None:
+        is_proposing = any(
+            ballot.kind is BallotKind.PREPARE for ballots in sent for ballot in ballots
+        )
+        if is_proposing and own is not None:
             # it proposes by its own status, even if no peer has that yet
             votes.on_standing(number, own)
 
@@ -429,8 +431,8 @@ class Transport:
         The topology thus arrives before any message that depends on it.
         """
         epoch = self._identity.topology.epoch
-        is_news = stream.told[is_bulk] < epoch
-        stream.told[is_bulk] = max(stream.told[is_bulk], epoch)
+        is_news = stream.known_epochs[is_bulk] < epoch
+        stream.known_epochs[is_bulk] = max(stream.known_epochs[is_bulk], epoch)
         return self._wire.begin(with_topology=is_news)
 
     @staticmethod
@@ -441,24 +443,26 @@ class Transport:
     def send_frame(self, stream: Stream, lane: int, data: bytes) -> None:
         """Send a frame of requests (on an even lane) or of replies (on an odd one)."""
         check_message_size(len(data))
-        hear = stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
-        self._carry(stream, lane, hear, stream, data)
+        handler = (
+            stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
+        )
+        self._carry(stream, lane, handler, stream, data)
 
-    def _carry(self, stream: Stream, lane: int, hear: Any, *args: object) -> None:
+    def _carry(self, stream: Stream, lane: int, handler: Any, *args: object) -> None:
         there = stream.dialled_by if lane & 1 else stream.accepted_by
         slots = self.host.slot, there.host.slot
-        self._network.carry(slots, stream.latest_us, lane, (there.host.take, there, hear, *args))
+        self._network.carry(slots, stream.latest_us, lane, (there.host.take, there, handler, *args))
 
     def on_request_frame(self, stream: Stream, data: bytes) -> None:
         """Handle a frame of requests on an accepted stream."""
         accepted, number = self._accepted_of(stream), stream.source
         if accepted is None:
             return  # the stream has been closed
-        accepted.heard_us = self._now
+        accepted.received_us = self._now
         self._world.note_frame(number, self._identity.number, data)
         frame = parse_frame(data)
         self._identity.take(frame)
-        stream.told = [frame.epoch] * 2  # so that a lagging peer gets the topology again
+        stream.known_epochs = [frame.epoch] * 2  # so that a lagging peer gets the topology again
         if frame.HasField("heartbeat"):
             self._echo(accepted, frame.heartbeat.seq)
         else:
@@ -468,7 +472,7 @@ class Transport:
         """Hand a frame's requests to the node, unless they are of an older epoch."""
         codec, epoch = self._wire.codec, self._identity.topology.epoch
         requests, failures = codec.requests(number, frame)
-        asks = codec.background_requests(number, frame)
+        background = codec.background_requests(number, frame)
         if self._identity.refuses(frame):
             self.reply(number, refused_by_epoch(requests, frame, epoch))
         else:
@@ -480,21 +484,21 @@ class Transport:
                     self._world.note_messages(number, self._identity.number, box)
             if requests.writes or requests.reads or requests.forwards:
                 self.host.hear(requests)
-        if asks is not None:
-            self.reply(number, list(self._identity.reject_stale(frame, asks)))
-            if asks.requests:
-                self._take_asks(number, asks)
+        if background is not None:
+            self.reply(number, list(self._identity.reject_stale(frame, background)))
+            if background.requests:
+                self._take_background(number, background)
         if failures:
             self.reply(number, list(failures))
         for letter in codec.control_events(number, frame):
             self.host.hear(letter)
 
-    def _take_asks(self, number: NodeNumber, asks: BackgroundRequests) -> None:
-        self._world.note_messages(number, self._identity.number, asks.requests)
-        for ask in asks.requests:
-            if type(ask) is LogLosers:
-                self._world.on_settling(ask.key)
-        self.host.hear(asks)
+    def _take_background(self, number: NodeNumber, background: BackgroundRequests) -> None:
+        self._world.note_messages(number, self._identity.number, background.requests)
+        for request in background.requests:
+            if type(request) is LogLosers:
+                self._world.on_settling(request.key)
+        self.host.hear(background)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
         """Pass a frame on a dialled stream to the real link."""
@@ -551,7 +555,7 @@ class Transport:
 
     def on_plain_beat(self, accepted: Accepted, header: Header) -> Header:
         """Handle an unencoded heartbeat, and return the header of its reply."""
-        accepted.heard_us = self._world.now_us
+        accepted.received_us = self._world.now_us
         self._identity.observe(header.hlc)
         return self._wire.header()
 

@@ -110,4 +110,4 @@ def _waits_whole() -> Sequence[Place]:
         found = [(event, waits(event)) for event in events]
         return [one for one, late in found if not late], [one for one, late in found if late]
 
-    return [(backlog, "part", broken)]
+    return [(backlog, "split", broken)]
