@@ -51,6 +51,10 @@ class KeyRange(NamedTuple):
     the coordinator applies the filter too.
     """
 
+    def after(self, place: bytes) -> KeyRange:
+        """Return the part of the range that remains once a scan has reached `place`."""
+        return self._replace(end=place) if self.is_reverse else self._replace(start=place)
+
 
 class SliceRequest(NamedTuple):
     """Requests an owner's keys in a range within one partition, in order."""

@@ -246,5 +246,5 @@ def test_c_slice_matches_python_implementation(
         pairs[0] = (pairs[0][0], pairs[0][1][:cut])
     span = keys_of(DEFAULT, prefix=prefix, is_plain=is_plain)
     found = made.sliced(pairs, span.head, is_plain)
-    assert found in (None, sliced_py(pairs, span, is_only_replica=False))
+    assert found in (None, sliced_py(pairs, span, verifies=False))
     assert found is not None or cut is not None

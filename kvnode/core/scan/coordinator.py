@@ -68,11 +68,6 @@ _DROPPED = "the keyspace was dropped during the scan"
 _OLD = "runs an older version that does not support scans"
 
 
-def is_list(number: int) -> bool:
-    """Return whether a request id belongs to a scan page."""
-    return number >> 60 == LIST_ID >> 60
-
-
 class ScanCoordinator:
     """The scan pages that this node is coordinating."""
 
@@ -248,11 +243,10 @@ class ScanCoordinator:
     def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
         del self._pages[page]
-        has_progress = page.has_moved and not (
-            page.failure and page.failure.code in _PERMANENT_ERRORS
-        )
-        result = page.result() if has_progress or page.failure is None else page.failure
-        self._out.pages.append((SessionId(page.session), result))
+        failure = page.failure
+        if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:
+            failure = None  # Return the partial page. The next page retries the rest.
+        self._out.pages.append((SessionId(page.session), failure or page.result()))
 
     def _drop_parts(self, page: ScanPage) -> None:
         for part in page.parts:
@@ -269,9 +263,7 @@ class ScanCoordinator:
         waits = [node for node in part.requests if part.is_awaiting(node)]
         if len(part.responses) + len(waits) >= r and suspects.isdisjoint(waits):
             return True
-        fresh = [
-            node for node in part.owners if node not in part.requests and self._is_linked(node)
-        ]
+        fresh = [node for node in filter(self._is_linked, part.owners) if node not in part.requests]
         if len(part.responses) + len(waits) + len(fresh) < r:
             return False
         # Ask one owner first, so that the others need only send a digest. A small scan asks all at
@@ -294,9 +286,7 @@ class ScanCoordinator:
     def _is_linked(self, node: NodeNumber) -> bool:
         return node == self._replica.number or node in self._coordinator.reachable
 
-    def _why_ignored(
-        self, node: NodeNumber, response: SliceResponse | Any, request: ClientList
-    ) -> str:
+    def _why_ignored(self, node: NodeNumber, response: object, request: ClientList) -> str:
         """Return why a response does not count towards r, or "" if it counts."""
         if not isinstance(response, SliceResponse):
             return _OLD
@@ -336,9 +326,8 @@ class ScanCoordinator:
         try:
             merged = merge_records(responses, is_reverse=page.request.span.is_reverse)
         except DamagedRecord as exc:
-            if confirming := [
-                node for node in part.responses if part.requests[node].is_digest_only
-            ]:
+            confirming = [node for node in part.responses if part.requests[node].is_digest_only]
+            if confirming:
                 # Fetch the full records from the owners that sent only a digest: theirs may be
                 # undamaged.
                 for node in confirming:

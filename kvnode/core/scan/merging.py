@@ -61,10 +61,8 @@ def merge(
         }
         return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
     known: dict[StorageKey, list[tuple[int, int]]] = {}
-    for response in responses:
-        for key, state, expiry in zip(
-            response.keys, response.states, response.expiries, strict=True
-        ):
+    for keys, states, expiries in columns:
+        for key, state, expiry in zip(keys, states, expiries, strict=True):
             known.setdefault(key, []).append((state, expiry))
     found = {
         key: _are_agreed(known[key], len(responses))

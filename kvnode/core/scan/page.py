@@ -275,7 +275,7 @@ class ScanPage:
         """Return the partitions and ranges for the next step."""
         span = self.request.span
         if span.is_reverse:
-            return [(partition_of_key(StorageKey(span.start), bits), span._replace(end=self.place))]
+            return [(partition_of_key(StorageKey(span.start), bits), span.after(self.place))]
         found: list[tuple[Partition, KeyRange]] = []
         partition = partition_of_key(StorageKey(self.place), bits)
         for each in range(partition, min(partition + self.width, 1 << bits)):
@@ -314,11 +314,8 @@ class ScanPage:
         is_digest_only = bool(part.responses) and node not in part.requests
         # Request the values from only one owner. The other owners' record hashes show whether they
         # have the same values.
-        has_value_source = any(
-            slice_request.with_records
-            for each, slice_request in part.requests.items()
-            if each not in unavailable
-        )
+        sources = {each for each, sent in part.requests.items() if sent.with_records}
+        has_value_source = not sources <= unavailable
         is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not has_value_source)
         slice_request = part.requests[node] = SliceRequest(
             part.id,

@@ -39,11 +39,6 @@ SLICE_ID = 0b0100 << 60
 """The prefix (top four bits) that marks a local scan id as serving a client's scan."""
 
 
-def is_slice(number: int) -> bool:
-    """Return whether the id of a local store scan belongs to a client's scan."""
-    return number >> 60 == SLICE_ID >> 60
-
-
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
@@ -68,13 +63,10 @@ class SliceReader:
             out.send(peer, refuse_slice(request, Status.REFUSED_LOAD))
             return
         first, last = partition_bounds(request.partition, bits)
-        start, end = request.span.start, request.span.end
-        start, end = max(first, start), min(end or last or b"", last or end)
-        limit = max(1, min(request.limit, SLICE_KEYS))
-        if (start, end, limit) != (request.span.start, request.span.end, request.limit):
-            request = request._replace(
-                span=request.span._replace(start=start, end=end), limit=limit
-            )
+        span, limit = request.span, max(1, min(request.limit, SLICE_KEYS))
+        start, end = max(first, span.start), min(span.end or last or b"", last or span.end)
+        if (start, end, limit) != (span.start, span.end, request.limit):
+            request = request._replace(span=span._replace(start=start, end=end), limit=limit)
         self._scan(peer, request, None, out)
 
     def on_scanned(self, event: Scanned, out: Outbox) -> None:
@@ -90,11 +82,12 @@ class SliceReader:
         is_whole = not event.is_cut and is_end(event.pairs, min(request.limit, SLICE_STEP))
         response = slice_of(request, event.pairs, status, is_whole=is_whole)
         result = response if before is None else _joined(before, response)
-        remainder = _remainder(request, response)
-        if remainder is not None and response.place == _position_after(
-            event.pairs[-1][0], request.span
-        ):
-            self._scan(peer, remainder, result, out)
+        span, place, limit = request.span, response.place, request.limit - response.examined
+        # Read on, unless the range, the record limit or the byte limit is exhausted.
+        if place and limit > 0 and place == _position_after(event.pairs[-1][0], span):
+            max_bytes = request.max_bytes - sum(map(len, response.records))
+            request = request._replace(span=span.after(place), limit=limit, max_bytes=max_bytes)
+            self._scan(peer, request, result, out)
             return
         # Delay the response until the write-ahead log is synced only if one of its keys has an
         # unsynced write, which is rare.
@@ -119,27 +112,9 @@ class SliceReader:
         out.scans.append(scan)
 
 
-def _remainder(request: SliceRequest, response: SliceResponse) -> SliceRequest | None:
-    """Return the rest of a request after a partial result, or None if it is finished."""
-    limit = request.limit - response.examined
-    if not response.place or limit <= 0:
-        return None
-    span = request.span
-    span = (
-        span._replace(end=response.place)
-        if span.is_reverse
-        else span._replace(start=response.place)
-    )
-    return request._replace(
-        span=span, limit=limit, max_bytes=request.max_bytes - sum(map(len, response.records))
-    )
-
-
-def _digest_only(result: SliceResponse) -> SliceResponse:
-    digest = digest_of(result.states)
-    return SliceResponse(
-        result.id, result.status, (), (), (), (), result.place, result.examined, digest
-    )
+def _digest_only(full: SliceResponse) -> SliceResponse:
+    digest = digest_of(full.states)
+    return SliceResponse(full.id, full.status, (), (), (), (), full.place, full.examined, digest)
 
 
 def _joined(first: SliceResponse, second: SliceResponse) -> SliceResponse:
@@ -162,45 +137,36 @@ def slice_of(
 
     `is_whole` means that the pairs reach the end of the requested range.
     """
-    place = b"" if is_whole else _position_after(pairs[-1][0], request.span)
-    entries = (
-        [pair for pair in pairs if is_entry(pair[0])] if request.span.is_entries_only else pairs
-    )
-    rows, states, expiries = _sliced(entries, request.span, is_only_replica=request.is_only_replica)
+    span, examined = request.span, len(pairs)
+    place = b"" if is_whole else _position_after(pairs[-1][0], span)
+    if span.is_entries_only:
+        pairs = [pair for pair in pairs if is_entry(pair[0])]
+    found = None if request.is_only_replica else _compiled(pairs, span.head, span.is_plain)
+    rows, states, expiries = found or sliced_py(pairs, span, verifies=request.is_only_replica)
     keys, records = zip(*rows, strict=True) if rows else ((), ())
     if not request.with_records:
         records = ()
     elif (count := _fitting(records, request.max_bytes)) < len(records):
-        keys, states, expiries, records = (
-            keys[:count],
-            states[:count],
-            expiries[:count],
-            records[:count],
-        )
-        place = _position_after(keys[-1], request.span) if keys else request.span.start
-    return SliceResponse(request.id, status, keys, states, expiries, records, place, len(pairs))
+        keys, records = keys[:count], records[:count]
+        states, expiries = states[:count], expiries[:count]
+        place = _position_after(keys[-1], span) if keys else span.start
+    return SliceResponse(request.id, status, keys, states, expiries, records, place, examined)
 
 
 _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
 
 
-def _sliced(
-    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_only_replica: bool
-) -> _Sliced:
-    """Return the matching keys with their records, their fingerprints and their expiry times."""
-    found: _Sliced | None = None if is_only_replica else _compiled(pairs, span.head, span.is_plain)
-    return sliced_py(pairs, span, is_only_replica=is_only_replica) if found is None else found
+def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
+    """Return the matching keys with their records, their fingerprints and their expiry times.
 
-
-def sliced_py(
-    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_only_replica: bool
-) -> _Sliced:
-    """The Python version of `_sliced`, which handles every kind of record."""
+    This is the Python version of the C function `sliced`. It handles every kind of record, and
+    checks their checksums if `verifies` is set.
+    """
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
     if span.is_plain:
         rows = [pair for pair in rows if is_plain(pair[0])]
-    found = [_state(key, data, is_only_replica=is_only_replica) for key, data in rows]
+    found = [_state(key, data, verifies=verifies) for key, data in rows]
     states, expiries = zip(*found, strict=True) if found else ((), ())
     return rows, states, expiries
 
@@ -215,12 +181,12 @@ def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
     return count or int(max_bytes >= SLICE_BYTES)
 
 
-def _state(key: StorageKey, data: bytes, *, is_only_replica: bool) -> tuple[int, int]:
+def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
     """Return a record's hash (fingerprint) and the expiry of its value, as `expiry_of` gives
     it.
     """
     try:
-        if is_only_replica:
+        if verifies:
             verify(key, data)
         return fingerprint(key, data), expiry_of(data)
     except (DamagedRecord, IndexError):

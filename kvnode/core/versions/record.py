@@ -232,12 +232,6 @@ def verified_digest(key: StorageKey, data: bytes) -> int | None:
     return found
 
 
-def context_in(data: bytes) -> Context:
-    """Return the context of a verified record."""
-    _, _, entries, dots = HEAD.unpack_from(data)
-    return decode_pairs(data, HEAD.size, entries, dots)
-
-
 def vector_of(data: bytes) -> bytes:
     """Return the encoded version vector of a verified record whose context lists no separate
     dots.

@@ -244,5 +244,4 @@ def _after_cursor(
     if place < span.start or (span.end and place > span.end):
         raise InvalidOperation("the cursor belongs to a different scan")
     # Normalize the position. Otherwise a caller could forge cursors to probe other users' keys.
-    place = _within(span, place)
-    return span._replace(end=place) if span.is_reverse else span._replace(start=place)
+    return span.after(_within(span, place))

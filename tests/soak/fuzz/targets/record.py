@@ -90,7 +90,7 @@ def _check_reading(key, data):
         found = records.compiled("sliced")([(key, data)], head, is_plain)
         if found is not None and is_storage_key(key):
             span = KeyRange(b"", b"", head, is_plain)
-            assert found == sliced_py([(key, data)], span, is_only_replica=False)
+            assert found == sliced_py([(key, data)], span, verifies=False)
 
 
 def _check_writing(key, held, sent, request):

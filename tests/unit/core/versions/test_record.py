@@ -12,7 +12,6 @@ from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vo
 from kvnode.core.versions.record import (
     FORMAT,
     DamagedRecord,
-    context_in,
     decode,
     decode_pairs,
     digest_of,
@@ -172,7 +171,6 @@ def test_single_version_is_read_the_same_as_by_decode(state: Record) -> None:
         == (*shown, vector_of(data), digest_of(data))
     )
     assert verified_digest(KEY, data) in (None, digest_of(data))
-    assert context_in(data) == state.context
     assert vector_of(data) == encode_pairs(state.context)
 
 
@@ -187,7 +185,6 @@ def test_single_version_is_read_the_same_as_by_decode(state: Record) -> None:
 )
 def test_records_that_are_not_plain_single_versions_need_a_full_decode(state: Record) -> None:
     assert visible_value(KEY, encode(KEY, state)) is None
-    assert context_in(encode(KEY, state)) == state.context
 
 
 # ---- checksums -----------------------------------------------------------------------------------
