@@ -64,7 +64,7 @@ from kvnode.core.paxos.proposal import Proposal
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.replica.ack_ranges import apply_client_writes
+from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.node_clock import NodeClock
@@ -301,7 +301,7 @@ class Node:
         as_ranges = len(event.writes) > 1 and self.peer_levels.supports(
             sender, FeatureLevel.ACK_RANGES
         )
-        for write in apply_client_writes(replica, event, now, out, as_ranges=as_ranges):
+        for write in apply_ordinary_puts(replica, event, now, out, as_ranges=as_ranges):
             if write.id <= OPERATION_ID_MAX:
                 self._serve_write(sender, write, out, now)
             elif not self._serve_job(self._serve_write, sender, write, out, now):

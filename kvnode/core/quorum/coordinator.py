@@ -235,7 +235,7 @@ class Coordinator:
                 first += len(op.writes)
                 self._writes.replication.on_reply(op, node, reply)
                 continue
-            if type(op) is ReadOp:
+            if type(op) is ReadOp and first == reply.id:  # A range never includes a repair.
                 if reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
                     self._restart_read(op)
                 else:

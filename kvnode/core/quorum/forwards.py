@@ -50,7 +50,11 @@ class Forwards:
                 self._on_stale_epoch(op_id, op, node)
                 return
             reply = reply._replace(code=ErrorCode.UNAVAILABLE)
-        elif isinstance(reply, Failure) and reply.code is ErrorCode.INVALID_REQUEST:
+        elif (
+            isinstance(reply, Failure)
+            and reply.code is ErrorCode.INVALID_REQUEST
+            and not self._ops.is_up_to_date(node)
+        ):
             if self._try_another(op_id, op):
                 op.failed[node] = reply.outcome
                 return

@@ -38,6 +38,9 @@ from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
 
+_BATCH_MAX = 128
+"""Splitting a batch takes time in proportion to its size, and can happen once for each write."""
+
 _Reason = tuple[ErrorCode, str]
 _NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
 _NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
@@ -101,6 +104,9 @@ class WriteCoordinator:
             op.writes.append(write)
             op.applied.append(applied)
             unsent += 1
+            if len(op.writes) == _BATCH_MAX:
+                self.replication.start(batches.pop(route.batch))
+                unsent -= _BATCH_MAX
         for op in batches.values():
             self.replication.start(op)
 

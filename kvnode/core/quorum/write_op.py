@@ -21,7 +21,6 @@ See Dynamo (SOSP 2007), section 4.5, and docs/internals/write-path.md.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from copy import copy
 from operator import attrgetter
 
 from kvnode.core.messages import (
@@ -98,11 +97,14 @@ class WriteOp:
 
     def split(self, count: int) -> WriteOp:
         """Remove the first `count` writes, and return them as a batch in the same state."""
-        head = copy(self)
+        # The other events concern one write, so they come only after the batch has been split.
+        assert not (self._slot_of or self._failed or self._suspects or self._merges)
+        head = WriteOp(
+            self.origin, self.holders, self.joint, started_us=self.started_us, epoch=self.epoch
+        )
+        head.id, head.acked = self.id, self.acked.copy()
         head.writes, self.writes = self.writes[:count], self.writes[count:]
         head.applied, self.applied = self.applied[:count], self.applied[count:]
-        self.acked, self._slot_of = self.acked.copy(), self._slot_of.copy()
-        self._failed, self._suspects = self._failed.copy(), self._suspects.copy()
         self.id += count
         return head
 

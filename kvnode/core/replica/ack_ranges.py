@@ -1,7 +1,8 @@
-"""Applies the client writes in a coordinator's frame, and acknowledges them in ranges.
+"""Applies the ordinary puts in a coordinator's frame, and acknowledges them in ranges.
 
 A coordinator gives the writes of a batch consecutive ids, so one reply can acknowledge them all.
-Every write gets exactly one reply, and writes are applied in the frame's order.
+A range contains only writes that replace one ordinary version. Version 0.2.0 relies on that, and
+can crash if a range includes a write to a counter.
 """
 
 from __future__ import annotations
@@ -24,26 +25,22 @@ _NOTHING = Encoded(b"")
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
-def apply_client_writes(
+def apply_ordinary_puts(
     replica: Replica, event: PeerRequests, now: Instant, out: Outbox, *, as_ranges: bool
 ) -> Iterator[ReplicaWrite]:
-    """Apply and answer the frame's client writes. Yield its hints and repairs for the caller.
+    """Apply and acknowledge the frame's ordinary puts. Yield all other writes, in their order.
 
     Without `as_ranges`, each write gets a reply of its own, as version 0.1.0 requires.
     """
     ranges: list[list[int]] = []  # The first id, the last id, and whether any record is dirty.
     for write in event.writes:
-        if write.stand_in_for or write.kind or not write.id:
+        is_due = write.id and not write.stand_in_for and now <= write.deadline_us
+        if not (is_due and replica.accept_without_decoding(write)):
             yield write
-            continue
-        reply = replica.on_write(write, now)
-        is_dirty = reply.status is _DONE and replica.is_dirty(write.key)
-        if reply.status or reply.record:
-            out.send(event.sender, reply, durable=is_dirty)
         elif ranges and as_ranges and write.id == ranges[-1][1] + 1:
-            ranges[-1][1:] = write.id, ranges[-1][2] or is_dirty
+            ranges[-1][1:] = write.id, ranges[-1][2] or replica.is_dirty(write.key)
         else:
-            ranges.append([write.id, write.id, is_dirty])
+            ranges.append([write.id, write.id, replica.is_dirty(write.key)])
     for first, last, has_dirty in ranges:
         reply = _new(ReplicaWriteReply, (first, _DONE, _NOTHING, last - first))
         out.send(event.sender, reply, durable=bool(has_dirty))

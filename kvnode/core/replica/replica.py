@@ -268,8 +268,8 @@ class Replica(RecordStore):
         """Merge a record that another node sent. The caller holds the reply while it is dirty."""
         if now > request.deadline_us:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
-        if not (request.kind or request.version) and self._accept_without_decoding(request):
-            return _new(ReplicaWriteReply, (request.id, _DONE, _NOTHING, 0))
+        if self.accept_without_decoding(request):
+            return ReplicaWriteReply(request.id, _DONE, _NOTHING)
         try:
             return self._merge(request)
         except UnreadableRecord:
@@ -442,12 +442,12 @@ class Replica(RecordStore):
             return False
         return not (self._dropped and self.is_dropped(key))
 
-    def _accept_without_decoding(self, request: ReplicaWrite) -> bool:
+    def accept_without_decoding(self, request: ReplicaWrite) -> bool:
         """Store a write that supersedes the whole record, as `_merge` would. Return False if the
         write is of any other kind.
         """
         key = request.key
-        if not self._may_skip_decoding(key):
+        if request.kind or request.version or not self._may_skip_decoding(key):
             return False
         arguments = (key, self._records[key], request.record, self.number, CONTEXT_ENTRIES_MAX)
         change: EncodedChange | None = (

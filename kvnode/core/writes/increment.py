@@ -142,6 +142,7 @@ class Fold(Operation):
     """Writers with lower ids are folded."""
 
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+    requires_read = True
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
         """Add the sum of the old writers' totals, as all replicas know them."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
@@ -79,6 +80,8 @@ def test_stale_epoch_refusal_without_a_newer_topology_fails_the_write() -> None:
 
 def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -> None:
     desk = Desk()
+    for node in (2, 3):
+        desk.replica.peer_levels.record(node, FeatureLevel.V0_1)
     fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "flags 8", 0, ())
     desk.forwards.on_reply(1, desk.op, 2, fault)
     assert desk.ops.out.peers == {2: [put(id=1)], 3: [put(id=1)]}
@@ -87,6 +90,14 @@ def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -
     [answer] = desk.answers
     assert isinstance(answer, Failure)
     assert (answer.code, answer.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
+
+
+def test_write_rejected_by_a_current_node_returns_that_error_to_the_client() -> None:
+    desk = Desk()
+    fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "not an integer", 0, ())
+    desk.forwards.on_reply(1, desk.op, 2, fault)
+    assert desk.answers == [fault._replace(id=put().id)]
+    assert [*desk.ops.out.peers] == [2]
 
 
 def test_write_forwarded_to_a_suspect_node_is_sent_to_another_with_the_same_id() -> None:

@@ -14,6 +14,7 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
+    Failure,
     Outbox,
     Outcome,
     PutResult,
@@ -22,6 +23,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.quorum.coordinator import Coordinator
+from kvnode.core.quorum.read import ReadOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
@@ -29,12 +31,16 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
+from kvnode.core.writes.increment import Fold
+from kvnode.core.writes.operation import RemoteRecord
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     SECOND_US,
     WALL_MS,
     at,
     context,
+    get,
+    owned_by,
     put,
     record,
     topology,
@@ -225,3 +231,32 @@ def test_puts_of_the_same_key_keep_their_order() -> None:
     twice = [put("1", id=1, key=KEYS[0], ms=1), put("2", id=2, key=KEYS[0], ms=99), *puts()[1:]]
     desk.write(twice)
     assert [message.id for message in desk.out.peers[2] if message.key == KEYS[0]] == [101, 102]
+
+
+def test_large_frame_is_replicated_in_several_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvnode.core.quorum.write_coordinator._BATCH_MAX", 3)
+    desk = Desk()
+    desk.write(puts())
+    assert [(ack.id, ack.more) for ack in desk.out.held_peers[1]] == [(FIRST, 2), (FIRST + 3, 0)]
+    desk.hear(1)
+    assert [result.id for result in desk.hear(2)] == [0, 1, 2, 3]
+
+
+def test_ack_range_does_not_count_for_a_read_with_one_of_its_ids(monkeypatch) -> None:
+    desk, calls = Desk(), []
+    monkeypatch.setattr(ReadOp, "on_mended", lambda *arguments: calls.append(arguments))
+    desk.write(puts()[:1])
+    desk.turn(lambda each: each.on_get(SESSION, get(key=KEYS[1])))
+    desk.hear(2, FIRST, 1)
+    assert calls == []
+
+
+def test_fold_is_dropped_by_a_node_that_no_longer_replicates_the_key() -> None:
+    desk = Desk()
+    desk.replica.follow(moved := topology(6))
+    key = owned_by(moved, 1, is_owner=False)
+    fold = put(key=key, operation=Fold(1), remote=RemoteRecord(record(), True))
+    desk.turn(lambda each: each.on_writes(-1, [fold]))
+    assert {node: [type(one) for one in sent] for node, sent in desk.out.peers.items()} == {
+        1: [Failure]
+    }

@@ -6,12 +6,17 @@ from typing import Any
 
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
-from kvnode.core.replica.ack_ranges import apply_client_writes
+from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
+from kvnode.core.versions.types.counter import CounterState
+from kvnode.core.versions.types.counter import encode as encode_counter
+from tests.support.c_writes import needs_c
 from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version
+
+pytestmark = needs_c
 
 KEYS = [encode_key("default", b"%d" % number) for number in range(4)]
 
@@ -28,7 +33,7 @@ def applied(*writes: ReplicaWrite, as_ranges: bool = True) -> tuple[list[Replica
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
-    left = [*apply_client_writes(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
+    left = [*apply_ordinary_puts(replica, PeerRequests(2, writes), NOW, out, as_ranges=as_ranges)]
     return left, out.held_peers.get(2, [])
 
 
@@ -45,12 +50,19 @@ def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> No
     assert applied(write(0), write(1), as_ranges=False) == ([], [done(10), done(11)])
 
 
-def test_refused_write_splits_the_range_and_a_hint_is_left_to_the_caller() -> None:
+def test_late_write_and_hint_are_left_to_the_caller_and_split_the_range() -> None:
     late, hint = write(1, deadline_us=at(-1)), write(3, stand_in_for=3)
     left, answers = applied(write(0), late, write(2), hint)
-    assert left == [hint]
+    assert left == [late, hint]
     assert answers == [done(10), done(12)]
 
 
 def test_write_with_id_zero_is_left_to_the_caller() -> None:
     assert applied(write(0, id=0), write(1, id=1)) == ([write(0, id=0)], [done(1)])
+
+
+def test_write_to_a_counter_is_never_part_of_a_range() -> None:
+    """A coordinator of version 0.2.0 would complete it outside a turn, and could crash."""
+    counter = record(version("b2", encode_counter(CounterState()), key=KEYS[1], type_tag=1))
+    increment = write(1, record=encode(KEYS[1], counter))
+    assert applied(write(0), increment, write(2)) == ([increment], [done(10), done(12)])
