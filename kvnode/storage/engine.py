@@ -74,7 +74,6 @@ class RocksReader:
         """Return the value of each key; see `Reader.multi_get`."""
         if (store := self._store) is None:
             raise StorageFenced(_CLOSED)
-        check_keys(keys)
         wanted, ready = [*keys], None
         if self._ahead.places and family is Family.RECORDS:
             ready = {key: self._ahead.take(key) for key in keys}
@@ -82,6 +81,7 @@ class RocksReader:
         try:
             found = store.get(family, wanted)
         except StorageError:
+            check_keys(keys)  # RocksDB has rejected any key that is not bytes
             # One unreadable key fails the whole call, so read each key separately.
             found = [_get_one(store, family, key) for key in wanted]
         if ready is None:

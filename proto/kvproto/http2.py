@@ -54,6 +54,7 @@ FRAME_BYTES_MAX: Final = 1 << 18
 buffer.
 """
 _DATA = int(Kind.DATA)
+_PREFIX_BYTES = MESSAGE_HEAD.size
 _STREAM = 1
 """The id of the only stream."""
 _FRAME_FIRST = 1 << 14
@@ -199,7 +200,7 @@ class Connection:
             self._must_send_headers = False
             self._send_headers(_ANSWER)
         length = len(message)
-        size = length + MESSAGE_HEAD.size
+        size = length + _PREFIX_BYTES
         if (
             size <= self._window
             and size <= self._connection_window
@@ -291,7 +292,20 @@ class Connection:
                     f"a frame of {size:,} bytes is too large" if self.has_settings else _FOREIGN
                 )
             begin, at_next = at + HEAD_BYTES, at + HEAD_BYTES + size
-            if kind == _DATA and stream == _STREAM and (at_next <= end or not flags & PADDED):
+            is_data = kind == _DATA and stream == _STREAM
+            if (
+                is_data
+                and not flags
+                and begin + _PREFIX_BYTES <= at_next <= end
+                and MESSAGE_HEAD.unpack_from(data, begin) == (0, size - _PREFIX_BYTES)
+                and self._messages.is_between
+                and self.headers is not None
+                and not self.has_peer_ended
+            ):
+                # The common case: the frame holds exactly one uncompressed message.
+                messages.append(data[begin + _PREFIX_BYTES : at_next])
+                self._taken += size
+            elif is_data and (at_next <= end or not flags & PADDED):
                 self._take_data(data, begin, at_next, flags, messages)
             elif at_next > end:
                 break
@@ -300,6 +314,8 @@ class Connection:
             if self.status is not None:
                 return messages
             at = at_next
+        if self._taken >= _WINDOW_AGAIN:
+            self._replenish_window()
         self._rest = data[at:]
         self.partial_bytes = self._messages.kept + (end - at if at < end else 0)
         return messages
@@ -307,6 +323,11 @@ class Connection:
     def discard_input(self) -> None:
         """Free the buffers of an incomplete message. `receive` must not be called afterwards."""
         self._messages, self._rest, self.partial_bytes = Messages(), b"", 0
+
+    def _replenish_window(self) -> None:
+        self._send_window_update(self._taken, 0)
+        self._send_window_update(self._taken, _STREAM)
+        self._taken = 0
 
     def _take_data(
         self, data: bytes, begin: int, end: int, flags: int, messages: list[bytes]
@@ -316,18 +337,7 @@ class Connection:
             raise ProtocolError("data before the request's headers")
         if self.has_peer_ended:
             raise ProtocolError("data after the end of the stream")
-        size = end - begin
-        self._taken += size
-        if self._taken >= _WINDOW_AGAIN:
-            self._send_window_update(self._taken, 0)
-            self._send_window_update(self._taken, _STREAM)
-            self._taken = 0
-        if not flags and size >= MESSAGE_HEAD.size and end <= len(data):
-            # The common case: the frame holds exactly one message.
-            zipped, length = MESSAGE_HEAD.unpack_from(data, begin)
-            if length == size - MESSAGE_HEAD.size and not zipped and self._messages.is_between:
-                messages.append(data[begin + MESSAGE_HEAD.size : end])
-                return
+        self._taken += end - begin
         payload = data[begin:end]
         messages += self._messages.take(unpadded(payload) if flags & PADDED else payload)
         self._frame_missing = max(0, end - len(data))

@@ -147,7 +147,10 @@ class Stream(asyncio.Protocol):
     def write_nowait(self, message: bytes) -> None:
         """Send a message without waiting. Call this only if the stream `is_writable`."""
         self._connection.send(message)
-        self._flush()
+        if len(out := self._connection.out) == 1:  # a small message
+            self._transport.write(out.pop())
+        else:
+            self._flush()
 
     async def ping(self) -> None:
         """Ping the peer and wait for its acknowledgement, or raise StreamEnded."""

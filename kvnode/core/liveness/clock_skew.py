@@ -64,7 +64,7 @@ class ClockSkews:
 
     def begin(self, now: Instant, wall_ms: int) -> None:
         """Check whether this node's wall clock has jumped, and if so re-evaluate the clock skew."""
-        own_ms = _offset_ms(wall_ms, now)
+        own_ms = wall_ms - now // 1_000
         if abs(own_ms - self._own_ms) > NEWS_MS:
             self._own_ms = own_ms
             self._evaluate()

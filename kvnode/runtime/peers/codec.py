@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from google.protobuf.message import DecodeError
 
@@ -73,8 +73,6 @@ FORMAT = 1
 _START_MAX = 1 << 48
 _MOMENT_MS_MAX = 253_402_300_799_999
 """The latest valid timestamp, in ms since 1970: the end of the year 9999."""
-_STATUSES = tuple(Status)
-_KINDS = tuple(WriteKind)
 _WRITES = (
     ("key", None), ("record", None), ("timeout_ms", None), ("kind", 0), ("version", 0),
     ("stand_in_for", 0),
@@ -93,6 +91,17 @@ _make: Any = tuple.__new__
 
 class BadFrame(Exception):
     """A peer sent a malformed frame, or one that cannot be accepted."""
+
+
+class _Members(dict[int, Any]):
+    """The members of an enum by their numbers. An unknown number raises BadFrame."""
+
+    def __missing__(self, number: int) -> NoReturn:
+        raise BadFrame(f"{number} is not one of {', '.join(one.name for one in self.values())}")
+
+
+_status_of = _Members(enumerate(Status)).__getitem__
+_kind_of = _Members(enumerate(WriteKind)).__getitem__
 
 
 class Header(NamedTuple):
@@ -116,7 +125,16 @@ class PeerCodec:
         for message in messages:
             by_type.setdefault(type(message), []).append(message)
         for kind, group in by_type.items():
-            self._fill(frame, kind, group)
+            if kind is ReplicaWrite:
+                _encode_writes(frame.writes, group, self._now_us())
+            elif kind is ReplicaWriteReply:
+                _encode_write_replies(frame.write_replies, group)
+            elif kind is ReplicaRead:
+                _encode_reads(frame.reads, group, self._now_us())
+            elif kind is ReplicaReadReply:
+                _encode_read_replies(frame.read_replies, group)
+            else:
+                self._encode_others(frame, kind, group)
         if ReplicaWrite in by_type:
             records = [*map(_record_of, by_type[ReplicaWrite])]
             if sum(map(len, records)) >= LARGE_BYTES:
@@ -221,16 +239,9 @@ class PeerCodec:
         except ValueError as exc:
             raise BadFrame(f"ballots: {exc}") from exc
 
-    def _fill(self, frame: peer_pb2.PeerFrame, kind: type, group: list[Any]) -> None:
-        if kind is ReplicaWrite:
-            _encode_writes(frame.writes, group, self._now_us())
-        elif kind is ReplicaWriteReply:
-            _encode_write_replies(frame.write_replies, group)
-        elif kind is ReplicaRead:
-            _encode_reads(frame.reads, group, self._now_us())
-        elif kind is ReplicaReadReply:
-            _encode_read_replies(frame.read_replies, group)
-        elif kind is ClientWrite:
+    def _encode_others(self, frame: peer_pb2.PeerFrame, kind: type, group: list[Any]) -> None:
+        """Add messages of one type that is not a replica's read or write."""
+        if kind is ClientWrite:
             encode_forwards(self._validator, frame.forwards, group)
         elif kind is PutResult:
             fill_put_results(frame.forward_results, group)
@@ -313,9 +324,7 @@ def _decode_writes(columns: peer_pb2.ReplicaWrites, now: Instant) -> list[Replic
     if not all(map(is_storage_key, keys)):
         raise BadFrame("invalid storage key")
     deadlines = [now + 1_000 * left for left in timeouts]
-    rows = zip(
-        ids, keys, records, deadlines, _members(_KINDS, kinds), versions, owners, strict=True
-    )
+    rows = zip(ids, keys, records, deadlines, map(_kind_of, kinds), versions, owners, strict=True)
     return [*map(_make, repeat(ReplicaWrite), rows)]
 
 
@@ -333,7 +342,7 @@ def _encode_write_replies(columns: peer_pb2.ReplicaWriteReplies, group: list[Any
 def _decode_write_replies(columns: peer_pb2.ReplicaWriteReplies) -> list[ReplicaWriteReply]:
     ids, statuses, records, more = columns_of(columns, _WRITE_REPLIES)
     bounded = map(min, more, repeat(FRAME_OPERATIONS_MAX))
-    rows = zip(ids, _members(_STATUSES, statuses), records, bounded, strict=True)
+    rows = zip(ids, map(_status_of, statuses), records, bounded, strict=True)
     return [*map(_make, repeat(ReplicaWriteReply), rows)]
 
 
@@ -377,17 +386,10 @@ def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any])
 
 def _decode_read_replies(columns: peer_pb2.ReplicaReadReplies) -> list[ReplicaReadReply]:
     ids, statuses, records, covers = columns_of(columns, _READ_REPLIES)
-    rows = zip(ids, _members(_STATUSES, statuses), records, map(bool, covers), strict=True)
+    rows = zip(ids, map(_status_of, statuses), records, map(bool, covers), strict=True)
     return [*map(_make, repeat(ReplicaReadReply), rows)]
 
 
 def _decode_results(columns: kv_pb2.PutResults) -> list[PutResult]:
     ids, contexts, acked, newer, latest, numbers = columns_of(columns, _RESULTS)
     return [*map(PutResult, ids, contexts, map(unpack_nodes, acked), newer, latest, numbers)]
-
-
-def _members(known: tuple[Any, ...], numbers: list[int]) -> Iterable[Any]:
-    """Convert unsigned numbers to the members of an enum, or raise BadFrame."""
-    if numbers and (highest := max(numbers)) >= len(known):
-        raise BadFrame(f"{highest} is not one of {', '.join(one.name for one in known)}")
-    return map(known.__getitem__, numbers)
