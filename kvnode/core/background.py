@@ -29,7 +29,7 @@ from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.messages import NodeNumber
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.reaping.reaper import Reaper
-from kvnode.core.rebalance.rebalancer import Rebalancer
+from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -61,6 +61,7 @@ class Background:
         limits: Limits,
         *,
         is_healthy: Callable[[NodeNumber], bool],
+        disk_usage: Callable[[], DiskUsage],
         failures: JobFailures,
     ) -> None:
         """`failures` names the jobs that start paused."""
@@ -73,7 +74,7 @@ class Background:
         self.integrity = Integrity(registry, replica, limits)
         self.rebalancer = Rebalancer(
             registry, replica.number, holdings.topology, proposer,
-            is_proven=replica.proving.has_all, keeps=self._keeps,
+            is_proven=replica.proving.has_all, keeps=self._keeps, disk_usage=disk_usage,
         )  # fmt: skip
         self.handoff = Handoff(
             registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms

@@ -64,6 +64,7 @@ from kvnode.core.paxos.proposal import Proposal
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import HashTrees
@@ -74,7 +75,6 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.scan.coordinator import INSIDE, ScanCoordinator
 from kvnode.core.scan_messages import ClientLists, SliceRequest
 from kvnode.core.settings import Limits
-from kvnode.core.timer_wheel import earliest
 from kvnode.core.turns.misrouted_writes import reject_misrouted
 from kvnode.core.turns.prefetch import PrefetchPlanner
 from kvnode.core.versions.hlc import HybridClock
@@ -89,7 +89,7 @@ _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
 _NOTHING = Encoded(b"")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Turn:
     """The writes and messages that one turn has decided on."""
 
@@ -117,6 +117,7 @@ class Node:
         proposer: Proposer | None = None,
         job_failures: JobFailures | None = None,
         peer_levels: PeerLevels | None = None,
+        disk_usage: Callable[[], DiskUsage] = DiskUsage,
     ) -> None:
         self.limits = limits
         self.peer_levels = peer_levels or PeerLevels(number)
@@ -135,7 +136,8 @@ class Node:
         self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
         self.background = background = Background(
             self.replica, self.fallback, hints, self.proposer, limits,
-            is_healthy=self.coordinator.is_healthy, failures=job_failures or {},
+            is_healthy=self.coordinator.is_healthy, disk_usage=disk_usage,
+            failures=job_failures or {},
         )  # fmt: skip
         self.handoff, self.integrity = background.handoff, background.integrity
         self.rebalancer, self.jobs = background.rebalancer, background.supervisor
@@ -186,7 +188,11 @@ class Node:
 
     def next_wake(self) -> Instant | None:
         """Return the earliest time at which a turn without events has something to do."""
-        return earliest(self._services.due_at, self.coordinator.next_wake(), self._pages_due_at)
+        due_at = self._services.due_at
+        for at in (self.coordinator.next_wake(), self._pages_due_at):
+            if at is not None and at < due_at:
+                due_at = at
+        return due_at
 
     def apply_acks(self, event: PeerReplies, now: Instant, wall_ms: int) -> Outbox | None:
         """Count write acknowledgements without a turn, if they need no stored data.

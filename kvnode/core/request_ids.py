@@ -24,6 +24,10 @@ def make_tag(label: int, number: int) -> int:
     return (label << 8 | number) << _SEQUENCE_BITS
 
 
+CLIENT_SCAN_TAG = make_tag(0b0101, 0)
+"""The tag of the requests and scans that serve a client's scan. No service has the number 0."""
+
+
 def label_of(request_id: int) -> int:
     """Return the job label in an id."""
     return request_id >> 60

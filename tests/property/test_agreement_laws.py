@@ -54,9 +54,9 @@ def test_each_epoch_has_one_topology_in_any_history(history: int) -> None:
     council.settle(8)
     last = council.propose(1, b"last", CreateKeyspace("last", {}))
     council.settle(8)
-    assert [one.fate for one in last] == [ProposalResult.MADE]
+    assert [one.result for one in last] == [ProposalResult.MADE]
     newest = max((seat.topology for seat in council.seats.values()), key=lambda each: each.epoch)
     made = {one.id for one in newest.made}
     told = [each for box in outcomes for each in box]
     assert all(len(box) <= 1 for box in outcomes)
-    assert sum(each.fate is ProposalResult.MADE for each in told) <= len(made)
+    assert sum(each.result is ProposalResult.MADE for each in told) <= len(made)

@@ -246,7 +246,7 @@ class _Asked:
         self._world.later(_LOOK_US, self._look)
 
     def _look(self) -> None:
-        fate = self._outcomes[0].fate if self._outcomes else None
+        fate = self._outcomes[0].result if self._outcomes else None
         if fate is not None and fate not in _UNSETTLED:
             self.is_over = True
             self._done(fate)

@@ -23,7 +23,7 @@ def test_topology_change_proposed_at_one_node_reaches_all(seed: int) -> None:
     cluster = cluster_of(seed)
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(2 * S)
-    assert [(each.fate, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
+    assert [(each.result, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
     assert epochs(cluster) == {2}
 
 
@@ -35,7 +35,7 @@ def test_topology_changes_with_a_minority_down_which_catches_up_on_restart(
         cluster.hosts[number].kill()
     outcomes = cluster.change(1, b"id", CARTS)
     cluster.run(2 * S)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     for number in (4, 5):
         cluster.hosts[number].start()
     cluster.run(2 * S)
@@ -53,7 +53,7 @@ def test_change_retried_after_its_proposer_is_killed_is_applied_once(
     cluster.hosts[1].kill()
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(5 * S)
-    assert [(each.fate, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
+    assert [(each.result, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
     cluster.hosts[1].start()
     cluster.run(2 * S)
     assert epochs(cluster) == {2}
@@ -68,8 +68,8 @@ def test_partitioned_minority_cannot_change_the_topology(seed: int) -> None:
     cut_off = cluster.change(1, b"one", CARTS)
     others = cluster.change(4, b"two", CreateKeyspace("visits", {}))
     cluster.run(12 * S)
-    assert [each.fate for each in cut_off] == [ProposalResult.UNAVAILABLE]
-    assert [each.fate for each in others] == [ProposalResult.MADE]
+    assert [each.result for each in cut_off] == [ProposalResult.UNAVAILABLE]
+    assert [each.result for each in others] == [ProposalResult.MADE]
 
 
 def test_node_exits_if_it_cannot_sync_a_decided_topology(
@@ -104,7 +104,7 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
         cluster.hosts[number].kill()
     outcomes = cluster.change(3, b"id", CARTS)
     cluster.run(5 * S)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
 
 
 def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None:

@@ -43,7 +43,7 @@ def change(cluster: Cluster, *changes: Change) -> None:
     asked = next(number for number, host in cluster.hosts.items() if host.life is not None)
     outcomes = cluster.change(asked, b"%d" % cluster.now_us, *changes)
     assert cluster.run(10 * S, until=lambda: bool(outcomes)), cluster.seed
-    assert outcomes[0].fate is ProposalResult.MADE, outcomes
+    assert outcomes[0].result is ProposalResult.MADE, outcomes
 
 
 def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:

@@ -32,7 +32,7 @@ def converge(cluster: Cluster) -> None:
 def mended(cluster: Cluster) -> int:
     """Return the number of keys that anti-entropy has repaired so far."""
     lives = [host.life for host in cluster.hosts.values()]
-    return sum(life.background.schedule.progress.mended for life in lives if life is not None)
+    return sum(life.background.schedule.progress.repaired for life in lives if life is not None)
 
 
 def reaped_everywhere(cluster: Cluster) -> bool:

@@ -84,7 +84,7 @@ def who_decided_is_cut_off_before_anybody_hears_of_it(cluster: Cluster) -> None:
     cluster.isolate(1)
     outcomes = cluster.change(4, b"two", VISITS)
     cluster.run(5 * S)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
 
 
 def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> None:
@@ -105,7 +105,7 @@ def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> 
     cluster.run(5 * S)
     outcomes = cluster.change(others[0], b"two", CARTS)
     cluster.run(12 * S)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE], "stuck for good"
+    assert [each.result for each in outcomes] == [ProposalResult.MADE], "stuck for good"
 
 
 def is_ahead(cluster: Cluster, host: Host) -> bool:

@@ -81,7 +81,7 @@ def what_waited_is_stored() -> Sequence[Place]:
 def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:
     outcomes = cluster.change(1, b"%d" % cluster.now_us, AlterKeyspace(name, numbers))
     assert cluster.run(10 * S, until=lambda: bool(outcomes))
-    assert outcomes[0].fate is ProposalResult.MADE, outcomes
+    assert outcomes[0].result is ProposalResult.MADE, outcomes
 
 
 def until(cluster: Cluster, stage: TransferStage | None, name: str = "default") -> None:

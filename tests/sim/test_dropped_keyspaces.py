@@ -36,7 +36,7 @@ def cluster_of(seed: int) -> Cluster:
 def change(cluster: Cluster, node: int, what: Change) -> None:
     outcomes = cluster.change(node, b"%d" % cluster.now_us, what)
     assert cluster.run(5 * S, until=lambda: bool(outcomes))
-    assert outcomes[0].fate is ProposalResult.MADE
+    assert outcomes[0].result is ProposalResult.MADE
     cluster.run(S // 2)  # until the other nodes have the new topology
 
 

@@ -100,7 +100,7 @@ def test_the_availability_table_matches_a_simulated_cluster(row):
     alive = next((node for node, host in cluster.hosts.items() if host.life is not None), 1)
     outcomes = cluster.change(alive, b"change", CreateKeyspace("other", {}))
     cluster.run(SECOND_US, until=lambda: bool(outcomes))
-    is_changed = bool(outcomes) and outcomes[0].fate is ProposalResult.MADE
+    is_changed = bool(outcomes) and outcomes[0].result is ProposalResult.MADE
 
     answers = {True: "yes", False: "no"}
     found = [share(puts), share(gets), share(fresh), answers[is_listed], answers[is_changed]]

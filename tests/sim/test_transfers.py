@@ -65,7 +65,7 @@ def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
     client = write(cluster, range(60))
     outcomes = cluster.change(1, b"id", SetNode("n3", weight=0))
     topology = run_until_still(cluster, client)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     assert topology.partitions_of(3) == ()
     assert_owners_hold(cluster, topology)
     for number in range(60):
@@ -95,7 +95,7 @@ def test_permanently_lost_node_is_replaced(seed: int) -> None:
     cluster.run(S)
     outcomes = cluster.change(1, b"id", ReplaceNode("n2", "n6", "sim:6", lost=True))
     topology = run_until_still(cluster, client)
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     assert topology.member("n2") is None
     assert_owners_hold(cluster, topology)
 

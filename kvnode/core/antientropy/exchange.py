@@ -54,7 +54,7 @@ _WIDE = 4
 """When differing keys are rechecked, one listing may hold this many pages of keys, to allow for
 keys that were written since the first listing.
 """
-_LOOKS = 4
+_RECHECKS = 4
 _SUSPECTS = 512
 """The exchange collects about this many differing keys, then pauses once and rechecks them all. If
 it paused for each differing key range, a node that had been down for long would wait a second for
@@ -187,7 +187,7 @@ class ExchangeStats:
 
     differing: int = 0
     """The number of keys that differed between the nodes, excluding writes in flight."""
-    mended: int = 0
+    repaired: int = 0
     narrowed: int = 0
     """The number of large collections that were compared by chunk hashes instead of key by key."""
     copied: int = 0
@@ -201,7 +201,7 @@ def exchange(
     view: SharedRanges,
     tally: ExchangeStats,
     *,
-    is_patient: bool,
+    rechecks: bool,
     is_in_doubt: bool = False,
 ) -> Conversation:
     """Compare a partition with a peer and repair the keys that differ.
@@ -210,7 +210,7 @@ def exchange(
         trees: This node's hash trees. They are read again after every response.
         view: The data that both nodes replicate.
         tally: Counters that the exchange updates.
-        is_patient: Recheck a key after a pause before repairing it. This is unnecessary for an
+        rechecks: Recheck a key after a pause before repairing it. This is unnecessary for an
             unproven node, whose missing keys are really lost, and for a former owner, which
             receives no writes. A topology change cannot wait for hot keys to stop changing either.
         is_in_doubt: This node is unproven (it may be missing acknowledged writes) and may lack most
@@ -229,10 +229,10 @@ def exchange(
         if tally.copied:
             tally.has_copied_all = True
             return False
-    way = RangeCursor(ranges)
+    cursor = RangeCursor(ranges)
     streamed: StorageKey | None = None
-    while way.next is not None:
-        at, end = way.next
+    while cursor.next is not None:
+        at, end = cursor.next
         ours, theirs = yield FetchKeys(at, end, PAGE)
         missing = _missing_collection(ours, theirs) if is_in_doubt else None
         if missing is not None and missing != streamed:
@@ -244,40 +244,46 @@ def exchange(
         differing, covered = _differences(ours, theirs)
         if view.guest:
             differing = {key: pair for key, pair in differing.items() if pair[0]}
-        after = way.go_on(covered)
-        if differing and is_patient:
+        after = cursor.go_on(covered)
+        if differing and rechecks:
             spots.append(_Spot(at, after, differing))
         elif differing:
             is_complete &= yield from _repair(differing, tally)
         if sum(len(spot.suspects) for spot in spots) >= _SUSPECTS:
-            is_complete &= yield from _look_again(spots, tally)
+            is_complete &= yield from _recheck(spots, tally)
             spots = []
-        if room := way.long_one():
-            yield from _narrow(trees, way, room, tally, is_patient=is_patient)
+        if collection := cursor.long_one():
+            yield from _narrow(trees, cursor, collection, tally, rechecks=rechecks)
     if spots:
-        is_complete &= yield from _look_again(spots, tally)
+        is_complete &= yield from _recheck(spots, tally)
     return is_complete
 
 
 def _narrow(
-    trees: HashTrees, way: RangeCursor, room: StorageKey, tally: ExchangeStats, *, is_patient: bool
+    trees: HashTrees,
+    cursor: RangeCursor,
+    collection: StorageKey,
+    tally: ExchangeStats,
+    *,
+    rechecks: bool,
 ) -> Generator[Step, Any, None]:
     """Skip the chunks (key ranges) of a large collection whose digests are equal on both nodes.
 
-    The first request makes each node compute its digests in the background. If `is_patient` is set,
+    The first request makes each node compute its digests in the background. If `rechecks` is set,
     the exchange pauses once to wait for them. If the digests are still missing, the exchange lists
     some more pages and requests them again. It never leaves the collection to a later exchange: a
     node caches the digests of only a few collections, so they could be evicted before every later
     exchange, too.
     """
-    for may_wait in (is_patient, False):
-        theirs: KeyPage = yield FetchDigests(room)
-        ours = trees.sums.told(room)
+    for may_wait in (rechecks, False):
+        theirs: KeyPage = yield FetchDigests(collection)
+        ours = trees.sums.told(collection)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
-            way.keep_to(room, [(room, end_of(room))])  # Release 0.1.0 has no digests.
+            # Release 0.1.0 has no digests.
+            cursor.keep_to(collection, [(collection, end_of(collection))])
             return
         if ours is not None and theirs.covered is None:
-            way.keep_to(room, differing_runs(ours, theirs.hashes, end_of(room)))
+            cursor.keep_to(collection, differing_runs(ours, theirs.hashes, end_of(collection)))
             tally.narrowed += 1
             return
         if not may_wait:
@@ -373,13 +379,13 @@ class _Spot(NamedTuple):
     suspects: _Differing
 
 
-def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
+def _recheck(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
     """Pause, list the differing keys again, and repair those whose hashes have not changed.
 
     Returns whether every key is now equal on both nodes or repaired.
     """
     is_repaired = True
-    for _ in range(_LOOKS):
+    for _ in range(_RECHECKS):
         yield Pause()
         restless: list[_Spot] = []
         for spot in spots:
@@ -404,11 +410,11 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
 
 def _repair(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, bool]:
     tally.differing += len(differing)
-    mended: int = yield RepairKeys(
+    repaired: int = yield RepairKeys(
         tuple((key, pair[0] != 0) for key, pair in sorted(differing.items()))
     )
-    tally.mended += mended
-    return mended == len(differing)
+    tally.repaired += repaired
+    return repaired == len(differing)
 
 
 def _differences(ours: KeyPage, theirs: KeyPage) -> tuple[_Differing, bytes | None]:

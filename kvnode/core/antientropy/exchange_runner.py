@@ -72,7 +72,7 @@ class _Run:
     expected: int = 0
     """The number of Merkle hashes that the peer's response must contain."""
     repairing: int = 0
-    mended: int = 0
+    repaired: int = 0
 
 
 OnEnd = Callable[[ExchangeStart, ExchangeStats, bool, Instant, Outbox], None]
@@ -259,9 +259,9 @@ class ExchangeRunner:
             self._on_end(begun, ExchangeStats(), False, self._now, self._out)
             return
         tally, trees = ExchangeStats(), self._holdings.trees
-        is_patient = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
+        rechecks = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         conversation = exchange(
-            trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy
+            trees, begun.view, tally, rechecks=rechecks, is_in_doubt=begun.may_copy
         )
         run = _Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
@@ -338,7 +338,7 @@ class ExchangeRunner:
             self._resume(run, (run.ours, run.theirs))
 
     def _repair(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
-        run.repairing, run.mended = len(keys), 0
+        run.repairing, run.repaired = len(keys), 0
         # Extend the timeout by the time that these repairs can take under the rate limit, which all
         # exchanges share.
         most = 1_000_000 * _RUNNING_MAX * len(keys) // self._limits.exchange_keys_per_s
@@ -346,10 +346,10 @@ class ExchangeRunner:
 
         def on_repaired(is_repaired: bool, now: Instant, out: Outbox) -> None:
             run.repairing -= 1
-            run.mended += is_repaired
+            run.repaired += is_repaired
             if not run.repairing and self._runs.get(_name(run)) is run:
                 self._now, self._out = now, out
-                self._resume(run, run.mended)
+                self._resume(run, run.repaired)
                 self._on_capacity(now)
 
         peer, is_one_way = run.begun.peer, run.begun.view.guest != 0

@@ -19,7 +19,7 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.ring.topology import Topology
 
-_LOOK_US = 10_000_000
+_SEARCH_US = 10_000_000
 """Microseconds between checks for records in partitions that this node does not own. Nodes with an
 outdated topology can still write such records.
 """
@@ -28,7 +28,7 @@ outdated topology can still write such records.
 class FormerReplica:
     """Tracks the partitions that this node stores but no longer owns."""
 
-    __slots__ = ("_copies", "_gone", "_holdings", "_looks_at", "_topology", "give_up")
+    __slots__ = ("_copies", "_gone", "_holdings", "_searches_at", "_topology", "give_up")
 
     def __init__(self, holdings: Holdings, give_up: Callable[[Partition], None]) -> None:
         """`give_up` is called to drop all local data of a partition."""
@@ -42,9 +42,9 @@ class FormerReplica:
         """Partitions whose local data was dropped and whose hash trees have not been checked
         since.
         """
-        self._looks_at = Instant(0)
+        self._searches_at = Instant(0)
         self._topology: Topology | None = None
-        """The topology that was current when `look` last checked the stored partitions."""
+        """The topology that was current when `search` last checked the stored partitions."""
 
     @property
     def keeps_any(self) -> bool:
@@ -73,16 +73,16 @@ class FormerReplica:
             owner in topology.holders(partition, topology.replicas) for partition in doubtful
         )
 
-    def look_again(self, now: Instant) -> None:
+    def search_if_due(self, now: Instant) -> None:
         """Search again for stored partitions that this node does not own, if the interval has
         passed.
         """
-        if now >= self._looks_at:
-            self.look(now)
+        if now >= self._searches_at:
+            self.search(now)
 
-    def look(self, now: Instant) -> None:
+    def search(self, now: Instant) -> None:
         """Find the partitions that are stored here but not owned. Costs O(partitions)."""
-        self._looks_at = Instant(now + _LOOK_US)
+        self._searches_at = Instant(now + _SEARCH_US)
         topology, owned = self._holdings.topology(), frozenset(self._holdings.proving.owned())
         if topology.is_planned:
             return

@@ -26,20 +26,20 @@ class PairProgress:
     refused: int = 0
     """How often the peer refused, because it was not an owner or was rebuilding its hash trees."""
     differing: int = 0
-    mended: int = 0
+    repaired: int = 0
 
 
 class AntiEntropyProgress:
     """The statistics of every partition and peer, and their totals."""
 
-    __slots__ = ("_lines", "differing", "exchanges", "mended", "narrowed")
+    __slots__ = ("_lines", "differing", "exchanges", "narrowed", "repaired")
 
     def __init__(self) -> None:
         self._lines: dict[tuple[NodeNumber, Partition], PairProgress] = {}
         self.exchanges = 0
         """The number of exchanges that were started because Merkle root hashes differed."""
         self.differing = 0
-        self.mended = 0
+        self.repaired = 0
         self.narrowed = 0
         """The number of large collections that were compared by chunk hashes instead of key by
         key.
@@ -71,9 +71,9 @@ class AntiEntropyProgress:
         line.is_running = False
         line.broken_off += not is_complete
         line.differing += tally.differing
-        line.mended += tally.mended
+        line.repaired += tally.repaired
         self.differing += tally.differing
-        self.mended += tally.mended
+        self.repaired += tally.repaired
         self.narrowed += tally.narrowed
 
     def on_complete(self, peer: NodeNumber, partition: Partition, now: Instant) -> None:

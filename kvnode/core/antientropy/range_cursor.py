@@ -24,11 +24,11 @@ chunk digests (hashes of key ranges) in order to skip the equal chunks.
 class RangeCursor:
     """The key ranges that an exchange has yet to compare."""
 
-    __slots__ = ("_left", "_narrowed", "_pages", "_room")
+    __slots__ = ("_collection", "_left", "_narrowed", "_pages")
 
     def __init__(self, ranges: Sequence[Range]) -> None:
         self._left = [*reversed(ranges)]
-        self._room: StorageKey | None = None
+        self._collection: StorageKey | None = None
         """The collection of the last key that was scanned."""
         self._pages = 0
         """The number of consecutive pages of keys that ended in the current collection."""
@@ -46,13 +46,13 @@ class RangeCursor:
         """
         _, end = self._left.pop()
         if covered is None:
-            self._room, self._pages = None, 0
+            self._collection, self._pages = None, 0
             return end
         after = covered + b"\x00"
         self._left.append((after, end))
-        room = room_of(StorageKey(covered))
-        self._pages = self._pages + 1 if room == self._room else 1
-        self._room = room
+        collection = room_of(StorageKey(covered))
+        self._pages = self._pages + 1 if collection == self._collection else 1
+        self._collection = collection
         return after
 
     def long_one(self) -> StorageKey | None:
@@ -61,18 +61,18 @@ class RangeCursor:
         The collection is returned once for every `FEW` pages of it, until `keep_to` is called for
         it.
         """
-        if self._room is None or self._pages < FEW or self._room in self._narrowed:
+        if self._collection is None or self._pages < FEW or self._collection in self._narrowed:
             return None
         self._pages = 0
-        return self._room
+        return self._collection
 
-    def keep_to(self, room: StorageKey, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+    def keep_to(self, collection: StorageKey, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         """Restrict the rest of a collection's comparison to these key ranges, and skip its other
         keys.
         """
-        self._narrowed[room] = None
+        self._narrowed[collection] = None
         at, end = self._left.pop()
-        after = end_of(room)
+        after = end_of(collection)
         if end is None or after < end:
             self._left.append((after, end))
         self._left += [(max(at, start), to) for start, to in reversed(ranges) if to > at]

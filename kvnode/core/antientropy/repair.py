@@ -53,7 +53,7 @@ class RepairPair(NamedTuple):
     state: RepairPairState
     differing: int
     """The number of keys that were found to differ since the repair began."""
-    mended: int
+    repaired: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class _Before:
 
     completed: int = 0
     differing: int = 0
-    mended: int = 0
+    repaired: int = 0
 
 
 _Pair = tuple[Partition, NodeNumber]
@@ -89,7 +89,7 @@ class Repair:
 
     @property
     def state(self) -> RepairState:
-        """The state of the repair at the last call of `look`."""
+        """The state of the repair at the last call of `poll`."""
         return self._state
 
     def start(self, partitions: Collection[int], now: Instant, wall_ms: int) -> None:
@@ -112,7 +112,7 @@ class Repair:
             self._state, self.ended_ms = RepairState.CANCELLED, wall_ms
             self._sweeps.stop({partition for partition, _ in self._before})
 
-    def look(self, now: Instant, wall_ms: int) -> list[RepairPair]:
+    def poll(self, now: Instant, wall_ms: int) -> list[RepairPair]:
         """Return the progress of each partition and peer, and trigger another sweep if one is
         due.
         """
@@ -143,7 +143,7 @@ class Repair:
 
     def _now_at(self, pair: _Pair) -> _Before:
         line = self._sweeps.progress.line(pair[1], pair[0])
-        return _Before(line.completed, line.differing, line.mended)
+        return _Before(line.completed, line.differing, line.repaired)
 
     def _part(self, pair: _Pair, before: _Before) -> RepairPair:
         if pair in self._done:
@@ -153,11 +153,11 @@ class Repair:
         if line.completed < before.completed:
             # The counters were reset when the owners changed.
             before = self._before[pair] = _Before()
-        differing, mended = line.differing - before.differing, line.mended - before.mended
+        differing, repaired = line.differing - before.differing, line.repaired - before.repaired
         is_done = line.completed > before.completed and not line.is_running
         state = RepairPairState.RUNNING if line.is_running else RepairPairState.WAITING
         part = RepairPair(
-            partition, peer, RepairPairState.DONE if is_done else state, differing, mended
+            partition, peer, RepairPairState.DONE if is_done else state, differing, repaired
         )
         if is_done and self._state is RepairState.RUNNING:
             self._done[pair] = part

@@ -181,7 +181,7 @@ class ExchangeSchedule(Service):
         self.stop(changed)
         self._sources.forget(changed)
         self.progress.forget(changed)
-        self.former.look(tick.now)
+        self.former.search(tick.now)
         for number, peer in self._peers.items():
             peer.lines = {at: begun for at, begun in peer.lines.items() if at not in changed}
             if self._in_a_hurry(number):
@@ -264,7 +264,7 @@ class ExchangeSchedule(Service):
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
         """Select the partitions for the next sweep with a peer."""
         proving = self._holdings.proving
-        self.former.look_again(self._now)
+        self.former.search_if_due(self._now)
         is_for_all = self._now >= peer.all_at
         if is_for_all and self._gets_hints(number, peer):
             peer.all_at, is_for_all = Instant(self._now + _SETTLE_US), False

@@ -193,7 +193,7 @@ class TreeRebuilder(Service):
 
     def _grow_trees(self, growth: TreeRebuild, event: Scanned, *, is_last: bool) -> None:
         replica = self._replica
-        replica.tombstones.look_anew(growth.partition)
+        replica.tombstones.rescan(growth.partition)
         if growth.on_slice(event.pairs or (), replica.batch, is_last=is_last):
             growth.finish(replica.batch)
             self._making = None

@@ -1,6 +1,6 @@
 """The state machine that settles one conflict, on the node that leads the settlement.
 
-- ASKING: the node reads its own record and then requests the other owners' records. It stops if
+- COLLECTING: the node reads its own record and then requests the other owners' records. It stops if
   there is no conflict or an owner is unproven.
 - REPAIRING: the records differ, so the node sends all owners the merged record, including the
   votes, and stops. A later attempt settles the conflict.
@@ -48,7 +48,7 @@ from kvnode.core.versions.resolve import SettlementDecision, is_conflict
 class SettlementStage(IntEnum):
     """The stage of a settlement."""
 
-    ASKING = 0
+    COLLECTING = 0
     REPAIRING = 1
     AGREED = 2
     LOGGING = 3
@@ -92,7 +92,7 @@ class Settlement:
         self.key = key
         self.owners = owners
         self.gives_up_at = gives_up_at
-        self.stage = SettlementStage.ASKING
+        self.stage = SettlementStage.COLLECTING
         self.record = b""
         """This node's own record, encoded."""
         self.digest = b""
@@ -152,7 +152,7 @@ class Settlement:
         """
         match response:
             case StateResponse():
-                if self.stage is SettlementStage.ASKING:
+                if self.stage is SettlementStage.COLLECTING:
                     self._on_state(sender, response, now_ms, out)
             case LoggedResponse(_, is_done):
                 if self.stage is SettlementStage.LOGGING:
@@ -185,7 +185,7 @@ class Settlement:
             self._on_own_state(response, now_ms, out)
         elif self._states:
             self._states.setdefault(sender, response)
-        if self.stage is SettlementStage.ASKING and len(self._states) == len(self.owners):
+        if self.stage is SettlementStage.COLLECTING and len(self._states) == len(self.owners):
             self._compare(out)
 
     def _on_own_state(self, response: StateResponse, now_ms: int, out: Outbox) -> None:

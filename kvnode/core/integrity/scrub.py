@@ -48,7 +48,7 @@ class Scrub:
 
     __slots__ = (
         "_began_at", "_due_at", "_family", "_limit", "_new_id", "_on_damage", "_per_s", "_place",
-        "_scan", "found", "on_sound", "passes", "verified",
+        "_scan", "found", "on_valid", "passes", "verified",
     )  # fmt: skip
 
     def __init__(
@@ -63,7 +63,7 @@ class Scrub:
         self._new_id = new_id
         self._scan = 0
         self._due_at = self._began_at = _NOT_YET
-        self.on_sound: Callable[[StorageKey, bytes], object] = _ignore
+        self.on_valid: Callable[[StorageKey, bytes], object] = _ignore
         """An optional observer, which is called with each valid record."""
         self.passes = 0
         """The number of times that the scrub has read the whole store."""
@@ -135,8 +135,8 @@ class Scrub:
                 self.found += 1
                 self._on_damage(key, str(exc))
             else:
-                self.on_sound(key, data)
+                self.on_valid(key, data)
 
 
 def _ignore(_key: StorageKey, _data: bytes) -> None:
-    """Do nothing. This is the default for `on_sound`."""
+    """Do nothing. This is the default for `on_valid`."""

@@ -149,7 +149,6 @@ class Registry:
         """Register a service, and return the source of its ids."""
         self.services.append(service)
         label = _LABELS.get(service.job, _LABELS[JobName.ANTI_ENTROPY])
-        # Numbers start at 1. The number 0 is left to the scans that serve clients.
         tag = make_tag(label, len(self.services))
         self._by_tag[tag] = service
         self.by_request_type.update(dict.fromkeys(service.serves, service))

@@ -31,7 +31,7 @@ class ProposalResult(Enum):
 class ProposalOutcome:
     """The result of a proposal, with an explanation for the requester."""
 
-    fate: ProposalResult
+    result: ProposalResult
     epoch: int = 0
     """If the change was made, the epoch that contains it."""
     why: str = ""

@@ -49,7 +49,7 @@ _STEP_US = 5_000_000
 """The timeout in microseconds for proposing a rebalancing step. After a timeout, the due steps are
 computed again.
 """
-_ASKED = (BallotKind.PREPARE, BallotKind.ACCEPT)
+_REQUESTS = (BallotKind.PREPARE, BallotKind.ACCEPT)
 _NAMING_ID = struct.Struct("<QQ")
 
 
@@ -203,7 +203,7 @@ class Proposer:
         for ballot in ballots:
             if ballot.recovers:
                 self._on_recovery(sender, ballot, batch, out)
-            elif ballot.kind in _ASKED:
+            elif ballot.kind in _REQUESTS:
                 if self.voter.is_meeting and self._unconfirmed(self._voters):
                     continue  # Do not vote yet so soon after startup. The proposer will retry.
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
@@ -215,10 +215,10 @@ class Proposer:
     def _on_recovery(
         self, sender: NodeNumber, ballot: Ballot, batch: WriteBatch, out: Outbox
     ) -> None:
-        if ballot.kind not in _ASKED:
+        if ballot.kind not in _REQUESTS:
             self.recovery.on_answer(sender, ballot, self._topology, out)
             return
-        answer = self.recovery.on_asked(ballot, self._topology, batch)
+        answer = self.recovery.on_request(ballot, self._topology, batch)
         if answer is not None:
             out.send(sender, answer, durable=True)
 

@@ -91,7 +91,7 @@ class QuorumRecovery:
             self._promised, self._accepted = Round(*rounds[:2]), Round(*rounds[2:])
             self._value = row[_HEAD.size :]
 
-    def on_asked(self, ballot: Ballot, topology: Topology, batch: WriteBatch) -> Ballot | None:
+    def on_request(self, ballot: Ballot, topology: Topology, batch: WriteBatch) -> Ballot | None:
         """Handle PREPARE or ACCEPT. Return the reply to send once the batch is durable, if any."""
         generation = generation_of(topology)
         if ballot.epoch != generation:
@@ -147,12 +147,12 @@ class QuorumRecovery:
                 f"{', '.join(silent) or 'a member'} did not respond; a recovery needs every "
                 "member that is not lost"
             )
-            fate = (
+            result = (
                 ProposalResult.UNCERTAIN
                 if self._proposal.is_proposed
                 else ProposalResult.UNAVAILABLE
             )
-            self._end(ProposalOutcome(fate, why=text))
+            self._end(ProposalOutcome(result, why=text))
         elif now >= self._again_at:
             self._again_at, self._awaited = Instant(now + self._backoff.us), BallotKind.PROMISED
             self._backoff.on_late()

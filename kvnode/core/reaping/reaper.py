@@ -159,7 +159,7 @@ class Reaper(Service):
         self.expiry.follow(changed)
         for partition in sorted(changed):
             self._left.pop(partition, None)
-            self._replica.tombstones.look_anew(partition)
+            self._replica.tombstones.rescan(partition)
 
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Discard the peer's reports. One may have arrived after its previous process went down."""
@@ -282,7 +282,7 @@ class Reaper(Service):
         )
 
     def _rescan(self, partition: Partition) -> None:
-        self._replica.tombstones.look_from(partition, self._left.pop(partition).first)
+        self._replica.tombstones.rescan_from(partition, self._left.pop(partition).first)
 
     def _step(self, now: Instant, out: Outbox) -> None:
         """Request scans for the next few partitions."""
@@ -329,7 +329,7 @@ class Reaper(Service):
         pairs = event.pairs or []
         is_last = event.pairs is None or not (event.is_cut or not is_end(pairs, stretch.limit))
         if event.pairs is None:  # The read failed, so let the next pass retry it.
-            self._replica.tombstones.look_from(stretch.partition, stretch.start)
+            self._replica.tombstones.rescan_from(stretch.partition, stretch.start)
             self._replica.tombstones.remembered[stretch.partition] = None
         elif stretch.is_queue:
             self._take_queue(stretch.partition, pairs, is_last=is_last)
@@ -355,11 +355,11 @@ class Reaper(Service):
         is_nothing_kept = self.expiry.is_nothing_kept(partition)
         for name, _ in pairs:
             if due_at(name) > latest:
-                self._replica.tombstones.look_from(partition, name)
+                self._replica.tombstones.rescan_from(partition, name)
                 return
             self._judge(partition, name, is_nothing_kept=is_nothing_kept)
         if not is_last:
-            self._replica.tombstones.look_from(partition, pairs[-1][0] + b"\x00")
+            self._replica.tombstones.rescan_from(partition, pairs[-1][0] + b"\x00")
             self._todo.appendleft((partition, None))
 
     def _take_reaped(

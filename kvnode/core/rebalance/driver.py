@@ -13,11 +13,11 @@ from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import TransferStage
 
-_LOOK_US_MAX = 1_000_000
+_POLL_US_MAX = 1_000_000
 """The longest interval, in microseconds, between checks for a due rebalancing step. The interval
 doubles up to this value while no step is due.
 """
-_BEHIND_US = 5_000_000
+_STANDBY_US = 5_000_000
 """Microseconds between checks for a due rebalancing step, on members that are not the first choice
 to propose it. Each check costs a few milliseconds.
 """
@@ -36,7 +36,7 @@ class RebalanceDriver:
     """Decides when this member proposes a rebalancing step."""
 
     __slots__ = (
-        "_due_since", "_epoch", "_followed_at", "_is_moving", "_look_at", "_look_us", "_number",
+        "_due_since", "_epoch", "_followed_at", "_is_moving", "_number", "_poll_at", "_poll_us",
         "_topology",
     )  # fmt: skip
 
@@ -49,8 +49,8 @@ class RebalanceDriver:
         self._followed_at = 0
         """When this member first saw the current epoch."""
         self._due_since: int | None = None
-        self._look_at = 0
-        self._look_us = EPOCH_US
+        self._poll_at = 0
+        self._poll_us = EPOCH_US
 
     def next_wake(self, topology: Topology) -> int | None:
         """Return when `take` must be called next, or None if nothing is moving."""
@@ -59,13 +59,13 @@ class RebalanceDriver:
             self._topology, self._is_moving = topology, is_moving(topology)
         if not self._is_moving:
             return None
-        return self._look_at if topology.epoch == self._epoch else 0
+        return self._poll_at if topology.epoch == self._epoch else 0
 
-    def look_soon(self) -> None:
+    def poll_soon(self) -> None:
         """Check for a due rebalancing step soon, because a member has gone down and this member may
         now be the one that must propose it.
         """
-        self._look_at = min(self._look_at, self._followed_at + EPOCH_US)
+        self._poll_at = min(self._poll_at, self._followed_at + EPOCH_US)
 
     def take(self, topology: Topology, view: ClusterView, now: int) -> Topology | None:
         """Return the next topology if this member should propose it now, or else None.
@@ -75,26 +75,26 @@ class RebalanceDriver:
         """
         if topology.epoch != self._epoch:
             self._epoch, self._due_since = topology.epoch, None
-            self._followed_at, self._look_us = now, EPOCH_US
-            self._look_at = now + EPOCH_US
-        if now < self._look_at:
+            self._followed_at, self._poll_us = now, EPOCH_US
+            self._poll_at = now + EPOCH_US
+        if now < self._poll_at:
             return None
         place = sum(
             each.number in view.up for each in topology.voters if each.number < self._number
         )
-        rest_us = _BEHIND_US if place else 0
+        rest_us = _STANDBY_US if place else 0
         following = due(topology, view)
         if following is None:
             self._due_since = None
-            self._look_us = min(2 * self._look_us, _LOOK_US_MAX)
-            self._look_at = now + max(self._look_us, rest_us)
+            self._poll_us = min(2 * self._poll_us, _POLL_US_MAX)
+            self._poll_at = now + max(self._poll_us, rest_us)
             return None
         self._due_since = now if self._due_since is None else self._due_since
         if now < self._due_since + _GATHER_US and _is_filling(topology, following, view):
-            self._look_at = now + max(EPOCH_US, rest_us)
+            self._poll_at = now + max(EPOCH_US, rest_us)
             return None
         is_late = now >= self._due_since + place * STEP_LATE_US
-        self._look_at = now + (_AGAIN_US if is_late else max(_LOOK_US_MAX, rest_us))
+        self._poll_at = now + (_AGAIN_US if is_late else max(_POLL_US_MAX, rest_us))
         return following if is_late else None
 
 

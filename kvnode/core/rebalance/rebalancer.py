@@ -20,7 +20,7 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
 from kvnode.core.ring.topology import Topology
 from kvnode.core.timer_wheel import earliest
 
-_LOOK_US = 200_000
+_POLL_US = 200_000
 """Microseconds between checks whether this member's status has changed, during rebalancing."""
 _REPORT_US = 1_000_000
 """During rebalancing, an unchanged status report is resent after this many microseconds, in case
@@ -37,7 +37,7 @@ class DiskUsage(NamedTuple):
     free_bytes: int = 0
 
 
-_ROOM = DiskUsage()._asdict()
+_NO_USAGE = DiskUsage()._asdict()
 """Zero values for the disk usage fields. They mask those fields when two status reports are
 compared, so that a change in disk usage alone does not trigger a report.
 """
@@ -49,8 +49,8 @@ class Rebalancer(Service):
     """
 
     __slots__ = (
-        "_current_topology", "_driver", "_is_proven", "_keeps", "_look_at", "_near", "_number",
-        "_proposer", "_report_at", "_reported", "_statuses", "_to_prove", "_topology", "room",
+        "_current_topology", "_driver", "_is_proven", "_keeps", "_near", "_number", "_poll_at",
+        "_proposer", "_report_at", "_reported", "_statuses", "_to_prove", "_topology", "disk_usage",
     )  # fmt: skip
 
     job = JobName.REBALANCING
@@ -65,6 +65,7 @@ class Rebalancer(Service):
         *,
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
+        disk_usage: Callable[[], DiskUsage],
     ) -> None:
         """Start without any other member's status.
 
@@ -75,6 +76,7 @@ class Rebalancer(Service):
             proposer: The proposer that gets steps decided.
             is_proven: Returns whether this node has caught up on a partition.
             keeps: Returns whether this node holds data for keys that it does not own.
+            disk_usage: Returns the disk usage. It is called at most a few times a second.
         """
         super().__init__(registry)
         self._number = number
@@ -88,10 +90,9 @@ class Rebalancer(Service):
         self._statuses: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
         """The reachable members, including this one."""
-        self.room: Callable[[], DiskUsage] = DiskUsage
-        """Returns the disk usage. It is called at most a few times a second."""
+        self.disk_usage = disk_usage
         self._reported: MemberStatus | None = None
-        self._look_at = self._report_at = Instant(0)
+        self._poll_at = self._report_at = Instant(0)
 
     @property
     def view(self) -> ClusterView:
@@ -104,7 +105,7 @@ class Rebalancer(Service):
         # Cache the partitions that status reports must cover; they are needed several times a
         # second.
         self._to_prove = to_prove(topology, self._number)
-        self._look_at = Instant(0)
+        self._poll_at = Instant(0)
         gone = [number for number in self._statuses if topology.by_number(number) is None]
         for number in gone:
             del self._statuses[number]
@@ -112,12 +113,12 @@ class Rebalancer(Service):
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Schedule an immediate status report, because a member has become reachable."""
         self._near[peer] = None
-        self._look_at = self._report_at = Instant(0)
+        self._poll_at = self._report_at = Instant(0)
 
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
         """Record that a member is unreachable."""
         self._near.pop(peer, None)
-        self._driver.look_soon()
+        self._driver.poll_soon()
 
     def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
         """Record a member's status report."""
@@ -126,7 +127,7 @@ class Rebalancer(Service):
 
     def on_time(self, tick: Tick) -> None:
         """Send a status report if one is due, and propose a step if it is this member's turn."""
-        if tick.now >= self._look_at:
+        if tick.now >= self._poll_at:
             self._report(tick.now, tick.out)
         due_at = self._driver.next_wake(self._topology)
         if due_at is not None and tick.now >= due_at:
@@ -137,11 +138,11 @@ class Rebalancer(Service):
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next."""
         due_at = self._driver.next_wake(self._topology)
-        return earliest(self._look_at, None if due_at is None else Instant(due_at))
+        return earliest(self._poll_at, None if due_at is None else Instant(due_at))
 
     def _report(self, now: Instant, out: Outbox) -> None:
         topology, is_busy = self._topology, is_moving(self._topology)
-        self._look_at = Instant(now + (_LOOK_US if is_busy else _QUIET_US))
+        self._poll_at = Instant(now + (_POLL_US if is_busy else _QUIET_US))
         if topology.is_planned:
             return
         pending = map(Partition, self._to_prove)
@@ -149,12 +150,12 @@ class Rebalancer(Service):
         status = MemberStatus(
             topology.epoch,
             proven,
-            *self.room(),
+            *self.disk_usage(),
             keeps=self._keeps(),
             voter=self._proposer.voter.life,
         )
         self._statuses[self._number] = status
-        news = status._replace(**_ROOM)
+        news = status._replace(**_NO_USAGE)
         if now < self._report_at and self._reported == news:
             return
         self._reported = news

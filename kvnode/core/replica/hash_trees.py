@@ -209,6 +209,8 @@ class HashTrees:
             self._write_marks(batch)
         if self._changes:
             self._save_changes(batch)
+        elif not self.census.is_changed:
+            return
         self.census.save(batch, self._number)
 
     def _save_changes(self, batch: WriteBatch) -> None:

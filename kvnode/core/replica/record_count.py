@@ -27,17 +27,20 @@ _ESTIMATED = 1 << 63
 class RecordCount:
     """The number of records on one node."""
 
-    __slots__ = ("_saved", "is_estimate", "records")
+    __slots__ = ("_saved", "is_changed", "is_estimate", "records")
 
     def __init__(self) -> None:
         self.records = 0
         self.is_estimate = False
         """Whether the count may be slightly wrong."""
+        self.is_changed = True
+        """Whether the count may have changed since `save` was last called."""
         self._saved = (0, 0)
 
     def change(self, by: int) -> None:
         """Add to the count. It stops at 0, because an estimate can be too low."""
         self.records = max(0, self.records + by)
+        self.is_changed = True
 
     def strike(self, filled: Sequence[int], slots: int, *, parts: int) -> None:
         """Subtract the estimated number of records in a dropped partition from the count.
@@ -59,6 +62,7 @@ class RecordCount:
         It is stored with `number`, the sequence number of the hash trees' newest change, so that
         `load` can tell whether the count is current.
         """
+        self.is_changed = False
         now = (number | _ESTIMATED * self.is_estimate, self.records)
         if now != self._saved:
             self._saved = now
@@ -70,7 +74,7 @@ class RecordCount:
         It is current if it was saved with `number`, the sequence number of the hash trees' newest
         change.
         """
-        self.records, self.is_estimate = estimate, estimate > 0
+        self.records, self.is_estimate, self.is_changed = estimate, estimate > 0, True
         if kept is not None:
             self._saved = _KEPT.unpack(kept)
             if self._saved[0] & ~_ESTIMATED == number:

@@ -160,7 +160,7 @@ class Tombstones:
         """Return the first token of a partition."""
         return self._starts[partition]
 
-    def look_from(self, partition: Partition, name: bytes) -> None:
+    def rescan_from(self, partition: Partition, name: bytes) -> None:
         """Make the reaper examine a partition's tombstone queue again, starting at the key
         `name`.
         """
@@ -168,7 +168,7 @@ class Tombstones:
         if first is None or name < first:
             self.first[partition] = name
 
-    def look_anew(self, partition: Partition) -> None:
+    def rescan(self, partition: Partition) -> None:
         """Make the reaper examine a partition's whole tombstone queue again."""
         self.first[partition] = self._starts[partition]
 
@@ -203,7 +203,7 @@ class Tombstones:
         """
         name = queued(self._starts[partition], due, key)
         batch.put(Family.TOMBSTONES, name, _DUE.pack(due))
-        self.look_from(partition, name)
+        self.rescan_from(partition, name)
 
 
 def queued(start: bytes, due: int, key: bytes) -> bytes:

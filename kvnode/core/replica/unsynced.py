@@ -9,32 +9,26 @@ from __future__ import annotations
 from collections import deque
 
 
-class UnsyncedKeys:
-    """The keys whose latest write is not durable yet, each with the number of the turn that wrote
-    it.
+class UnsyncedKeys(dict[bytes, int]):
+    """The keys whose latest write is not durable yet, each with the number of its turn.
+
+    This is a dict so that `key in unsynced`, which every reply checks, costs no Python call.
     """
 
-    __slots__ = ("_order", "_turns")
+    __slots__ = ("_order",)
 
     def __init__(self) -> None:
-        self._turns: dict[bytes, int] = {}
         self._order: deque[tuple[int, bytes]] = deque()
 
     def add(self, key: bytes, turn: int) -> None:
         """Record that a turn has written a key. Turns must be reported in order."""
-        self._turns[key] = turn
+        self[key] = turn
         self._order.append((turn, key))
 
     def on_synced(self, turn: int) -> None:
         """Forget the writes up to and including this turn, which are now durable."""
-        order, turns = self._order, self._turns
+        order = self._order
         while order and order[0][0] <= turn:
             written, key = order.popleft()
-            if turns.get(key) == written:
-                del turns[key]
-
-    def __contains__(self, key: bytes) -> bool:
-        return key in self._turns
-
-    def __len__(self) -> int:
-        return len(self._turns)
+            if self.get(key) == written:
+                del self[key]

@@ -43,6 +43,7 @@ from kvnode.core.pacing import page_rests_until
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.scan.merging import merge, merge_records
 from kvnode.core.scan.page import PagePart, ScanPage
 from kvnode.core.scan.slices import SliceReader
@@ -52,8 +53,6 @@ from kvnode.core.versions.context import sign_context, sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 
-LIST_ID = 0b0101 << 60
-"""The prefix (top four bits) that marks a request id as belonging to a client's scan."""
 INSIDE = SessionId(0)
 """The pseudo client session under which a scan issues its own quorum reads. Real sessions start at
 1.
@@ -212,7 +211,7 @@ class ScanCoordinator:
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
-            part.id = self._replica.questions.next(LIST_ID)
+            part.id = self._replica.questions.next(CLIENT_SCAN_TAG)
             self._parts[part.id] = (page, part)
         for part in page.parts:
             self._advance_part(page, part)

@@ -29,20 +29,19 @@ from kvnode.core.keys import (
 from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned, Status
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
 
 _compiled = compiled("sliced")
 _TOKEN_BYTES = 8
-SLICE_ID = 0b0100 << 60
-"""The prefix (top four bits) that marks a local scan id as serving a client's scan."""
 
 
 class SliceReader:
     """Reads key ranges (slices) from the local store for scan coordinators, including this node."""
 
-    __slots__ = ("_in_flight", "_last", "_replica", "_respond_locally")
+    __slots__ = ("_in_flight", "_replica", "_respond_locally")
 
     def __init__(
         self, replica: Replica, respond_locally: Callable[[NodeNumber, SliceResponse], None]
@@ -50,7 +49,6 @@ class SliceReader:
         """Create the reader. `respond_locally` takes the slices that this node requested itself."""
         self._replica = replica
         self._respond_locally = respond_locally
-        self._last = 0
         self._in_flight: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
         """For each outstanding scan: the requester, the rest of its request, and the result of
         the earlier scans, if there were any.
@@ -101,8 +99,7 @@ class SliceReader:
     def _scan(
         self, peer: NodeNumber, request: SliceRequest, before: SliceResponse | None, out: Outbox
     ) -> None:
-        self._last += 1
-        number, span = SLICE_ID | self._last, request.span
+        number, span = self._replica.questions.next(CLIENT_SCAN_TAG), request.span
         self._in_flight[number] = (peer, request, before)
         limit, end = min(request.limit, SLICE_STEP), span.end or None
         # The keyspace index skips whole tokens, so it cannot help within one collection.

@@ -101,8 +101,8 @@ class ChangeCalls:
         changes = await self._read(request, context)
         outcome = await self._carry_out(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
-        if outcome.fate is not ProposalResult.MADE:
-            await context.abort(_CODES[outcome.fate], outcome.why)
+        if outcome.result is not ProposalResult.MADE:
+            await context.abort(_CODES[outcome.result], outcome.why)
         return kv_pb2.ChangeTopologyResponse(epoch=outcome.epoch).SerializeToString()
 
     async def _carry_out(

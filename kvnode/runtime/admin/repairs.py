@@ -106,7 +106,7 @@ class RepairCalls:
         """Return the latest repair's progress, and prioritize its remaining Merkle tree
         comparisons.
         """
-        parts = self._repair.look(now_us(), wall_ms())
+        parts = self._repair.poll(now_us(), wall_ms())
         self._wake()
         return kv_pb2.Repair(
             node=self._id,
@@ -125,7 +125,7 @@ class RepairCalls:
             if is_reached or part.state is RepairPairState.DONE
             else "unreached",
             differing=part.differing,
-            mended=part.mended,
+            mended=part.repaired,
         )
 
     async def _start_repair(self, data: bytes, context: Context) -> bytes:
@@ -145,7 +145,7 @@ class RepairCalls:
 
     async def _cancel_repair(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.CancelRepairRequest, data, context)
-        self._repair.look(now_us(), wall_ms())
+        self._repair.poll(now_us(), wall_ms())
         self._repair.cancel(wall_ms())
         note("repair", "cancelled")
         return self.repair().SerializeToString()
@@ -227,7 +227,7 @@ class RepairCalls:
             "counter",
             "exchange_keys_mended",
             ("Keys repaired by anti-entropy."),
-            float(progress.mended),
+            float(progress.repaired),
         )
         narrowed = float(progress.narrowed)
         yield (

@@ -101,7 +101,7 @@ class ClusterService:
             version=kvnode.__version__,
             records=self._node.replica.trees.census.records,
             bytes=self._engine.size_bytes(),
-            free_bytes=self._node.rebalancer.room().free_bytes,
+            free_bytes=self._node.rebalancer.disk_usage().free_bytes,
             open_conflicts=self._node.replica.conflicts.open,
             settled_conflicts=self._node.replica.conflicts.entries,
             peers=[

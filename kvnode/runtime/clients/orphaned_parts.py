@@ -166,7 +166,7 @@ class OrphanCollector:
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
-        node.integrity.scrub.on_sound = made.note
+        node.integrity.scrub.on_valid = made.note
         node.coordinator.watch_touches(made.note_touch)
         return made
 

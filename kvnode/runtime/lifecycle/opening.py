@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvnode.core.node import Node
+from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
 from kvnode.runtime.lifecycle.job_failures import inherited_failures
@@ -185,6 +186,7 @@ def _start_node(
         meant=cluster_key.nodes,
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
+        disk_usage=lambda: DiskUsage(engine.size_bytes(), engine.free_bytes),
     )
     planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)

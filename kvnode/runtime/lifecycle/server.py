@@ -24,7 +24,6 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import watch
@@ -239,8 +238,6 @@ class Server:
         pump.on_blocked = self._turn_away
         self.identity.attach(pump)
         self.node.background.schedule.on_proven = self._on_proven
-        engine = self._engine
-        self.node.rebalancer.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
 

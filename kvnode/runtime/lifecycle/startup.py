@@ -29,6 +29,7 @@ from kvnode.core.node import Node
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.paxos.recovery import RECOVERY
+from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
@@ -73,6 +74,8 @@ class StartOptions:
     """The topology epoch that a generated cluster.toml describes; 0 if a person wrote the file."""
     job_failures: JobFailures = field(default_factory=dict)
     """The background jobs that failed before this process restarted itself."""
+    disk_usage: Callable[[], DiskUsage] = DiskUsage
+    """Returns the used and free space that the node reports to the other members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +156,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
         proposer=_known_agreement(engine, topology, member.number, start.incarnation, peer_levels),
         job_failures=start.job_failures,
+        disk_usage=start.disk_usage,
         peer_levels=peer_levels,
     )
     return node, are_whole

@@ -56,7 +56,7 @@ def _newcomers_believed() -> Sequence[Place]:
 @mutant("a copy goes as it is handed over", breaks="10-former-owners-keep", seed=14)
 def _gone_at_hand_over() -> Sequence[Place]:
     """Who is read no more gives its copy up, though writes still need it."""
-    look = FormerReplica.look
+    look = FormerReplica.search
 
     def broken(self: FormerReplica, now: Instant) -> None:
         look(self, now)
@@ -66,7 +66,7 @@ def _gone_at_hand_over() -> Sequence[Place]:
             if stage is TransferStage.HANDING_OVER and number in row and not is_read:
                 self.give_up(Partition(partition))
 
-    return [(FormerReplica, "look", broken)]
+    return [(FormerReplica, "search", broken)]
 
 
 @mutant("a former owner keeps its copy", breaks="10-only-owners-hold", seed=2)

@@ -109,7 +109,7 @@ def test_every_kind_of_difference_is_repaired_in_both_directions(what: str, swap
     settle(sides)
     assert one.state(K) == expected
     assert_equal(one, two)
-    assert (one.schedule.progress.differing, one.schedule.progress.mended) == (1, 1)
+    assert (one.schedule.progress.differing, one.schedule.progress.repaired) == (1, 1)
 
 
 @pytest.mark.parametrize("reaper", [1, 2])
@@ -214,7 +214,7 @@ def test_write_in_flight_is_not_repaired() -> None:
     two.hold(K, of(K, "a1"))
     settle(sides)
     assert one.writes == two.writes == 0
-    assert one.schedule.progress.mended == 0
+    assert one.schedule.progress.repaired == 0
     assert_equal(one, two)
 
 
@@ -293,7 +293,7 @@ def test_differences_across_a_partition_share_one_grace_period() -> None:
     for at, key in enumerate(keys[::20]):
         two.hold(key, of(key, f"b{at + 1}"))
     sides.run(2 + GRACE_S + 1)  # The first round starts after two seconds.
-    assert one.schedule.progress.mended == 100
+    assert one.schedule.progress.repaired == 100
     assert_equal(one, two)
 
 
@@ -305,7 +305,7 @@ def test_more_differences_than_fit_in_one_grace_period_are_all_repaired() -> Non
     for at, key in enumerate(keys[::2]):
         two.hold(key, of(key, f"b{at + 1}"))
     sides.run(2 + 4 * (GRACE_S + 1))
-    assert one.schedule.progress.mended == 1_500
+    assert one.schedule.progress.repaired == 1_500
     assert_equal(one, two)
 
 
@@ -350,7 +350,7 @@ def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> No
     sides.run(10)
     assert_equal(one, two)
     assert one.schedule.exchanges.copies.records == 0
-    assert one.schedule.progress.mended == 20
+    assert one.schedule.progress.repaired == 20
 
 
 def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
@@ -466,7 +466,7 @@ def test_damaged_record_leaves_the_exchange_incomplete_but_other_keys_are_repair
     settle(sides, SWEEP_S)
     assert two.state(good) == of(good, "a3")
     line = one.schedule.progress.line(2, P)
-    assert (line.completed, line.mended) == (0, 1)
+    assert (line.completed, line.repaired) == (0, 1)
 
 
 def test_unknown_hash_trees_are_not_compared_until_rebuilt() -> None:
@@ -487,9 +487,9 @@ def test_exchange_completes_immediately_if_trees_became_equal_after_root_compari
     view = shared(side.topology, 1, 2, P)
     assert view is not None
     tally = ExchangeStats()
-    conversation = exchange(side.trees, view, tally, is_patient=True)
+    conversation = exchange(side.trees, view, tally, rechecks=True)
     assert next(conversation) == FetchHashes(())
     with pytest.raises(StopIteration) as end:
         conversation.send(tuple(side.trees.groups(P, view.least_n)))
     assert end.value.value is True
-    assert (tally.differing, tally.mended) == (0, 0)
+    assert (tally.differing, tally.repaired) == (0, 0)

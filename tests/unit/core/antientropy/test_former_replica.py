@@ -65,7 +65,7 @@ def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> Non
     former = FormerReplica(sides[D].holdings, lambda _: None)
     assert former.keeps_any
     assert former.keeps_for(A)
-    former.look(sides.now)
+    former.search(sides.now)
     assert not former.keeps_any
     assert not former.keeps_for(A)
     sides[D].topology = FILLING
@@ -77,7 +77,7 @@ def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
     former, told = FormerReplica(sides[A].holdings, lambda _: None), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
         sides.follow(topology)
-        former.look(sides.now)
+        former.search(sides.now)
         told.append(former.holds_unread)
     assert told == [False, True, True, True]
 

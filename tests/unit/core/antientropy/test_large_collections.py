@@ -119,4 +119,4 @@ def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
     assert_equal(one, two)
     assert one.proving.is_whole
     # Only the page in which streaming had stopped is repaired key by key.
-    assert one.schedule.progress.mended < PAGE
+    assert one.schedule.progress.repaired < PAGE

@@ -34,8 +34,8 @@ def repair_of(sides: Sides, number: int = 1) -> Repair:
     return Repair(sides[number].schedule, sides[number].holdings)
 
 
-def look(repair: Repair, sides: Sides) -> list[RepairPair]:
-    return repair.look(sides.now, WALL_MS + sides.now // 1_000)
+def poll(repair: Repair, sides: Sides) -> list[RepairPair]:
+    return repair.poll(sides.now, WALL_MS + sides.now // 1_000)
 
 
 def state_of(repair: Repair) -> RepairState:
@@ -49,7 +49,7 @@ def start(repair: Repair, sides: Sides, *partitions: int) -> None:
 
 def test_repair_state_is_initially_none() -> None:
     repair = repair_of(linked())
-    assert repair.look(SIDES_NOW, WALL_MS) == []
+    assert repair.poll(SIDES_NOW, WALL_MS) == []
     assert (repair.state, repair.began_ms, repair.ended_ms) == (RepairState.NONE, 0, 0)
 
 
@@ -61,9 +61,9 @@ def test_repair_starts_immediately_and_reports_the_repaired_keys() -> None:
     spread(sides, P, 12)
     repair = repair_of(sides)
     start(repair, sides)
-    assert {part.state for part in look(repair, sides)} == {RepairPairState.WAITING}
+    assert {part.state for part in poll(repair, sides)} == {RepairPairState.WAITING}
     sides.run(10)
-    assert look(repair, sides) == [
+    assert poll(repair, sides) == [
         RepairPair(P, 2, RepairPairState.DONE, 12, 12),
         RepairPair(P, 3, RepairPairState.DONE, 12, 12),
         RepairPair(Q, 2, RepairPairState.DONE, 0, 0),
@@ -79,7 +79,7 @@ def test_repair_end_time_is_when_the_last_pair_converged_not_when_it_is_polled()
     start(repair, sides)
     began = repair.began_ms
     sides.run(600)
-    look(repair, sides)
+    poll(repair, sides)
     assert began <= repair.ended_ms < began + 1_000
 
 
@@ -88,7 +88,7 @@ def test_exchanges_completed_before_the_repair_started_do_not_count() -> None:
     assert sides[1].schedule.progress.line(2, P).completed == 1
     repair = repair_of(sides)
     start(repair, sides)
-    assert {part.state for part in look(repair, sides)} == {RepairPairState.WAITING}
+    assert {part.state for part in poll(repair, sides)} == {RepairPairState.WAITING}
 
 
 def test_repair_can_be_limited_to_chosen_partitions() -> None:
@@ -96,7 +96,7 @@ def test_repair_can_be_limited_to_chosen_partitions() -> None:
     repair = repair_of(sides)
     start(repair, sides, Q, 99)
     sides.run(3)
-    assert [(part.partition, part.peer) for part in look(repair, sides)] == [(Q, 2), (Q, 3)]
+    assert [(part.partition, part.peer) for part in poll(repair, sides)] == [(Q, 2), (Q, 3)]
     assert state_of(repair) is RepairState.DONE
 
 
@@ -113,7 +113,7 @@ def test_each_replica_pair_is_repaired_by_the_lower_numbered_node() -> None:
 
 def _started(repair: Repair, sides: Sides) -> list[RepairPair]:
     start(repair, sides)
-    return look(repair, sides)
+    return poll(repair, sides)
 
 
 def test_repair_waits_for_an_unreachable_peer() -> None:
@@ -122,14 +122,14 @@ def test_repair_waits_for_an_unreachable_peer() -> None:
     repair = repair_of(sides)
     start(repair, sides)
     sides.run(5)
-    assert [(p.peer, p.state) for p in look(repair, sides) if p.partition == P] == [
+    assert [(p.peer, p.state) for p in poll(repair, sides) if p.partition == P] == [
         (2, RepairPairState.DONE),
         (3, RepairPairState.WAITING),
     ]
     assert state_of(repair) is RepairState.RUNNING
     sides.link(1, 3)
     sides.run(5)
-    look(repair, sides)
+    poll(repair, sides)
     assert state_of(repair) is RepairState.DONE
 
 
@@ -140,11 +140,11 @@ def test_polling_a_repair_retries_aborted_exchanges() -> None:
     repair = repair_of(sides)
     start(repair, sides)
     sides.run(30)
-    assert look(repair, sides)[0].state is not RepairPairState.DONE
+    assert poll(repair, sides)[0].state is not RepairPairState.DONE
     sides.lost = lambda *_: False
     for _ in range(10):
         sides.run(1)
-        look(repair, sides)
+        poll(repair, sides)
     assert state_of(repair) is RepairState.DONE
 
 
@@ -154,7 +154,7 @@ def test_cancelled_repair_stops_and_resumes_where_it_left_off() -> None:
     repair = repair_of(sides)
     start(repair, sides)
     sides.run(0)  # roots are compared; the exchange of Q pauses for writes in flight
-    assert [part.state for part in look(repair, sides)] == [
+    assert [part.state for part in poll(repair, sides)] == [
         RepairPairState.DONE,
         RepairPairState.RUNNING,
     ]
@@ -164,16 +164,16 @@ def test_cancelled_repair_stops_and_resumes_where_it_left_off() -> None:
     assert repair.ended_ms == WALL_MS
     sides.run(60)
     assert sides[2].records == {}
-    assert [part.state for part in look(repair, sides)] == [
+    assert [part.state for part in poll(repair, sides)] == [
         RepairPairState.DONE,
         RepairPairState.WAITING,
     ]
 
     start(repair, sides)
     assert (repair.state, repair.began_ms, repair.ended_ms) == (RepairState.RUNNING, began, 0)
-    assert look(repair, sides)[0].state is RepairPairState.DONE
+    assert poll(repair, sides)[0].state is RepairPairState.DONE
     sides.run(10)
-    assert look(repair, sides)[1] == RepairPair(Q, 2, RepairPairState.DONE, 5, 5)
+    assert poll(repair, sides)[1] == RepairPair(Q, 2, RepairPairState.DONE, 5, 5)
     assert state_of(repair) is RepairState.DONE
 
 
@@ -184,7 +184,7 @@ def test_repair_of_different_partitions_does_not_resume_the_cancelled_one() -> N
     sides.run(3)
     repair.cancel(WALL_MS)
     start(repair, sides, Q)
-    assert look(repair, sides) == [RepairPair(Q, 2, RepairPairState.WAITING, 0, 0)]
+    assert poll(repair, sides) == [RepairPair(Q, 2, RepairPairState.WAITING, 0, 0)]
 
 
 def test_cancelling_a_repair_that_is_not_running_changes_nothing() -> None:
@@ -194,7 +194,7 @@ def test_cancelling_a_repair_that_is_not_running_changes_nothing() -> None:
     assert state_of(repair) is RepairState.NONE
     start(repair, sides)
     sides.run(3)
-    look(repair, sides)
+    poll(repair, sides)
     repair.cancel(WALL_MS)
     assert state_of(repair) is RepairState.DONE
 
@@ -206,5 +206,5 @@ def test_repair_completes_despite_a_replica_change() -> None:
     start(repair, sides)
     sides[1].schedule.on_topology({P, Q}, tick(sides.now))
     sides.run(3)
-    look(repair, sides)
+    poll(repair, sides)
     assert state_of(repair) is RepairState.DONE

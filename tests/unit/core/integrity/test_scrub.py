@@ -69,7 +69,7 @@ def _record(number: int, size: int) -> tuple[StorageKey, bytes]:
 def test_each_valid_record_is_passed_to_the_callback_once_per_pass() -> None:
     walk, shown = Walk(300), []
     spoilt = walk.spoil(17)
-    walk.scrub.on_sound = lambda key, data: shown.append((key, data))
+    walk.scrub.on_valid = lambda key, data: shown.append((key, data))
     walk.walk()
     assert shown == [(key, data) for key, data in walk.records.items() if key != spoilt]
 

@@ -31,7 +31,7 @@ def test_any_member_can_make_a_change_and_all_learn_it() -> None:
     council = Council(3)
     outcomes = council.propose(2, b"id", CARTS)
     council.settle()
-    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 2)]
+    assert [(one.result, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 2)]
     council.tell(2, 1)
     council.tell(2, 3)
     assert names(council) == [["default", "carts"]] * 3
@@ -42,7 +42,7 @@ def test_concurrent_changes_are_applied_in_successive_epochs() -> None:
     one = council.propose(1, b"one", CARTS)
     other = council.propose(4, b"two", CreateKeyspace("visits", {}))
     council.settle()
-    assert {each.fate for each in (*one, *other)} == {ProposalResult.MADE}
+    assert {each.result for each in (*one, *other)} == {ProposalResult.MADE}
     assert sorted(each.epoch for each in (*one, *other)) == [2, 3]
     assert len(council.decided) == 3
 
@@ -54,7 +54,7 @@ def test_change_retried_with_the_same_id_is_applied_once() -> None:
     council.tell(1, 3)
     again = council.propose(3, b"id", CARTS)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
+    assert [(one.result, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
     assert len(council.decided) == 2
 
 
@@ -67,7 +67,7 @@ def test_accepted_change_is_completed_by_the_next_proposer() -> None:
     council.letters.clear()
     outcomes = council.propose(2, b"other", CreateKeyspace("visits", {}))
     council.settle()
-    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
+    assert [(one.result, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
     assert [one.name for one in council.seats[2].topology.keyspaces] == [
         "default",
         "carts",
@@ -84,7 +84,7 @@ def test_acceptors_with_slow_disks_still_reach_agreement(change: Change) -> None
         council.wipe(3)
     outcomes = council.propose(1, b"id", change, s=20)
     council.settle(20, late_s=0.4)
-    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
+    assert [one.result for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -> None:
@@ -93,7 +93,7 @@ def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -
         council.stop(number)
     outcomes = council.propose(1, b"id", CARTS)
     council.settle(6)
-    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
+    assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why == "no majority: 2 of 5 members are reachable, 3 are needed"
     assert len(council.decided) == 1
 
@@ -110,17 +110,17 @@ def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store
     council.settle(1.9)
     assert outcomes == []
     council.settle(4)
-    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
+    assert [one.result for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_timeout_in_the_accept_phase_is_uncertain_and_a_retry_completes_it() -> None:
     council = Council(3)
     outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    assert [one.fate for one in outcomes] == [ProposalResult.UNCERTAIN]
+    assert [one.result for one in outcomes] == [ProposalResult.UNCERTAIN]
     again = council.propose(2, b"id", CARTS)
     council.settle()
-    assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
+    assert [(one.result, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_impossible_change_fails_quickly_with_a_reason(
     council = Council(3)
     outcomes = council.propose(1, b"id", change, epoch=epoch)
     council.settle(0.4)
-    assert [one.fate for one in outcomes] == [fate]
+    assert [one.result for one in outcomes] == [fate]
     assert outcomes[0].why
 
 
@@ -151,7 +151,7 @@ def test_outdated_member_catches_up_instead_of_rejecting_a_valid_change() -> Non
     council.turn(3)
     assert (council.seats[3].topology.epoch, outcomes) == (1, [])
     council.settle(2)
-    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
+    assert [(one.result, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
 def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes() -> None:
@@ -165,10 +165,10 @@ def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes(
     assert seat.topology.epoch == 3
     planned = council.propose(1, b"one", CARTS, epoch=2)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in planned] == [(ProposalResult.MADE, 4)]
+    assert [(one.result, one.epoch) for one in planned] == [(ProposalResult.MADE, 4)]
     late = council.propose(1, b"two", DropKeyspace("carts"), epoch=3)
     council.settle(1)
-    assert [one.fate for one in late] == [ProposalResult.STALE]
+    assert [one.result for one in late] == [ProposalResult.STALE]
     assert "(it is at epoch 4, the plan is for 3)" in late[0].why
 
 
@@ -185,7 +185,7 @@ def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> No
     council.stop(1)
     outcomes = council.propose(2, b"id", CARTS)
     council.settle()
-    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
+    assert [one.result for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_dead_joining_nodes_do_not_block_changes() -> None:
@@ -194,7 +194,7 @@ def test_dead_joining_nodes_do_not_block_changes() -> None:
     council.settle(1)
     outcomes = council.propose(1, b"id", CARTS)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
+    assert [(one.result, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
 def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
@@ -206,7 +206,7 @@ def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
         council.meet(council.seats[here], council.seats[3 - here])
     outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
+    assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n3 may run an older version")
 
 
@@ -220,7 +220,7 @@ def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
     council.settle(2)
     outcomes = council.propose(1, b"id", RemoveNode("n2", lost=True, accepts_loss=True))
     council.settle(2)
-    assert [one.fate for one in (*others, *outcomes)] == [
+    assert [one.result for one in (*others, *outcomes)] == [
         ProposalResult.UNAVAILABLE,
         ProposalResult.MADE,
     ]
@@ -231,4 +231,4 @@ def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
     council.seats[1].peer_levels.record(3, FeatureLevel.V0_1)
     outcomes = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
+    assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]

@@ -27,17 +27,17 @@ def test_two_survivors_of_five_recover_and_agree_on_further_changes() -> None:
     council = broken()
     alone = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in alone] == [ProposalResult.UNAVAILABLE]
+    assert [each.result for each in alone] == [ProposalResult.UNAVAILABLE]
     outcomes = council.propose(1, b"recover", LOST)
     council.settle()
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     topology = council.seats[1].topology
     assert [member.id for member in topology.members] == ["n1", "n2"]
     assert generation_of(topology) == 1
     council.tell(1, 2)
     later = council.propose(2, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [ProposalResult.MADE]
+    assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
@@ -57,7 +57,7 @@ def test_recovery_requires_every_survivor_to_respond() -> None:
     council.stop(2)
     outcomes = council.propose(1, b"recover", LOST)
     council.settle(6)
-    assert [each.fate for each in outcomes] == [ProposalResult.UNAVAILABLE]
+    assert [each.result for each in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n2 did not respond")
 
 
@@ -65,10 +65,10 @@ def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
     council = broken()
     first = council.propose(1, b"recover", LOST, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    assert [each.fate for each in first] == [ProposalResult.UNCERTAIN]
+    assert [each.result for each in first] == [ProposalResult.UNCERTAIN]
     again = council.propose(2, b"recover", LOST)
     council.settle()
-    assert [each.fate for each in again] == [ProposalResult.MADE]
+    assert [each.result for each in again] == [ProposalResult.MADE]
     assert len(council.decided) == 2
 
 
@@ -81,13 +81,13 @@ def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None
         council.wipe(4)
     stuck = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
+    assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
     outcomes = council.propose(2, b"recover", Recover(lost))
     council.settle()
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     later = council.propose(3, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [ProposalResult.MADE]
+    assert [each.result for each in later] == [ProposalResult.MADE]
     assert len(council.seats[3].topology.members) == 4 - len(lost)
 
 
@@ -100,13 +100,13 @@ def test_recovery_works_while_a_wiped_members_readmission_is_undecided() -> None
     council.wipe(2)
     stuck = council.propose(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
+    assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
     outcomes = council.propose(4, b"recover", Recover(()))
     council.settle()
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
+    assert [each.result for each in outcomes] == [ProposalResult.MADE]
     later = council.propose(2, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [ProposalResult.MADE]
+    assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_same_member_can_run_recovery_repeatedly() -> None:
@@ -116,10 +116,10 @@ def test_same_member_can_run_recovery_repeatedly() -> None:
     council.wipe(2)
     second = council.propose(1, b"two", Recover(()))
     council.settle()
-    assert [each.fate for each in (*first, *second)] == [ProposalResult.MADE] * 2
+    assert [each.result for each in (*first, *second)] == [ProposalResult.MADE] * 2
     assert generation_of(council.seats[2].topology) == 2
     outcomes = council.propose(1, b"two", Recover(()))
-    assert [each.fate for each in outcomes] == [ProposalResult.MADE], "it is made already"
+    assert [each.result for each in outcomes] == [ProposalResult.MADE], "it is made already"
 
 
 @pytest.mark.parametrize(
@@ -141,5 +141,5 @@ def test_invalid_or_unnecessary_recovery_is_refused(lost: tuple[str, ...], words
         proposer.check([Recover(lost)])
     outcomes = council.propose(1, b"recover", Recover(lost))
     council.settle()
-    assert [each.fate for each in outcomes] == [ProposalResult.IMPOSSIBLE]
+    assert [each.result for each in outcomes] == [ProposalResult.IMPOSSIBLE]
     assert words in outcomes[0].why

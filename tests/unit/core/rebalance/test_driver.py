@@ -92,7 +92,7 @@ def test_backup_driver_polls_rarely_until_a_member_goes_down() -> None:
     assert driver.take(JOINING, view, 0) is None
     assert driver.take(JOINING, view, EPOCH_US) is None
     assert (driver.next_wake(JOINING) or 0) >= EPOCH_US + 5_000_000
-    driver.look_soon()
+    driver.poll_soon()
     now = driver.next_wake(JOINING)
     assert now == EPOCH_US
     assert driver.take(JOINING, seen(JOINING, away=[1]), now) is not None

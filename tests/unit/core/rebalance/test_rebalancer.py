@@ -39,8 +39,8 @@ def mover(
         members,
         is_proven=is_proven,
         keeps=lambda: False,
+        disk_usage=lambda: DiskUsage(7, 10**12),
     )
-    moving.room = lambda: DiskUsage(7, 10**12)
     for peer in range(1, len(topology.members) + 1):
         if peer != number:
             moving.on_up(peer, tick())

@@ -12,8 +12,8 @@ from kvnode.core.constants import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SL
 from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.messages import ClientOps, ErrorCode, Failure, ReplicaRead, SessionId
+from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.ring.changes import DropKeyspace, changed
-from kvnode.core.scan.coordinator import LIST_ID
 from kvnode.core.scan_messages import ListedKey, ListResult, ScanDetail, SliceRequest, SliceResponse
 from kvnode.core.versions.record import decode, encode
 from tests.support.listers import Cores
@@ -60,7 +60,7 @@ def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
         message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
     ]
     assert len(asked) == 2 * 1_024
-    assert all(ask.id >> 60 == LIST_ID >> 60 for ask in asked)
+    assert all(ask.id & TAG_MASK == CLIENT_SCAN_TAG for ask in asked)
 
 
 def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]

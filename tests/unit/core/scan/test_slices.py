@@ -9,8 +9,9 @@ from kvnode.core.constants import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MA
 from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_bounds, partition_of_key
 from kvnode.core.messages import Outbox, Scanned, Status
+from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.scan.merging import digest_of
-from kvnode.core.scan.slices import SLICE_ID, SliceReader, slice_of
+from kvnode.core.scan.slices import SliceReader, slice_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, encode
 from kvproto import parts
@@ -158,7 +159,7 @@ def test_slice_stays_within_its_partition_and_concurrent_slices_are_bounded() ->
     slices.on_request(2, slice_request(partition=partition, limit=1 << 30), out)
     [scan] = out.scans
     assert (scan.start, scan.end, scan.limit) == (*partition_bounds(partition, 4), SLICE_STEP)
-    assert scan.id >> 60 == SLICE_ID >> 60
+    assert scan.id & TAG_MASK == CLIENT_SCAN_TAG
     slices.on_scanned(Scanned(scan.id, [pair(key)]), out)
     assert [response.keys for response in out.peers[2] if isinstance(response, SliceResponse)] == [
         (key,)
