@@ -65,7 +65,7 @@ class Store:
 
     def hold(self, name: StorageKey, state: Record) -> None:
         self.replica.begin({name: None}, frozenset(), WALL_MS)
-        self.replica._store(name, state, was_open=False)
+        self.replica.store(name, state, was_open=False)
         self.engine.write(self.replica.end())
 
     def names(self, family: Family) -> list[bytes]:
@@ -339,7 +339,7 @@ def test_record_written_after_the_scan_is_reread_and_removed() -> None:
     store.replica.early += 1
     held = store.engine.multi_get(Family.RECORDS, [name])
     store.replica.begin(dict(zip([name], held, strict=True)), frozenset(), WALL_MS)
-    store.replica._store(name, record(version("a2", key=name)), was_open=False)
+    store.replica.store(name, record(version("a2", key=name)), was_open=False)
     store.engine.write(store.replica.end())
     store.clean(*asked)
     assert store.names(Family.RECORDS) == []

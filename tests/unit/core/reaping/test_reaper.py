@@ -67,7 +67,7 @@ class Grave:
     def hold(self, key: StorageKey, state: Record) -> None:
         found: Any = self.engine.multi_get(Family.RECORDS, [key])[0]
         self.replica.begin({key: found}, frozenset(), WALL_MS)
-        self.replica._store(key, state, was_open=False)
+        self.replica.store(key, state, was_open=False)
         self.engine.write(self.replica.end())
 
     def sees(self, *names: str) -> Grave:
