@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support import tripwire
-from tests.support.nodes import free_base, until
+from tests.support.nodes import free_base, until, without_progress
 from tests.support.scale import soak_bound
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,7 @@ def call(
 
 
 def result_of(done: subprocess.CompletedProcess[bytes]) -> tuple[int, bytes, str]:
-    return done.returncode, done.stdout, done.stderr.decode()
+    return done.returncode, done.stdout, without_progress(done.stderr.decode())
 
 
 class Cluster:

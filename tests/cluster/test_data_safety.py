@@ -19,7 +19,7 @@ import pytest
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
 from kvproto import parts
-from tests.support.nodes import finished, until
+from tests.support.nodes import finished, until, without_progress
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def interrupted(process):
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=60)
     assert process.returncode == 130, output
-    return output
+    return without_progress(output)
 
 
 def segments(folder):

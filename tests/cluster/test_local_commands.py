@@ -20,7 +20,7 @@ from kvnode.cli.main import main
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvproto import parts
-from tests.support.nodes import free_base
+from tests.support.nodes import free_base, without_progress
 from tests.unit.cli.test_main import environment
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def run(up, capfdbinary):
     def call(*words):
         status = main([*map(str, words), "--data", str(up.data)])
         out, errors = capfdbinary.readouterr()
-        return status, out.decode(), errors.decode()
+        return status, out.decode(), without_progress(errors.decode())
 
     return call
 

@@ -42,6 +42,11 @@ PATIENT = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
 that send a request once, without a client's retries. A dead node is still detected.
 """
 _KVNODE = (sys.executable, "-m", "kvnode.cli.main")
+_PROGRESS = re.compile(
+    r"^(loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
+    r"(files|rows|keys)(, [\d.,]+ \w+)?\n",
+    re.MULTILINE,
+)
 _KEPT: deque[Ports] = deque()
 _MOST_KEPT = 100
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
@@ -230,7 +235,7 @@ class Nodes:
         process = self.command(*words, "--data", str(data or self.local.directory))
         with finished(process):
             printed, _ = process.communicate(timeout=120)
-        return process.returncode, printed
+        return process.returncode, without_progress(printed)
 
     def close(self) -> None:
         """Kill all running nodes, and release the ports."""
@@ -263,6 +268,11 @@ def finished(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
         with suppress(ProcessLookupError):
             process.kill()
         process.communicate()
+
+
+def without_progress(printed: str) -> str:
+    """Remove the progress lines that a command prints only if it takes more than a few seconds."""
+    return _PROGRESS.sub("", printed)
 
 
 def output(process: subprocess.Popen[str], *, within_s: float) -> str:
