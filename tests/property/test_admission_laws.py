@@ -89,7 +89,7 @@ def test_every_operation_starts_or_is_refused_once_and_the_limits_hold(
         ended += len(model.running)
         model.do(("done", len(model.running)))
     assert not model.inside, "nothing is left behind once all that ran has ended"
-    assert not model.gate.is_standing
+    assert not model.gate.has_standing_queue
     assert len(set(model.was_refused)) == len(model.was_refused)
 
 

@@ -43,7 +43,7 @@ class Store:
     def do(self, step: str | tuple[StorageKey, int]) -> None:
         match step:
             case "ask" if self.asked is None:
-                if self.sums.told(ROOM) is None or self.sums.are_wanted:
+                if self.sums.digests(ROOM) is None or self.sums.are_wanted:
                     self.asked = self.sums.next().next_range()
             case "read" if self.asked is not None and self.slice is None:
                 start, end = self.asked
@@ -64,7 +64,7 @@ class Store:
                     self.sums.on_change(key, before, after)
 
     def finish(self) -> None:
-        while self.asked is not None or self.sums.told(ROOM) is None:
+        while self.asked is not None or self.sums.digests(ROOM) is None:
             for step in ("ask", "read", "take"):
                 self.do(step)
 
@@ -79,7 +79,7 @@ def test_chunk_digests_match_a_full_scan_and_locate_every_difference(
             for step in history:
                 store.do(step)
             store.finish()
-            runs = store.sums.told(ROOM)
+            runs = store.sums.digests(ROOM)
             assert runs is not None
             starts = [*runs, END]
             for start, end in pairwise(starts):
@@ -88,7 +88,7 @@ def test_chunk_digests_match_a_full_scan_and_locate_every_difference(
                     walked ^= state if start <= key < end else 0
                 assert runs[StorageKey(start)] == walked
         mine, other = (store.records for store in stores)
-        ours, theirs = (store.sums.told(ROOM) for store in stores)
+        ours, theirs = (store.sums.digests(ROOM) for store in stores)
         assert ours is not None
         assert theirs is not None
         ranges = differing(ours, theirs, END)

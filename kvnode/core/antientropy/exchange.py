@@ -43,8 +43,8 @@ from typing import Any, NamedTuple
 
 from kvnode.core.antientropy.range_cursor import Range, RangeCursor
 from kvnode.core.keys import Partition, StorageKey, is_entry
+from kvnode.core.replica.chunk_digests import collection_of, end_of
 from kvnode.core.replica.chunk_digests import differing as differing_runs
-from kvnode.core.replica.chunk_digests import end_of, room_of
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, HashTrees
 from kvnode.core.ring.topology import Topology
 
@@ -277,7 +277,7 @@ def _narrow(
     """
     for may_wait in (rechecks, False):
         theirs: KeyPage = yield FetchDigests(collection)
-        ours = trees.sums.told(collection)
+        ours = trees.sums.digests(collection)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
             # Release 0.1.0 has no digests.
             cursor.keep_to(collection, [(collection, end_of(collection))])
@@ -325,7 +325,11 @@ def _missing_collection(ours: KeyPage, theirs: KeyPage) -> StorageKey | None:
     if (ours.covered is not None and ours.covered < last) or any(k <= last for k in ours.hashes):
         return None
     first, final = min(theirs.hashes), max(theirs.hashes)
-    return room_of(first) if is_entry(first) and room_of(first) == room_of(final) else None
+    return (
+        collection_of(first)
+        if is_entry(first) and collection_of(first) == collection_of(final)
+        else None
+    )
 
 
 def _token(edge: bytes | None) -> int:

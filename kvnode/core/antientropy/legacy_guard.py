@@ -16,7 +16,7 @@ from kvnode.core.background_messages import KeysRequest
 from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber
-from kvnode.core.replica.chunk_digests import room_of
+from kvnode.core.replica.chunk_digests import collection_of
 
 # These constants describe the code of release 0.2.0, so they must stay as they are even if the
 # current page size changes.
@@ -48,7 +48,7 @@ class LegacyGuard:
             return False
         # Each page starts right after the last key of the previous page. So when a request first
         # starts inside a collection, the peer is already on its second page of that collection.
-        collection = room_of(StorageKey(request.start))
+        collection = collection_of(StorageKey(request.start))
         page = previous[1] + 1 if previous is not None and previous[0] == collection else 2
         self._pages[peer, request.partition] = (collection, page)
         return page >= _FATAL_PAGE

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.replica.chunk_digests import end_of, room_of
+from kvnode.core.replica.chunk_digests import collection_of, end_of
 
 Range = tuple[bytes, bytes | None]
 """A key range with an inclusive start and an exclusive end. An end of None means no bound."""
@@ -50,7 +50,7 @@ class RangeCursor:
             return end
         after = covered + b"\x00"
         self._left.append((after, end))
-        collection = room_of(StorageKey(covered))
+        collection = collection_of(StorageKey(covered))
         self._pages = self._pages + 1 if collection == self._collection else 1
         self._collection = collection
         return after

@@ -348,7 +348,7 @@ class ExchangeResponder(Service):
         """Return the hash of each chunk of a collection's keys, with the first key of each
         chunk.
         """
-        runs = self._holdings.trees.sums.told(StorageKey(request.start))
+        runs = self._holdings.trees.sums.digests(StorageKey(request.start))
         hashes = () if runs is None else (*runs.values(),)
         return KeysResponse(
             request.id, True, (*(runs or ()),), hashes, is_last=bool(hashes), covered=b""

@@ -346,7 +346,7 @@ class Settler(Service):
         if self._replica.conflicts.entries and self._now >= self._purges_at:
             self._purges_at = Instant(self._now + _REST_US)
             may_go_ms = self._limits.conflict_log_ms
-            if self._replica.conflicts.is_short_of_room:
+            if self._replica.conflicts.is_nearly_full:
                 may_go_ms = min(may_go_ms, LOGGED_MS_LEAST)
             end = end_before(self._wall_ms - may_go_ms)
             self._removed = self._replica.conflicts.removed

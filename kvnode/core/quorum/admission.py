@@ -187,7 +187,7 @@ class Admission:
         self._pace = _Pace()
         self._above_since: Instant | None = None
         self._is_held_back = False
-        self.is_standing = False
+        self.has_standing_queue = False
         self.running = 0
         self.waiting = 0
         self.refused = 0
@@ -216,7 +216,7 @@ class Admission:
         if every:
             self._queue(share, _Part(ops.session, every, arrived=now, place=self.waiting))
             self._fill(now, verdict)
-            self._judge(now)
+            self._update_state(now)
         return verdict
 
     def done(self, count: int, now: Instant) -> AdmissionDecision:
@@ -228,7 +228,7 @@ class Admission:
             if self._pace.count(count, now):
                 self._adapt(now)
             self._fill(now, verdict)
-            self._judge(now)
+            self._update_state(now)
         return verdict
 
     def resize(
@@ -244,7 +244,7 @@ class Admission:
         if running != self._running_most:
             self._running_most = self._allowed = running
             self._fill(now, verdict)
-            self._judge(now)
+            self._update_state(now)
         return verdict
 
     def forget(self, share: Hashable, now: Instant) -> None:
@@ -254,19 +254,19 @@ class Admission:
         """
         if self._queues.pop(share, None) is not None:
             self.waiting -= self._lengths.pop(share)
-            self._judge(now)
+            self._update_state(now)
 
     def room(self, share: Hashable, now: Instant) -> int:
         """Return how many more operations of this client (share) would be admitted now."""
         free_to_run = max(0, self._allowed - self.running)
         held = self._lengths.get(share, 0)
         bound = self._waiting_most
-        if self.is_standing:
+        if self.has_standing_queue:
             bound = min(bound, int(self._rate(now) * self._target_us / 1e6))
         # A client may queue as many operations as there are free slots left. So a single client
         # gets half of the queue, and two clients get a third each.
         in_turn = (bound - self.waiting - held + 1) // 2
-        few = QUANTUM - held if self.is_standing else 0
+        few = QUANTUM - held if self.has_standing_queue else 0
         most = max(0, self._waiting_most - self.waiting)
         return free_to_run + min(most, max(in_turn, few, 0))
 
@@ -363,7 +363,7 @@ class Admission:
         least = min(self._running_most, max(1, self._running_most // _FEWEST))
         self._allowed = min(self._running_most, max(least, within))
 
-    def _judge(self, now: Instant) -> None:
+    def _update_state(self, now: Instant) -> None:
         """Update whether the queue is standing, that is, persistently longer than the target
         delay.
         """
@@ -372,15 +372,15 @@ class Admission:
             self._allowed = self._running_most
         rate = self._rate(now)
         backlog_us = 1e6 * self.waiting / rate if rate else 0.0
-        if self.is_standing:
-            self.is_standing = backlog_us * _DRAINED > self._target_us
+        if self.has_standing_queue:
+            self.has_standing_queue = backlog_us * _DRAINED > self._target_us
             self._above_since = None
         elif self._is_held_back or backlog_us <= self._target_us:
             self._above_since = None
         elif self._above_since is None:
             self._above_since = now
         else:
-            self.is_standing = now - self._above_since >= self._target_us
+            self.has_standing_queue = now - self._above_since >= self._target_us
 
     def _refuse(
         self,

@@ -204,7 +204,7 @@ class Coordinator:
             owners=owners,
             reachable=ops.nearest(owners),
             started_us=ops.now,
-            patience=self._limits,
+            limits=self._limits,
             own=self._replica.number,
             epoch=ops.epoch,
             holders=ops.holders(request.key, n) if is_moving else owners,
@@ -239,7 +239,7 @@ class Coordinator:
                 if reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
                     self._restart_read(op)
                 else:
-                    op.on_mended(node, reply, ops.now, self)
+                    op.on_repaired(node, reply, ops.now, self)
             first += 1
 
     def hear_acks(
@@ -313,7 +313,7 @@ class Coordinator:
         self._ops.suspects.add(node)
         for op_id, op in self._awaiting(node):
             if isinstance(op, ReadOp):
-                op.on_silent(node, self._ops.now, self)
+                op.on_suspect(node, self._ops.now, self)
             elif isinstance(op, WriteOp):
                 self._writes.replication.on_suspect(op, node)
             else:
@@ -349,13 +349,13 @@ class Coordinator:
         else:
             self._ops.out.send(node, read)
 
-    def mend(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
+    def repair(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
         """Send a replica the merged record as a read repair."""
         deadline = Instant(self._ops.now + 1_000 * self._limits.timeout_ms)
         write = ReplicaWrite(op.id, op.request.key, record, deadline, WriteKind.REPAIR, 0)
         self._ops.out.send(node, write)
 
-    def stand_ins(self, op: ReadOp) -> Sequence[NodeNumber]:
+    def fallbacks(self, op: ReadOp) -> Sequence[NodeNumber]:
         """Return the fallback nodes that may replace unreachable replicas."""
         if not op.request.keyspace.sloppy:
             return ()
@@ -369,9 +369,9 @@ class Coordinator:
         """Return whether the failure detector suspects a node."""
         return node in self._ops.suspects
 
-    def patience_us(self, op: ReadOp) -> int:
+    def hedge_delay_us(self, op: ReadOp) -> int:
         """Return how long the read waits before it sends a hedged request."""
-        return self._hedging.patience_us(op.owners)
+        return self._hedging.hedge_delay_us(op.owners)
 
     def pay_for_one_more(self) -> bool:
         """Pay for one hedged request. Return False if the budget is too low."""
@@ -391,7 +391,7 @@ class Coordinator:
         if op.then is None:
             self._ops.answer(op.origin, answer(op, decision, merged, self._cluster_key))
         else:
-            op.then(merged, op.replies.owners_believed >= op.request.r)
+            op.then(merged, op.replies.usable_owners >= op.request.r)
 
     def fail(self, op: ReadOp, failure: Failure) -> None:
         """Complete a read with an error."""

@@ -56,11 +56,11 @@ class DirectReader:
     def on_get(self, session: SessionId, get: ClientGet) -> bool:
         """Send a client the local value and its digest. Return False if a quorum read is needed."""
         key, replica = get.key, self._replica
-        if not self._vouches(key, get.keyspace, get.epoch):
+        if not self._is_authoritative(key, get.keyspace, get.epoch):
             return False
         try:
-            told = replica.visible_value(key)
-            result = self._found(get) if told is None else self._plain(get, told)
+            visible = replica.visible_value(key)
+            result = self._found(get) if visible is None else self._plain(get, visible)
         except UnreadableRecord:
             return False
         if result is None or (get.watermark and not self._has_passed(get)):
@@ -68,12 +68,12 @@ class DirectReader:
         self._ops.out.answer(session, result, durable=replica.is_dirty(key))
         return True
 
-    def _plain(self, get: ClientGet, told: VisibleValue) -> GetResult | None:
+    def _plain(self, get: ClientGet, visible: VisibleValue) -> GetResult | None:
         """Return the read result for a record with one ordinary version.
 
         Returns None if the client's session has already seen a newer version.
         """
-        value, stamp, expires_ms, is_tombstone, vector, digest = told
+        value, stamp, expires_ms, is_tombstone, vector, digest = visible
         sealed = sign_vector(self._cluster_key, get.key, vector)
         if get.seen is not NOTHING_SEEN and get.sealed != sealed:
             context = decode_pairs(vector, 0, len(vector) // 16, 0)
@@ -112,13 +112,13 @@ class DirectReader:
         answer, replica = self._ops.out.answer, self._replica
         for number, key, keyspace, epoch in asks:
             digest = NO_DIGEST
-            if self._vouches(key, keyspace, epoch):
+            if self._is_authoritative(key, keyspace, epoch):
                 with suppress(UnreadableRecord):
                     digest = replica.digest(key) or _NOTHING_HELD
-            told = _new(DigestResult, (number, digest))
-            answer(session, told, durable=replica.is_dirty(key))
+            result = _new(DigestResult, (number, digest))
+            answer(session, result, durable=replica.is_dirty(key))
 
-    def _vouches(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:
+    def _is_authoritative(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:
         """Return whether a coordinator would count this node's record towards r."""
         replica = self._replica
         topology, proving = replica.topology, replica.proving

@@ -43,11 +43,13 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     explained = op.request.explain
     votes = counted_votes(merged)
     return Detail(
-        siblings=sibling_reports(merged, decision, op.judged_ms),
+        siblings=sibling_reports(merged, decision, op.expiry_time_ms),
         votes=tuple((vote.owner, index[vote.dot]) for vote in merged.votes),
         rule=decision.rule,
-        replicas=tuple(_report(op, node, votes) for node in _told_of(op)) if explained else (),
-        repaired=tuple(op.mended),
+        replicas=tuple(_report(op, node, votes) for node in _reported_nodes(op))
+        if explained
+        else (),
+        repaired=tuple(op.repaired),
         repair_failed=op.repair_failed,
         is_explained=explained,
     )
@@ -57,14 +59,14 @@ def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -
     """Return the client's result for a finished read, with signed contexts."""
     winner = decision.winner
     heard, shown = contexts(op, decision, merged)
-    context = _seal(cluster_key, op, shown)
+    context = _sign(cluster_key, op, shown)
     has_story = len(merged.versions) > 1 or op.repair_failed or op.request.explain
     detail = describe(op, decision, merged) if has_story else None
     if detail is not None and shown is not heard:
-        detail = detail._replace(merged=_seal(cluster_key, op, heard))
+        detail = detail._replace(merged=_sign(cluster_key, op, heard))
     return GetResult(
         op.request.id,
-        None if winner is None or winner.is_absence(op.judged_ms) else winner.value,
+        None if winner is None or winner.is_absence(op.expiry_time_ms) else winner.value,
         context,
         0 if winner is None else winner.timestamp,
         decision.confidence,
@@ -87,7 +89,7 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
         heard = trim_context(join(heard, op.replies.reaped), alive)
     if len(alive) < 2 or op.request.keyspace.resolve is Resolve.SIBLINGS:
         return heard, heard
-    hidden = losers_to(decision.winner, merged, op.judged_ms)
+    hidden = losers_to(decision.winner, merged, op.expiry_time_ms)
     if not hidden:
         return heard, heard
     shown = [dot for dot in alive if dot not in hidden]
@@ -110,7 +112,7 @@ def name_dot(dot: Dot) -> str:
     return f"{dot.actor:016x}:{dot.counter}"
 
 
-def _seal(cluster_key: bytes, op: ReadOp, seen: Context) -> bytes:
+def _sign(cluster_key: bytes, op: ReadOp, seen: Context) -> bytes:
     return sign_context(cluster_key, op.request.key, seen) if seen != NOTHING_SEEN else b""
 
 
@@ -123,7 +125,7 @@ def _sibling(version: Version, now_ms: int, *, won: bool) -> SiblingReport:
     )  # fmt: skip
 
 
-def _told_of(op: ReadOp) -> list[NodeNumber]:
+def _reported_nodes(op: ReadOp) -> list[NodeNumber]:
     """Return the owners, followed by the fallback nodes that were asked."""
     return [*op.owners, *(node for node in op.asked if node not in op.owners)]
 

@@ -34,11 +34,11 @@ _SAVINGS_MOST = 64.0
 class Hedging:
     """A coordinator's latency estimates for owners, and its budget for hedged requests."""
 
-    __slots__ = ("_patience_most_us", "_savings", "_share", "_usual_us", "spent")
+    __slots__ = ("_delay_max_us", "_savings", "_share", "_usual_us", "spent")
 
     def __init__(self, limits: Limits) -> None:
         self._share = limits.hedge_share
-        self._patience_most_us = 1_000 * limits.widen_after_ms
+        self._delay_max_us = 1_000 * limits.widen_after_ms
         self._savings = 1.0 if limits.hedge_share else 0.0
         self._usual_us: dict[NodeNumber, float] = {}
         self.spent = 0
@@ -76,9 +76,9 @@ class Hedging:
         """Return an owner's estimated latency in microseconds, or None if it is unknown."""
         return self._usual_us.get(node)
 
-    def patience_us(self, owners: Sequence[NodeNumber]) -> int:
+    def hedge_delay_us(self, owners: Sequence[NodeNumber]) -> int:
         """Return how many microseconds a read of these owners waits before it hedges."""
-        most, known = self._patience_most_us, self._usual_us
+        most, known = self._delay_max_us, self._usual_us
         usual = sorted([known.get(owner, most) for owner in owners])
         middle = usual[(len(usual) - 1) // 2]
         return int(min(max(middle, _PATIENCE_LEAST_US), most))

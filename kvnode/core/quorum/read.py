@@ -39,7 +39,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.quorum.read_effects import ReadEffects
-from kvnode.core.quorum.replies import UNREACHED, ReadReplies, asking_floors
+from kvnode.core.quorum.replies import UNREACHED, ReadReplies, with_node_clock_check
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
@@ -79,23 +79,23 @@ class ReadOp:
         "_decision",
         "_late",
         "_late_until_us",
-        "_may_stand_in",
-        "_mending",
-        "_patience",
+        "_limits",
+        "_may_add_fallbacks",
         "_phase_ends_us",
         "_reachable",
+        "_repairing",
         "_waits_for_all",
         "asked",
         "epoch",
+        "expiry_time_ms",
         "holders",
         "id",
-        "judged_ms",
-        "mended",
         "needs_payloads",
         "origin",
         "owners",
         "phase",
         "repair_failed",
+        "repaired",
         "replies",
         "request",
         "started_us",
@@ -112,7 +112,7 @@ class ReadOp:
         owners: Sequence[NodeNumber],
         reachable: Sequence[NodeNumber],
         started_us: Instant,
-        patience: Limits,
+        limits: Limits,
         own: NodeNumber = 0,
         epoch: int = 0,
         holders: Sequence[NodeNumber] | None = None,
@@ -136,25 +136,25 @@ class ReadOp:
         self.started_us = started_us
         self.phase = Phase.WAITING
         self.replies = ReadReplies(request.key, owners, own=own, holders=holders)
-        self.mended: list[NodeNumber] = []
+        self.repaired: list[NodeNumber] = []
         self.repair_failed = False
         self.asked: list[NodeNumber] = []
         self._late: set[NodeNumber] = set()
         """The nodes that were sent a request but are suspected of being down. They may still
         respond.
         """
-        self._mending: list[NodeNumber] = []
+        self._repairing: list[NodeNumber] = []
         self._decision: Decision | None = None
-        self.judged_ms = 0
+        self.expiry_time_ms = 0
         """The cluster time at which expiry is evaluated, fixed once for the whole read."""
-        self._patience = patience
+        self._limits = limits
         self._phase_ends_us = Instant(0)
         self._late_until_us = Instant(0)
         """When the read stops waiting for suspected nodes, once only they could complete the
         quorum. It is 0 until that wait begins.
         """
         self._reachable = list(reachable)
-        self._may_stand_in = request.keyspace.sloppy
+        self._may_add_fallbacks = request.keyspace.sloppy
         """True if the keyspace allows sloppy quorums and the fallback nodes have not been added to
         the candidate nodes yet.
         """
@@ -165,18 +165,18 @@ class ReadOp:
     def start(self, fx: Effects) -> None:
         """Ask the r nearest reachable owners, and fallback nodes if there are too few."""
         if len(self._reachable) < self.request.r:
-            self._think_of_stand_ins(fx)
+            self._add_fallbacks(fx)
         if len(self._reachable) < self.request.r:
             count = f"{len(self._reachable)} of {self.request.r}"
             text = f"read quorum not met: {count} required replicas are reachable"
             self._fail_with(fx, ErrorCode.UNAVAILABLE, text, self.started_us)
             return
         self._ask(fx, len(self._reachable) if self._waits_for_all else self.request.r)
-        widen_us = 1_000 * self._patience.widen_after_ms
-        patience_us = widen_us if self._waits_for_all else fx.patience_us(self)
-        self._wait_until(self.started_us + patience_us, self.started_us, fx)
+        widen_us = 1_000 * self._limits.widen_after_ms
+        hedge_delay_us = widen_us if self._waits_for_all else fx.hedge_delay_us(self)
+        self._wait_until(self.started_us + hedge_delay_us, self.started_us, fx)
         if self._late and not self._waits_for_all:
-            self._ask_on(self.started_us, fx)
+            self._ask_replacements(self.started_us, fx)
 
     def on_reply(
         self, node: NodeNumber, reply: ReplicaReadReply, now: Instant, fx: Effects
@@ -190,22 +190,22 @@ class ReadOp:
 
     def on_unreachable(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
         """Handle the loss of the link to a node."""
-        if node in self._mending:
-            self._mending.remove(node)
+        if node in self._repairing:
+            self._repairing.remove(node)
             self.repair_failed = True
-            self._answer_if_mended(fx)
+            self._finish_if_repaired(fx)
         elif self.is_awaiting(node) and node not in self.replies.failed:
             self.replies.failed[node] = UNREACHED
             self._evaluate(now, fx)
 
-    def on_silent(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
+    def on_suspect(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
         """Ask another node immediately in place of one that is now suspected."""
         if node in self.asked and not self.replies.has(node):
             self._late.add(node)
             if self.phase is Phase.WAITING and not self._waits_for_all:
                 self._evaluate(now, fx)
 
-    def on_mended(
+    def on_repaired(
         self, node: NodeNumber, reply: ReplicaWriteReply, now: Instant, fx: Effects
     ) -> None:
         """Handle a stale owner's reply to the read repair.
@@ -213,16 +213,16 @@ class ReadOp:
         The owner returns a different record if it knows, from its node clock, that one of the
         versions is already superseded. The winner is then decided again.
         """
-        if self.phase is not Phase.REPAIRING or node not in self._mending:
+        if self.phase is not Phase.REPAIRING or node not in self._repairing:
             return
-        self._mending.remove(node)
+        self._repairing.remove(node)
         if reply.status is not Status.DONE:
             self.repair_failed = True
         else:
-            self.mended.append(node)
+            self.repaired.append(node)
             if reply.record and self.replies.learn(reply.record):
-                self._decision = self.replies.decide(self.request, now_ms=self.judged_ms)
-        self._answer_if_mended(fx)
+                self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
+        self._finish_if_repaired(fx)
 
     def on_wake(self, now: Instant, fx: Effects) -> None:
         """Handle a timer that this read has requested."""
@@ -244,34 +244,34 @@ class ReadOp:
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether this read is waiting for the node or may still ask it."""
-        if node in self._mending:
+        if node in self._repairing:
             return True
         return (node in self.owners or node in self.asked) and node not in self.replies.answered
 
     def _evaluate(self, now: Instant, fx: Effects) -> None:
         match self.phase:
             case Phase.WAITING:
-                if self._waits_for_all and self.silent():
+                if self._waits_for_all and self.outstanding():
                     return
-                if self.replies.believed >= self.request.r:
-                    self._weigh(now, fx)
+                if self.replies.usable >= self.request.r:
+                    self._on_quorum(now, fx)
                 else:
-                    self._ask_on(now, fx)
+                    self._ask_replacements(now, fx)
             case Phase.VOTING:
-                if not self.silent():
+                if not self.outstanding():
                     self._decide(now, fx)
             case Phase.REPAIRING | Phase.DONE:
                 pass  # The response is late. Anti-entropy repairs that replica if it is stale.
 
-    def _weigh(self, now: Instant, fx: Effects) -> None:
+    def _on_quorum(self, now: Instant, fx: Effects) -> None:
         """Merge a quorum of responses, then either choose the result or request more data.
 
         More data is needed if values are missing, the session's writes are not covered, or a
         conflict needs the votes of all owners.
         """
         self.replies.merge(in_full=self.request.explain)
-        if self.replies.believed < self.request.r:
-            self._ask_on(now, fx)
+        if self.replies.usable < self.request.r:
+            self._ask_replacements(now, fx)
             return
         if self.replies.lacks_payload():
             self._ask_for_payloads(fx)
@@ -279,10 +279,10 @@ class ReadOp:
         if not self.replies.covers_session(self.request):
             self._ask_for_session(now, fx)
             return
-        self.judged_ms = fx.wall_ms()
+        self.expiry_time_ms = fx.wall_ms()
         majority = self.request.keyspace.resolve is Resolve.MAJORITY
         if self.replies.is_disputed or (
-            majority and is_conflict(self.replies.merged, self.judged_ms)
+            majority and is_conflict(self.replies.merged, self.expiry_time_ms)
         ):
             self._vote(now, fx)
         else:
@@ -291,7 +291,7 @@ class ReadOp:
     def _ask_for_payloads(self, fx: Effects) -> None:
         """Request the whole record from the owners that sent only its metadata."""
         self.needs_payloads = True
-        for node in self.replies.forget_cores():
+        for node in self.replies.forget_metadata_only():
             fx.ask(self, node)
 
     def _vote(self, now: Instant, fx: Effects) -> None:
@@ -301,18 +301,18 @@ class ReadOp:
         self.phase = Phase.VOTING
         self.needs_payloads = True
         self._ask_owners(fx)
-        if self.silent():
-            self._wait_until(now + self._patience.conflict_wait_ms * 1_000, now, fx)
+        if self.outstanding():
+            self._wait_until(now + self._limits.conflict_wait_ms * 1_000, now, fx)
         else:
             self._decide(now, fx)
 
     def _decide(self, now: Instant, fx: Effects) -> None:
         if self.phase is Phase.VOTING:
             self.replies.merge(in_full=self.request.explain)
-        self._decision = self.replies.decide(self.request, now_ms=self.judged_ms)
-        self._mend(now, fx)
+        self._decision = self.replies.decide(self.request, now_ms=self.expiry_time_ms)
+        self._repair(now, fx)
 
-    def _mend(self, now: Instant, fx: Effects) -> None:
+    def _repair(self, now: Instant, fx: Effects) -> None:
         if not fits(self.replies.merged):
             # No replica could store the merged record. A client must merge the siblings first.
             self.repair_failed = True
@@ -323,14 +323,14 @@ class ReadOp:
             self._finish(fx)
             return
         state = encode(self.request.key, self.replies.merged)
-        self._mending = stale
+        self._repairing = stale
         self.phase = Phase.REPAIRING
         for node in stale[:]:
-            fx.mend(self, node, state)
-        self._wait_until(now + self._patience.repair_wait_ms * 1_000, now, fx)
+            fx.repair(self, node, state)
+        self._wait_until(now + self._limits.repair_wait_ms * 1_000, now, fx)
 
-    def _answer_if_mended(self, fx: Effects) -> None:
-        if self.phase is Phase.REPAIRING and not self._mending:
+    def _finish_if_repaired(self, fx: Effects) -> None:
+        if self.phase is Phase.REPAIRING and not self._repairing:
             self._finish(fx)
 
     def _finish(self, fx: Effects) -> None:
@@ -339,47 +339,47 @@ class ReadOp:
         fx.finish(self, self._decision, self.replies.merged)
 
     def _ask_for_session(self, now: Instant, fx: Effects) -> None:
-        self._think_of_all(fx)
+        self._add_all_candidates(fx)
         self._ask(fx, len(self._reachable))
-        if self._hopeful() or (self.silent() and self._wait_for_late(now, fx)):
+        if self._expected_responses() or (self.outstanding() and self._wait_for_late(now, fx)):
             return
-        if not self._ask_floors(fx):
+        if not self._retry_with_node_clocks(fx):
             self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
-    def _ask_floors(self, fx: Effects) -> bool:
+    def _retry_with_node_clocks(self, fx: Effects) -> bool:
         """Retry the read, asking the owners whether their node clocks cover the session's versions.
 
         Those versions may have been deleted and purged (reaped), so that no record covers them any
         more. Returns whether a retry was started.
         """
-        if (stricter := asking_floors(self.request)) is None:
+        if (stricter := with_node_clock_check(self.request)) is None:
             return False
-        self.request, self.replies = stricter, self.replies.anew(self.request.seen)
+        self.request, self.replies = stricter, self.replies.for_retry(self.request.seen)
         self.asked.clear()
         return self._ask(fx, len(self._reachable)) > 0
 
     def _give_up(self, now: Instant, fx: Effects) -> None:
-        if self.replies.believed < self.request.r:
+        if self.replies.usable < self.request.r:
             self._fail(fx, ErrorCode.TIMEOUT, "the deadline passed", now)
             return
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
-    def _ask_on(self, now: Instant, fx: Effects) -> None:
+    def _ask_replacements(self, now: Instant, fx: Effects) -> None:
         """Query other nodes in place of those that failed or are suspected, or fail the read if a
         quorum is no longer possible.
 
         If only suspected nodes could complete the quorum, wait only briefly: the client may succeed
         through another coordinator.
         """
-        missing = self.request.r - self.replies.believed - self._hopeful()
+        missing = self.request.r - self.replies.usable - self._expected_responses()
         if missing > 0:
             missing -= self._ask(fx, missing)
         if missing > 0:
-            self._think_of_stand_ins(fx)
+            self._add_fallbacks(fx)
             missing -= self._ask(fx, missing)
         if missing <= 0:
             return
-        may_do = self.request.r <= self.replies.believed + len(self.silent())
+        may_do = self.request.r <= self.replies.usable + len(self.outstanding())
         if may_do and self._wait_for_late(now, fx):
             return
         if any(answer.startswith(UNREADABLE) for answer in self.replies.failed.values()):
@@ -406,7 +406,7 @@ class ReadOp:
         more = len(fresh)
         if fresh and fx.pay_for_one_more():
             more -= self._ask_one(fresh[0], fx)
-        widen_us = 1_000 * self._patience.widen_after_ms
+        widen_us = 1_000 * self._limits.widen_after_ms
         self._wait_until(now + widen_us if more else self.request.deadline_us, now, fx)
 
     def _wait_until(self, at: int, now: Instant, fx: Effects) -> None:
@@ -416,9 +416,9 @@ class ReadOp:
         fx.wake(self, self._phase_ends_us)
 
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
-        believed, r = self.replies.believed, self.request.r
-        if believed < r:
-            why = f"read quorum not met: {believed} of {r} required replicas responded; {why}"
+        usable, r = self.replies.usable, self.request.r
+        if usable < r:
+            why = f"read quorum not met: {usable} of {r} required replicas responded; {why}"
         self._fail_with(fx, code, why, now)
 
     def _fail_with(self, fx: Effects, code: ErrorCode, text: str, now: Instant) -> None:
@@ -428,26 +428,26 @@ class ReadOp:
 
     # ---- choosing the nodes to ask -------------------------------------------------------
 
-    def silent(self) -> list[NodeNumber]:
+    def outstanding(self) -> list[NodeNumber]:
         """Return the nodes that were asked and have neither responded nor failed."""
         return [node for node in self.asked if not self.replies.has(node)]
 
-    def _hopeful(self) -> int:
+    def _expected_responses(self) -> int:
         """Return the number of outstanding requests to nodes that are not suspected."""
-        return sum(node not in self._late for node in self.silent())
+        return sum(node not in self._late for node in self.outstanding())
 
-    def _think_of_stand_ins(self, fx: Effects) -> None:
-        if self._may_stand_in:
-            self._may_stand_in = False
-            self._reachable += fx.stand_ins(self)
+    def _add_fallbacks(self, fx: Effects) -> None:
+        if self._may_add_fallbacks:
+            self._may_add_fallbacks = False
+            self._reachable += fx.fallbacks(self)
 
-    def _think_of_all(self, fx: Effects) -> None:
+    def _add_all_candidates(self, fx: Effects) -> None:
         """Make all pending replicas and fallback nodes candidates for this read, because r owners
         did not have all the writes that the session has seen.
         """
         if len(self.holders) > len(self.owners):
             self._reachable += [n for n in fx.others(self) if n not in self._reachable]
-        self._think_of_stand_ins(fx)
+        self._add_fallbacks(fx)
 
     def _ask_owners(self, fx: Effects) -> None:
         """Ask all owners that have not been asked."""
@@ -460,10 +460,10 @@ class ReadOp:
 
         Returns the number of unsuspected nodes that were queried.
         """
-        hopeful = 0
+        unsuspected = 0
         for node in self._fresh():
-            hopeful += hopeful < count and self._ask_one(node, fx)
-        return hopeful
+            unsuspected += unsuspected < count and self._ask_one(node, fx)
+        return unsuspected
 
     def _ask_one(self, node: NodeNumber, fx: Effects) -> bool:
         """Ask a node, and return whether it is likely to respond, that is, not suspected."""

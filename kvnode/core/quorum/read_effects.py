@@ -20,10 +20,10 @@ class ReadEffects(Protocol[Read]):
     def ask(self, op: Read, node: NodeNumber) -> None:
         """Request a node's record."""
 
-    def mend(self, op: Read, node: NodeNumber, record: Encoded) -> None:
+    def repair(self, op: Read, node: NodeNumber, record: Encoded) -> None:
         """Send an owner the merged record as a read repair."""
 
-    def stand_ins(self, op: Read) -> Sequence[NodeNumber]:
+    def fallbacks(self, op: Read) -> Sequence[NodeNumber]:
         """Return the fallback nodes that may replace unreachable owners; none without sloppy
         quorums.
         """
@@ -36,7 +36,7 @@ class ReadEffects(Protocol[Read]):
     def is_suspect(self, node: NodeNumber) -> bool:
         """Return whether the failure detector suspects a node."""
 
-    def patience_us(self, op: Read) -> int:
+    def hedge_delay_us(self, op: Read) -> int:
         """Return how many microseconds the read waits before it sends a hedged request."""
 
     def pay_for_one_more(self) -> bool:

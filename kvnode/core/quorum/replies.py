@@ -44,13 +44,13 @@ class ReadReplies:
         "_owners",
         "answered",
         "at",
-        "believed",
-        "cores",
         "failed",
         "is_disputed",
         "merged",
-        "owners_believed",
+        "metadata_only",
         "reaped",
+        "usable",
+        "usable_owners",
     )
 
     def __init__(
@@ -77,12 +77,12 @@ class ReadReplies:
         self.at: dict[NodeNumber, int] = {}
         """When each node responded, in microseconds after the read began."""
         self.failed: dict[NodeNumber, str] = {}
-        self.believed = 0
+        self.usable = 0
         """The number of responses that count towards r: those from caught-up (proven) owners, and
         those from fallback nodes that hold a hint for the key.
         """
-        self.owners_believed = 0
-        self.cores: dict[NodeNumber, None] = {}
+        self.usable_owners = 0
+        self.metadata_only: dict[NodeNumber, None] = {}
         """The owners that sent only the metadata of their record."""
         self.merged = EMPTY
         self.is_disputed = False
@@ -105,9 +105,9 @@ class ReadReplies:
         else:
             self.answered[node] = reply
             self.failed.pop(node, None)
-            self._believe(node, reply, 1)
+            self._count_as_usable(node, reply, 1)
             if is_metadata_only(reply.record):
-                self.cores[node] = None
+                self.metadata_only[node] = None
 
     def has(self, node: NodeNumber) -> bool:
         """Return whether this node has responded or failed."""
@@ -119,12 +119,14 @@ class ReadReplies:
         That is necessary if their metadata matches no full response. It is also necessary in a
         conflict, because metadata does not include the votes.
         """
-        if not self.cores:
+        if not self.metadata_only:
             return False
         if self.is_disputed or len(self.merged.versions) > 1:
             return True
-        whole = {_core(r.record) for n, r in self.answered.items() if n not in self.cores}
-        return any(self.answered[node].record not in whole for node in self.cores)
+        whole = {
+            _metadata(r.record) for n, r in self.answered.items() if n not in self.metadata_only
+        }
+        return any(self.answered[node].record not in whole for node in self.metadata_only)
 
     def record_of(self, node: NodeNumber) -> Encoded:
         """Return the record that a node sent.
@@ -133,17 +135,17 @@ class ReadReplies:
         there is one.
         """
         mine = self.answered[node].record
-        if node in self.cores:
+        if node in self.metadata_only:
             for other, reply in self.answered.items():
-                if other not in self.cores and _core(reply.record) == mine:
+                if other not in self.metadata_only and _metadata(reply.record) == mine:
                     return reply.record
         return mine
 
-    def forget_cores(self) -> list[NodeNumber]:
+    def forget_metadata_only(self) -> list[NodeNumber]:
         """Discard the responses that contain only metadata, and return their senders."""
-        forgotten, self.cores = [*self.cores], {}
+        forgotten, self.metadata_only = [*self.metadata_only], {}
         for node in forgotten:
-            self._believe(node, self.answered.pop(node), -1)
+            self._count_as_usable(node, self.answered.pop(node), -1)
         return forgotten
 
     def merge(self, *, in_full: bool) -> None:
@@ -153,7 +155,7 @@ class ReadReplies:
             in_full: Verify every response, even if all are equal.
         """
         records = [(node, reply.record) for node, reply in self.answered.items() if reply.record]
-        if self.believed > self.owners_believed:
+        if self.usable > self.usable_owners:
             # Merge the owners' records before the fallback nodes' hints, because a hinted write
             # supersedes the owners' older versions.
             records.sort(key=lambda pair: pair[0] not in self._holders)
@@ -161,7 +163,7 @@ class ReadReplies:
         self.is_disputed = False
         states = []
         for node, data in records:
-            if node in self.cores:
+            if node in self.metadata_only:
                 # This response has only metadata. The values come from another node's full record.
                 continue
             held = self._decoded(node, data)
@@ -184,11 +186,11 @@ class ReadReplies:
         decision = decide(
             self.merged,
             owners=self._holders,
-            unanswered=len(self._owners) - self.owners_believed,
+            unanswered=len(self._owners) - self.usable_owners,
             now_ms=now_ms,
             resolve=request.keyspace.resolve,
         )
-        if self.owners_believed >= request.r:
+        if self.usable_owners >= request.r:
             return decision
         rule = (
             f"{decision.rule}; fewer than r replicas responded, and fallback nodes completed the "
@@ -217,7 +219,7 @@ class ReadReplies:
         return [
             node
             for node, reply in self.answered.items()
-            if node in self._holders and _core(reply.record) != state
+            if node in self._holders and _metadata(reply.record) != state
         ]
 
     def covers_watermark(self) -> bool:
@@ -232,7 +234,7 @@ class ReadReplies:
             return False
         return not request.watermark or self.covers_watermark()
 
-    def anew(self, seen: Context) -> ReadReplies:
+    def for_retry(self, seen: Context) -> ReadReplies:
         """Return an empty set of responses for a retry of the read. Only the list of unreachable
         nodes is carried over.
 
@@ -258,7 +260,7 @@ class ReadReplies:
         return ReplyReport(node, self.failed.get(node, "pending"), after)
 
     def _undisputed(self, merged: Record) -> Record:
-        whole = self.answered.keys() - self.cores.keys()
+        whole = self.answered.keys() - self.metadata_only.keys()
         held = [
             (n, reply.record) for n, reply in self.answered.items() if reply.record and n in whole
         ]
@@ -269,23 +271,23 @@ class ReadReplies:
         try:
             return decode(self._key, data, is_verified=node == self._own)
         except DamagedRecord as exc:
-            self._believe(node, self.answered.pop(node), -1)
+            self._count_as_usable(node, self.answered.pop(node), -1)
             self.failed[node] = f"damaged: {exc}"
             return EMPTY
 
-    def _believe(self, node: NodeNumber, reply: ReplicaReadReply, step: int) -> None:
+    def _count_as_usable(self, node: NodeNumber, reply: ReplicaReadReply, step: int) -> None:
         if reply.status is not Status.DONE:
             return
         if node in self._owners:
-            self.believed += step
-            self.owners_believed += step
+            self.usable += step
+            self.usable_owners += step
         # Count a fallback node, but not a replica from a moving partition's other preference list:
         # such replicas cannot form a quorum of the list that is being read.
         elif node not in self._holders:
-            self.believed += step
+            self.usable += step
 
 
-def asking_floors(request: ClientGet) -> ClientGet | None:
+def with_node_clock_check(request: ClientGet) -> ClientGet | None:
     """Return a copy of the request that checks the session's context against the owners' node
     clocks instead of their records.
 
@@ -297,7 +299,7 @@ def asking_floors(request: ClientGet) -> ClientGet | None:
     return request._replace(watermark=wanted, seen=NOTHING_SEEN)
 
 
-def _core(data: Encoded) -> bytes:
+def _metadata(data: Encoded) -> bytes:
     return metadata_of(data) if data else b""
 
 

@@ -132,7 +132,7 @@ class WriteCoordinator:
         elif replica.refuses and replica.refusal(is_delete=operation.frees_space):
             self._forward(origin, write, route, _NO_SPACE)
         elif (route.can_meet_w and self._ops.reachable >= route.peers) or self._has_quorum(
-            origin, write, route, [replica.number, *self._ops.reachable & route.peers]
+            origin, write, route, self._ops.nearest(route.holders)
         ):
             try:
                 if (applied := replica.coordinate(write, self._ops.now)) is None:

@@ -41,7 +41,7 @@ class CollectionDigests:
     """The chunk digests of one collection, either complete or still being computed."""
 
     __slots__ = (
-        "_changed", "_is_asked", "_last", "_starts", "_sums", "_unparted", "at", "end", "start",
+        "_changed", "_is_requested", "_last", "_starts", "_sums", "_unparted", "at", "end", "start",
     )  # fmt: skip
 
     def __init__(self, start: StorageKey) -> None:
@@ -58,7 +58,7 @@ class CollectionDigests:
         """The new record hashes of keys that the scan has not reached yet and that were written
         while a batch of records was being read.
         """
-        self._is_asked = False
+        self._is_requested = False
         self._unparted = 0
         """The number of chunk boundaries that are missing, because their keys were inserted into
         the middle of an existing chunk and chunks are never split.
@@ -78,13 +78,13 @@ class CollectionDigests:
         """
         return len(self._starts) < RUNS_MAX and self._unparted > len(self._starts)
 
-    def told(self) -> Runs:
+    def digests(self) -> Runs:
         """Return the digest of each chunk."""
         return dict(zip(self._starts, self._sums, strict=True))
 
     def next_range(self) -> tuple[bytes, bytes]:
         """Return the key range [start, end) from which the next batch of records must be read."""
-        self._is_asked = True
+        self._is_requested = True
         return self.at, self.end
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
@@ -94,7 +94,7 @@ class CollectionDigests:
         if key < self.at:
             self._add(key, before ^ after, is_new=not before)
         # If no read is in flight, the next batch of records will include this change anyway.
-        elif self._is_asked:
+        elif self._is_requested:
             self._changed[key] = after
 
     def on_slice(self, prints: Mapping[StorageKey, int], *, covered: bytes | None) -> None:
@@ -109,7 +109,7 @@ class CollectionDigests:
         for key, after in sorted({**prints, **changed}.items()):
             if after:
                 self._add(key, after, is_new=True)
-        self._changed, self._is_asked = {}, False
+        self._changed, self._is_requested = {}, False
         self.at = _BEHIND_ALL if covered is None else covered + b"\x00"
 
     def _add(self, key: StorageKey, xor: int, *, is_new: bool) -> None:
@@ -145,7 +145,7 @@ class ChunkDigests:
         """Whether any collection's digests are being computed or are queued."""
         return self.growing is not None or bool(self._wanted)
 
-    def told(self, start: StorageKey) -> Runs | None:
+    def digests(self, start: StorageKey) -> Runs | None:
         """Return a collection's chunk digests.
 
         If they have not been computed, queue their computation and return None.
@@ -158,7 +158,7 @@ class ChunkDigests:
         self._by_token[token] = self._by_token.pop(token)
         if found.is_coarse:
             self._want(start)
-        return found.told()
+        return found.digests()
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
         """Update the digests that include a changed record."""
@@ -214,7 +214,7 @@ class ChunkDigests:
             self._wanted[start] = None
 
 
-def room_of(key: StorageKey) -> StorageKey:
+def collection_of(key: StorageKey) -> StorageKey:
     """Return the storage key prefix of a key's collection, or the key itself if it is in none."""
     return StorageKey(key[: sort_part_at(key)])
 

@@ -163,7 +163,7 @@ class ConflictLog:
         return True
 
     @property
-    def is_short_of_room(self) -> bool:
+    def is_nearly_full(self) -> bool:
         """Whether the log is more than three quarters full."""
         return 4 * self.bytes > 3 * self._bytes_max
 
@@ -174,7 +174,7 @@ class ConflictLog:
         """
         count = 0
         for name, value in pairs:
-            if name >= end and not self.is_short_of_room:
+            if name >= end and not self.is_nearly_full:
                 break
             self.remove(batch, name, value)
             count += 1

@@ -39,7 +39,13 @@ class UnprovenPartitions:
     """
 
     __slots__ = (
-        "_doubts", "_generation", "_heard", "_is_changed", "_is_missed", "_number", "_topology",
+        "_compared",
+        "_doubts",
+        "_generation",
+        "_is_changed",
+        "_is_missed",
+        "_number",
+        "_topology",
         "comparisons",
     )  # fmt: skip
 
@@ -50,7 +56,7 @@ class UnprovenPartitions:
         """For each partition that is catching up (unproven), a generation number. It changes
         whenever the partition is marked unproven again.
         """
-        self._heard: dict[Partition, dict[NodeNumber, bool]] = {}
+        self._compared: dict[Partition, dict[NodeNumber, bool]] = {}
         """For each partition that is catching up: the owners with which an anti-entropy exchange
         has completed, and whether each of them had caught up (was proven) itself.
         """
@@ -119,7 +125,7 @@ class UnprovenPartitions:
         self._generation += 1
         for partition in partitions:
             self._doubts[partition] = self._generation
-            self._heard.pop(partition, None)
+            self._compared.pop(partition, None)
         self._is_changed = True
         self._prove()
 
@@ -157,7 +163,7 @@ class UnprovenPartitions:
         """
         if not doubt or self._doubts.get(partition) != doubt:
             return False
-        self._heard.setdefault(partition, {})[peer] = is_peer_proven
+        self._compared.setdefault(partition, {})[peer] = is_peer_proven
         return self._prove_one(partition)
 
     def waits_for(self, partition: Partition) -> tuple[NodeNumber, ...]:
@@ -166,9 +172,9 @@ class UnprovenPartitions:
         """
         if partition not in self._doubts:
             return ()
-        heard = self._heard.get(partition, {})
+        compared = self._compared.get(partition, {})
         others = self._topology.holders(partition, self._topology.replicas)
-        return tuple(node for node in others if node not in heard and node != self._number)
+        return tuple(node for node in others if node not in compared and node != self._number)
 
     def load(self, data: bytes | None) -> None:
         """Load the stored bitmap of unproven partitions (those still catching up) at startup."""
@@ -199,12 +205,12 @@ class UnprovenPartitions:
             self._prove_one(partition)
 
     def _prove_one(self, partition: Partition) -> bool:
-        heard = self._heard.get(partition, {})
+        compared = self._compared.get(partition, {})
         for keyspace in self._topology.keyspaces:
-            if not has_heard_enough(self._topology, self._number, partition, keyspace, heard):
+            if not has_heard_enough(self._topology, self._number, partition, keyspace, compared):
                 return False
         del self._doubts[partition]
-        self._heard.pop(partition, None)
+        self._compared.pop(partition, None)
         self._is_changed = True
         self._is_missed = None
         return True

@@ -94,7 +94,7 @@ def _one_word() -> Sequence[Place]:
 @mutant("an owner in doubt vouches for its record", breaks="5-unproven-says-so", seed=22)
 def _doubt_vouches() -> Sequence[Place]:
     """A node tells digests of whatever it can read."""
-    return [(DirectReader, "_vouches", lambda self, key, keyspace, epoch: True)]
+    return [(DirectReader, "_is_authoritative", lambda self, key, keyspace, epoch: True)]
 
 
 # ---- turns ---------------------------------------------------------------------------------------

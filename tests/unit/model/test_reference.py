@@ -154,7 +154,7 @@ def test_an_expired_counter_starts_again_at_zero():
     increment(model, KEYS, b"k", 1, None, 1, at(200))
 
 
-def room_of(*keys):
+def collection_of(*keys):
     model = model_of()
     for key in keys:
         model.put(ROOM, key, b"v", None, at(100))
@@ -182,19 +182,19 @@ def room_of(*keys):
 )
 def test_a_range_has_exactly_the_selected_keys_in_order(selection, listed, expected):
     rows = [(key.encode(), Observation.of(b"v")) for key in listed]
-    model = room_of(b"a", b"b", b"c")
+    model = collection_of(b"a", b"b", b"c")
     assert accepts(listings.check_rows, model, ROOM, selection, rows, at(101)) == expected
 
 
 def test_a_range_delete_counts_and_removes_only_its_range():
-    model = room_of(b"a", b"k")
+    model = collection_of(b"a", b"k")
     assert not accepts(listings.delete_range, model, ROOM, Selection(start=b"k"), 2, at(101))
     listings.delete_range(model, ROOM, Selection(start=b"k"), 1, at(101))
     assert listings.count_bounds(model, ROOM, Selection(), at(102)) == (1, 1)
 
 
 def test_exactly_the_collections_with_entries_are_listed():
-    model = room_of(b"a")
+    model = collection_of(b"a")
     results = [
         accepts(listings.check_collections, model, "default", b"", names, at(101))
         for names in ([b"room"], [], [b"room", b"other"])
@@ -203,7 +203,7 @@ def test_exactly_the_collections_with_entries_are_listed():
 
 
 def test_an_export_that_omits_a_collection_is_rejected():
-    model, rows = room_of(b"a"), [(b"a", Observation.of(b"v"))]
+    model, rows = collection_of(b"a"), [(b"a", Observation.of(b"v"))]
     assert accepts(copies.check_contents, model, "default", b"", {b"room": rows}, at(101))
     assert not accepts(copies.check_contents, model, "default", b"", {}, at(101))
 

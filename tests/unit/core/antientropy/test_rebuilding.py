@@ -44,21 +44,21 @@ def test_chunk_digests_are_built_slice_by_slice_until_no_work_remains() -> None:
     desk = Desk()
     sums = desk.replica.trees.sums
     assert desk.each.next_wake() is None
-    assert sums.told(ROOM) is None
+    assert sums.digests(ROOM) is None
     for _ in range(2):
         at = desk.each.next_wake()
         assert at is not None
         [scan] = desk.due(max(at, NOW))
         assert desk.due(NOW + 10**9) == []  # The previous scan is still in flight.
         desk.read(scan, NOW)
-    assert sums.told(ROOM) is not None
+    assert sums.digests(ROOM) is not None
     assert desk.each.next_wake() is None
 
 
 def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
     desk = Desk()
     trees = desk.replica.trees
-    trees.sums.told(ROOM)
+    trees.sums.digests(ROOM)
     [scan] = desk.due(NOW)
     desk.read(scan, NOW)
     other = next(p for p in range(8) if p != trees.partition_of(StorageKey(ROOM)))
@@ -70,12 +70,12 @@ def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
         starts.append(scan.start)
         desk.read(scan, now)
     assert [start.startswith(ROOM) for start in starts] == [False, True]
-    assert trees.sums.told(ROOM) is not None
+    assert trees.sums.digests(ROOM) is not None
 
 
 def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
     desk = Desk()
-    desk.replica.trees.sums.told(ROOM)
+    desk.replica.trees.sums.digests(ROOM)
     [scan] = desk.due(NOW, is_busy=True)
     desk.read(scan, NOW + 4_000, is_busy=True)
     assert desk.each.next_wake() == NOW + 16_000
@@ -84,9 +84,9 @@ def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
 def test_digests_of_an_unreadable_collection_are_retried_later_on_request() -> None:
     desk = Desk()
     sums = desk.replica.trees.sums
-    sums.told(ROOM)
+    sums.digests(ROOM)
     [scan] = desk.due(NOW)
     desk.each.on_scanned(Scanned(scan.id, None), tick(NOW))
     assert desk.each.next_wake() is None
-    assert sums.told(ROOM) is None
+    assert sums.digests(ROOM) is None
     assert desk.each.next_wake() == NOW + 60_000_000

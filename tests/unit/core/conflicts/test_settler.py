@@ -484,7 +484,7 @@ def test_nearly_full_log_purges_its_oldest_entries_after_an_hour() -> None:
     settlers.hold(BOTH)
     settlers.run(150 * SECOND_US)
     assert logs(settlers) == [1, 1, 1]
-    assert settlers.settler.replica.conflicts.is_short_of_room
+    assert settlers.settler.replica.conflicts.is_nearly_full
     settlers.wall_ms += LOGGED_MS_LEAST
     settlers.run(70 * SECOND_US)
     assert logs(settlers) == [0, 0, 0]

@@ -43,7 +43,7 @@ def slow(*, running: int, waiting: int, ended_each_10_ms: int) -> tuple[Admissio
     gate = admission(running=running, waiting=waiting)
     gate.arrive("greedy", frame(1, range(1, running + waiting // 2 + 1)), NOW)
     now = 0
-    while not gate.is_standing:
+    while not gate.has_standing_queue:
         now += 10 * MS
         gate.done(ended_each_10_ms, at(now))
         gate.check()
@@ -143,11 +143,11 @@ def test_deliberately_throttled_queue_is_not_a_standing_queue() -> None:
     gate.resize(1, NOW, is_held_back=True)
     for tick in range(1, 30):
         gate.done(1, at(50 * MS * tick))
-        assert not gate.is_standing
+        assert not gate.has_standing_queue
     gate.resize(10, at(1_500 * MS))
     for tick in range(30, 33):
         gate.done(1, at(50 * MS * tick))
-    assert gate.is_standing, "it is as slow with all that may run"
+    assert gate.has_standing_queue, "it is as slow with all that may run"
 
 
 def test_waited_us_is_the_queue_time_of_the_next_operation() -> None:
@@ -166,7 +166,7 @@ def test_burst_that_drains_within_the_target_is_not_overload() -> None:
     for tick in range(1, 31):
         gate.done(10, at(tick * 10 * MS))  # 1,000 a second: the burst takes 300 ms ...
         if tick > 20:
-            assert not gate.is_standing  # ... yet less than the target from here on
+            assert not gate.has_standing_queue  # ... yet less than the target from here on
     assert gate.waiting == 0
 
 
@@ -189,7 +189,7 @@ def test_drained_queue_accepts_bursts_again() -> None:
     while gate.waiting:
         now += 10 * MS
         gate.done(min(10, gate.running), at(now))
-    assert not gate.is_standing
+    assert not gate.has_standing_queue
     assert gate.room("greedy", at(now)) >= 5_000
 
 
@@ -221,7 +221,7 @@ def test_queue_is_not_considered_slow_before_any_operation_could_have_completed(
     gate.arrive("a", frame(1, range(150)), NOW)
     for tick in range(1, 60):
         gate.arrive("a", frame(1, [1_000 + tick]), at(tick * 10 * MS))
-    assert not gate.is_standing, "a hundred may end any moment, and as many again"
+    assert not gate.has_standing_queue, "a hundred may end any moment, and as many again"
     assert gate.room("a", at(600 * MS)) > 100
 
 
@@ -254,7 +254,7 @@ def test_stalled_node_detects_a_standing_queue_from_arrivals_alone() -> None:
     gate.arrive("a", frame(1, range(20)), NOW)
     for tick in range(1, 60):
         gate.arrive("a", frame(1, [100 + tick]), at(tick * 10 * MS))
-    assert gate.is_standing
+    assert gate.has_standing_queue
     assert gate.room("a", at(600 * MS)) == 0
 
 

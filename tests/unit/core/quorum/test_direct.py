@@ -82,34 +82,34 @@ class Desk:
 
 def test_direct_read_returns_the_same_digest_as_an_identical_replica() -> None:
     desk = Desk()
-    told = desk.read(HELD)
-    assert told is not None
-    assert (told.value, told.timestamp) == (b"v", HELD.versions[0].timestamp)
-    assert open_context(CLUSTER_KEY, KEY, told.context) == HELD.context
-    assert told.digest == desk.digest(HELD._replace(votes=())) != NO_DIGEST
+    result = desk.read(HELD)
+    assert result is not None
+    assert (result.value, result.timestamp) == (b"v", HELD.versions[0].timestamp)
+    assert open_context(CLUSTER_KEY, KEY, result.context) == HELD.context
+    assert result.digest == desk.digest(HELD._replace(votes=())) != NO_DIGEST
     assert desk.coordinator.in_flight == 0
 
 
 def test_absent_key_has_a_digest() -> None:
     desk = Desk()
-    told = desk.read(None)
-    assert told is not None
-    assert (told.value, told.context) == (None, b"")
-    assert told.digest == desk.digest(None) != NO_DIGEST
+    result = desk.read(None)
+    assert result is not None
+    assert (result.value, result.context) == (None, b"")
+    assert result.digest == desk.digest(None) != NO_DIGEST
 
 
 def test_deleted_key_has_a_different_digest_from_an_absent_key() -> None:
     desk = Desk()
-    told = desk.read(record(tombstone("b3")))
-    assert told is not None
-    assert (told.value, bool(told.context)) == (None, True)
-    assert told.digest != desk.digest(None)
+    result = desk.read(record(tombstone("b3")))
+    assert result is not None
+    assert (result.value, bool(result.context)) == (None, True)
+    assert result.digest != desk.digest(None)
 
 
 def test_value_expired_by_the_local_clock_is_absent() -> None:
-    told = Desk().read(record(version("b3", expires_ms=WALL_MS)))
-    assert told is not None
-    assert told.value is None
+    result = Desk().read(record(version("b3", expires_ms=WALL_MS)))
+    assert result is not None
+    assert result.value is None
 
 
 def test_records_with_different_contexts_have_different_digests() -> None:
@@ -183,6 +183,6 @@ def test_direct_read_of_an_unsynced_write_waits_until_it_is_durable() -> None:
     desk.begin(HELD)
     desk.replica._unsynced.add(KEY, 1)
     assert desk.read(HELD) is None
-    (told,) = desk.out.held_clients[SESSION]
-    assert isinstance(told, GetResult)
-    assert told.value == b"v"
+    (result,) = desk.out.held_clients[SESSION]
+    assert isinstance(result, GetResult)
+    assert result.value == b"v"

@@ -54,7 +54,7 @@ def read(*, explain: bool = True) -> ReadOp:
         owners=(1, 2, 3),
         reachable=(1, 2, 3),
         started_us=NOW,
-        patience=Limits(),
+        limits=Limits(),
     )
 
 
@@ -83,12 +83,12 @@ def test_siblings_are_reported_in_full_and_the_winner_is_marked() -> None:
 
 def test_expired_sibling_is_reported_as_a_tombstone_without_its_value() -> None:
     state = record(version("a1", expires_ms=WALL_MS + 5))
-    for now_ms, told in ((WALL_MS + 4, (b"a1", False)), (WALL_MS + 5, (b"", True))):
+    for now_ms, visible in ((WALL_MS + 4, (b"a1", False)), (WALL_MS + 5, (b"", True))):
         (found,) = sibling_reports(state, None, now_ms)
-        assert (found.value, found.is_tombstone) == told
+        assert (found.value, found.is_tombstone) == visible
         assert found.expires_ms == WALL_MS + 5
     op = read()
-    op.judged_ms = WALL_MS + 5
+    op.expiry_time_ms = WALL_MS + 5
     (found,) = describe(op, Decision(None, Confidence.AGREED, ""), state).siblings
     assert found.is_tombstone
 
@@ -113,13 +113,13 @@ def test_counter_is_reported_as_its_merged_value_with_its_expiry() -> None:
         version("a1", mine, type_tag=COUNTER.tag), version("b1", other, type_tag=COUNTER.tag)
     )
     winner = decide(both, owners=(1, 2, 3), unanswered=0, now_ms=WALL_MS, resolve=Resolve.MAJORITY)
-    (told,) = describe(read(), winner, both).siblings
-    assert (told.value, told.expires_ms, told.won) == (b"5", ends, True)
+    (visible,) = describe(read(), winner, both).siblings
+    assert (visible.value, visible.expires_ms, visible.won) == (b"5", ends, True)
 
 
 def test_replica_reports_are_omitted_unless_explain_is_requested() -> None:
     op = heard(read(explain=False), 1, reply(MERGED))
-    op.mended.append(2)
+    op.repaired.append(2)
     op.repair_failed = True
     assert describe(op, DECISION, MERGED) == Detail(
         siblings=sibling_reports(MERGED, DECISION, WALL_MS),
@@ -177,8 +177,8 @@ def test_late_damaged_reply_is_reported_without_versions() -> None:
 
 
 def test_all_replicas_are_reported_in_order() -> None:
-    told = describe(heard(read(), 2, reply(MERGED)), DECISION, MERGED).replicas
-    assert [each.node for each in told] == [1, 2, 3]
+    visible = describe(heard(read(), 2, reply(MERGED)), DECISION, MERGED).replicas
+    assert [each.node for each in visible] == [1, 2, 3]
 
 
 # ---- the contexts returned to the reader ---------------------------------------------------------
@@ -188,7 +188,7 @@ def given(state: Record, *, keyspace: Keyspace = DEFAULT) -> tuple[Context, Cont
     """Return the context of a read won by the first version, and its merged context, if any."""
     op = read(explain=False)
     op.request = op.request._replace(keyspace=keyspace)
-    op.judged_ms = WALL_MS
+    op.expiry_time_ms = WALL_MS
     result = answer(op, Decision(state.versions[0], Confidence.VOTED, ""), state, CLUSTER_KEY)
     merged = b"" if result.detail is None else result.detail.merged
     opened = open_context(CLUSTER_KEY, KEY, merged) if merged else None

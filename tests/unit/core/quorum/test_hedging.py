@@ -23,21 +23,21 @@ def hedging_of(**latencies_us: list[int]) -> Hedging:
 
 
 def test_replicas_without_latency_samples_get_the_maximum_hedge_delay() -> None:
-    assert Hedging(LIMITS).patience_us([2, 3]) == MOST_US
-    assert hedging_of(n2=[20_000]).patience_us([2, 3, 4]) == MOST_US
+    assert Hedging(LIMITS).hedge_delay_us([2, 3]) == MOST_US
+    assert hedging_of(n2=[20_000]).hedge_delay_us([2, 3, 4]) == MOST_US
 
 
 def test_hedge_delay_is_the_usual_latency_of_the_median_replica() -> None:
     hedging = hedging_of(n2=[7_000] * 9, n3=[30_000] * 9, n4=[60_000] * 9)
-    assert hedging.patience_us([2]) == pytest.approx(7_000, rel=0.1)
-    assert hedging.patience_us([2, 4]) == pytest.approx(7_000, rel=0.1)
+    assert hedging.hedge_delay_us([2]) == pytest.approx(7_000, rel=0.1)
+    assert hedging.hedge_delay_us([2, 4]) == pytest.approx(7_000, rel=0.1)
     for owners in itertools.permutations([2, 3, 4]):
-        assert hedging.patience_us(owners) == pytest.approx(30_000, rel=0.1)
+        assert hedging.hedge_delay_us(owners) == pytest.approx(30_000, rel=0.1)
 
 
 def test_hedge_delay_has_a_minimum_and_a_maximum() -> None:
-    assert hedging_of(n2=[100]).patience_us([2]) == 5_000
-    assert hedging_of(n2=[9 * MOST_US]).patience_us([2]) == MOST_US
+    assert hedging_of(n2=[100]).hedge_delay_us([2]) == 5_000
+    assert hedging_of(n2=[9 * MOST_US]).hedge_delay_us([2]) == MOST_US
 
 
 def test_usual_latency_is_between_the_95th_and_99th_percentile(rng: random.Random) -> None:
@@ -53,14 +53,14 @@ def test_usual_latency_is_between_the_95th_and_99th_percentile(rng: random.Rando
 
 def test_rare_outliers_do_not_inflate_the_hedge_delay(rng: random.Random) -> None:
     answers = [90_000 if rng.random() < 0.01 else 8_000 for _ in range(5_000)]
-    assert hedging_of(n2=answers).patience_us([2]) <= 16_000
+    assert hedging_of(n2=answers).hedge_delay_us([2]) <= 16_000
 
 
 def test_hedge_delay_adapts_quickly_when_a_replica_slows_down() -> None:
     hedging = hedging_of(n2=[6_000] * 1_000)
     for _ in range(60):
         hedging.note(2, 60_000)
-    assert hedging.patience_us([2]) >= 50_000
+    assert hedging.hedge_delay_us([2]) >= 50_000
 
 
 def test_forget_discards_a_replicas_latency() -> None:

@@ -65,12 +65,12 @@ class Effects(ReadEffects):
     """Records the effects that a read requests."""
 
     asked: list[NodeNumber] = field(default_factory=list)
-    mended: dict[NodeNumber, Record] = field(default_factory=dict)
+    repaired: dict[NodeNumber, Record] = field(default_factory=dict)
     wakes: list[int] = field(default_factory=list)
     answers: list[tuple[Decision, Record]] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
     now_ms: int = WALL_MS
-    fallbacks: Sequence[NodeNumber] = ()
+    spare: Sequence[NodeNumber] = ()
     """The fallback nodes."""
     suspects: Sequence[NodeNumber] = ()
     second_row: Sequence[NodeNumber] = ()
@@ -80,14 +80,14 @@ class Effects(ReadEffects):
     def ask(self, op: ReadOp, node: NodeNumber) -> None:
         self.asked.append(node)
 
-    def mend(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
-        self.mended[node] = decode(op.request.key, record)
+    def repair(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
+        self.repaired[node] = decode(op.request.key, record)
 
     def wake(self, op: ReadOp, at: Instant) -> None:
         self.wakes.append(at - NOW)
 
-    def stand_ins(self, op: ReadOp) -> Sequence[NodeNumber]:
-        return self.fallbacks
+    def fallbacks(self, op: ReadOp) -> Sequence[NodeNumber]:
+        return self.spare
 
     def others(self, op: ReadOp) -> Sequence[NodeNumber]:
         return self.second_row
@@ -95,7 +95,7 @@ class Effects(ReadEffects):
     def is_suspect(self, node: NodeNumber) -> bool:
         return node in self.suspects
 
-    def patience_us(self, op: ReadOp) -> int:
+    def hedge_delay_us(self, op: ReadOp) -> int:
         return self.usual_us
 
     def pay_for_one_more(self) -> bool:
@@ -146,7 +146,7 @@ class Reading:
         suspects: Sequence[NodeNumber] = (),
         **request: object,
     ) -> None:
-        self.fx = Effects(usual_us=usual_us, budget=budget, fallbacks=stand_ins, suspects=suspects)
+        self.fx = Effects(usual_us=usual_us, budget=budget, spare=stand_ins, suspects=suspects)
         self.op = ReadOp(
             40,
             get(**request),
@@ -154,7 +154,7 @@ class Reading:
             owners=owners,
             reachable=owners if reachable is None else reachable,
             started_us=NOW,
-            patience=limits,
+            limits=limits,
         )
         self.op.start(self.fx)
 
@@ -188,14 +188,14 @@ class Reading:
     def lose(self, node: NodeNumber, after_us: int = 10) -> None:
         self.op.on_unreachable(node, at(after_us), self.fx)
 
-    def mend(
+    def repair(
         self, node: NodeNumber, status: Status = Status.DONE, brings: Record | None = None
     ) -> None:
         data = encode(KEY, brings) if brings is not None else Encoded(b"")
-        self.op.on_mended(node, ReplicaWriteReply(7, status, data), at(30), self.fx)
+        self.op.on_repaired(node, ReplicaWriteReply(7, status, data), at(30), self.fx)
 
     def fall_silent(self, node: NodeNumber, after_us: int = 10) -> None:
-        self.op.on_silent(node, at(after_us), self.fx)
+        self.op.on_suspect(node, at(after_us), self.fx)
 
     def wake(self, after_us: int) -> None:
         self.op.on_wake(at(after_us), self.fx)
@@ -215,7 +215,7 @@ def test_matching_replies_complete_the_read_immediately() -> None:
     read.hear(2, OLD)
     assert read.fx.value == b"a1"
     assert read.fx.decision.confidence is Confidence.AGREED
-    assert (read.fx.mended, read.op.phase) == ({}, Phase.DONE)
+    assert (read.fx.repaired, read.op.phase) == ({}, Phase.DONE)
 
 
 def core(state: Record) -> bytes:
@@ -227,7 +227,7 @@ def test_metadata_reply_suffices_if_it_matches_a_full_reply() -> None:
     read.hear_bytes(2, core(OLD))
     read.hear(1, OLD)
     assert read.fx.value == b"a1"
-    assert (read.fx.asked, read.fx.mended) == ([1, 2], {})
+    assert (read.fx.asked, read.fx.repaired) == ([1, 2], {})
 
 
 def test_full_record_is_requested_if_a_metadata_reply_matches_no_other() -> None:
@@ -237,7 +237,7 @@ def test_full_record_is_requested_if_a_metadata_reply_matches_no_other() -> None
     assert read.fx.is_open
     assert (read.fx.asked, read.op.needs_payloads) == ([1, 2, 2], True)
     read.hear(2, NEW)
-    read.mend(1)
+    read.repair(1)
     assert read.fx.value == b"b1"
 
 
@@ -263,7 +263,7 @@ def test_conflict_requests_full_records_because_metadata_has_no_votes() -> None:
     assert read.fx.asked == [1, 2, 3, 2]
     read.hear(2, record(version("a1", ms=1), votes=((1, "a1"), (2, "a1"))))
     for node in (1, 2, 3):
-        read.mend(node)
+        read.repair(node)
     assert read.fx.value == b"a1"
 
 
@@ -298,7 +298,7 @@ def test_differing_votes_do_not_trigger_read_repair() -> None:
     read.hear(1, record(version("a1"), votes=((1, "a1"),)))
     read.hear(2, record(version("a1"), votes=((1, "a1"), (2, "a1"))))
     assert read.fx.value == b"a1"
-    assert read.fx.mended == {}
+    assert read.fx.repaired == {}
 
 
 def test_explained_read_includes_the_votes_of_all_replies() -> None:
@@ -335,7 +335,7 @@ def test_events_after_the_read_completed_are_ignored() -> None:
     read.hear(2, OLD)
     read.hear(3, NEW)
     read.lose(3)
-    read.mend(3)
+    read.repair(3)
     read.wake(DEADLINE_US)
     assert len(read.fx.answers) == 1
     assert 3 not in read.op.replies.answered
@@ -349,29 +349,29 @@ def test_stale_replica_is_repaired_before_the_read_returns() -> None:
     read.hear(1, OLD)
     read.hear(2, NEW)
     assert read.fx.is_open
-    assert read.fx.mended == {1: NEW}
-    read.mend(1)
+    assert read.fx.repaired == {1: NEW}
+    read.repair(1)
     assert read.fx.value == b"b1"
-    assert (read.op.mended, read.op.repair_failed) == ([1], False)
+    assert (read.op.repaired, read.op.repair_failed) == ([1], False)
 
 
 def test_replica_without_the_record_is_repaired() -> None:
     read = Reading()
     read.hear(1, None)
     read.hear(2, OLD)
-    assert read.fx.mended == {1: OLD}
+    assert read.fx.repaired == {1: OLD}
 
 
 def test_replicas_with_different_siblings_are_both_repaired_with_the_merge() -> None:
     read = Reading(keyspace=SIBLINGS)
     read.hear(1, OLD)
     read.hear(2, RIVAL)
-    assert read.fx.mended == {1: sync(OLD, RIVAL), 2: sync(OLD, RIVAL)}
-    read.mend(2)
+    assert read.fx.repaired == {1: sync(OLD, RIVAL), 2: sync(OLD, RIVAL)}
+    read.repair(2)
     assert read.fx.is_open
-    read.mend(1)
+    read.repair(1)
     assert read.fx.decision.confidence is Confidence.SIBLINGS
-    assert read.op.mended == [2, 1]
+    assert read.op.repaired == [2, 1]
 
 
 def test_read_returns_and_reports_failure_if_the_repair_times_out() -> None:
@@ -381,7 +381,7 @@ def test_read_returns_and_reports_failure_if_the_repair_times_out() -> None:
     assert read.fx.wakes[-1] == 10 + REPAIR_US
     read.wake(10 + REPAIR_US)
     assert read.fx.value == b"b1"
-    assert (read.op.repair_failed, read.op.mended) == (True, [])
+    assert (read.op.repair_failed, read.op.repaired) == (True, [])
 
 
 def test_read_waits_for_a_repair_no_longer_than_its_deadline() -> None:
@@ -398,9 +398,9 @@ def test_read_returns_and_reports_failure_if_the_repair_is_refused(status: Statu
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
-    read.mend(1, status)
+    read.repair(1, status)
     assert read.fx.value == b"b1"
-    assert (read.op.repair_failed, read.op.mended) == (True, [])
+    assert (read.op.repair_failed, read.op.repaired) == (True, [])
 
 
 def test_read_returns_and_reports_failure_if_the_repaired_replica_disconnects() -> None:
@@ -415,10 +415,10 @@ def test_read_returns_and_reports_failure_if_the_repaired_replica_disconnects() 
 
 def test_only_the_replica_under_repair_can_end_the_repair_wait() -> None:
     read = Reading()
-    read.mend(1)
+    read.repair(1)
     read.hear(1, OLD)
     read.hear(2, NEW)
-    read.mend(3)
+    read.repair(3)
     read.lose(3)
     read.hear(3, NEW)
     assert read.fx.is_open
@@ -441,7 +441,7 @@ def test_merge_beyond_the_sibling_limit_is_returned_without_repair() -> None:
     read.hear(1, left)
     read.hear(2, right)
     assert read.fx.answers[0][1] == sync(left, right)
-    assert (read.fx.mended, read.op.repair_failed) == ({}, True)
+    assert (read.fx.repaired, read.op.repair_failed) == ({}, True)
 
 
 def test_oversized_merged_context_keeps_the_newest_actors() -> None:
@@ -449,19 +449,19 @@ def test_oversized_merged_context_keeps_the_newest_actors() -> None:
     for number, first in ((1, 10), (2, 10 + CONTEXT_ENTRIES_MAX // 2)):
         lives = (1, *range(first, first + CONTEXT_ENTRIES_MAX - 1))
         read.hear(number, record(version("a1"), seen=Context(dict.fromkeys(lives, 1))))
-    read.mend(1)
-    read.mend(2)
-    told = read.fx.answers[0][1]
-    assert len(told.context.vector) == CONTEXT_ENTRIES_MAX
-    assert covers(told.context, dot("a1"))
+    read.repair(1)
+    read.repair(2)
+    visible = read.fx.answers[0][1]
+    assert len(visible.context.vector) == CONTEXT_ENTRIES_MAX
+    assert covers(visible.context, dot("a1"))
 
 
 def test_result_includes_newer_state_returned_by_a_repair() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, record(version("a1", ms=1), version("d1", b"a1", ms=1)))
-    assert read.fx.mended.keys() == {1}
-    read.mend(1, brings=record(tombstone("b2", ms=5), seen=context("a1", "b2", "d1")))
+    assert read.fx.repaired.keys() == {1}
+    read.repair(1, brings=record(tombstone("b2", ms=5), seen=context("a1", "b2", "d1")))
     assert read.fx.decision.winner is not None
     assert read.fx.decision.winner.is_tombstone
     assert names(read.fx.answers[0][1]) == ["b2"]
@@ -472,7 +472,7 @@ def test_damaged_or_stale_repair_response_does_not_change_the_result() -> None:
         read = Reading()
         read.hear(1, OLD)
         read.hear(2, NEW)
-        read.op.on_mended(1, ReplicaWriteReply(7, Status.DONE, Encoded(brings)), at(30), read.fx)
+        read.op.on_repaired(1, ReplicaWriteReply(7, Status.DONE, Encoded(brings)), at(30), read.fx)
         assert read.fx.value == b"b1"
 
 
@@ -487,7 +487,7 @@ def test_conflict_is_decided_only_after_all_replicas_are_queried() -> None:
     assert (read.op.phase, read.fx.wakes[-1]) == (Phase.VOTING, 10 + CONFLICT_US)
     read.hear(3, record(version("a1", ms=1), votes=((3, "a1"),)))
     for node in (1, 2, 3):
-        read.mend(node)
+        read.repair(node)
     assert read.fx.value == b"a1"
     assert read.fx.decision.confidence is Confidence.VOTED
 
@@ -510,7 +510,7 @@ def test_the_winner_does_not_depend_on_the_order_of_replies(order: tuple[int, ..
     for node in order:
         read.hear(node, held[node])
     for node in order:
-        read.mend(node)
+        read.repair(node)
     assert read.fx.value == b"a1"
     assert read.fx.decision.rule == "most votes: 2 to 1"
 
@@ -520,8 +520,8 @@ def test_conflict_result_is_provisional_if_a_replica_does_not_reply_in_time() ->
     read.hear(1, OLD)
     read.hear(2, RIVAL)
     read.wake(10 + CONFLICT_US)
-    read.mend(1)
-    read.mend(2)
+    read.repair(1)
+    read.repair(2)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
     assert read.fx.decision.rule.endswith("1 of 3 replicas did not respond")
 
@@ -539,8 +539,8 @@ def test_conflict_is_decided_when_the_last_awaited_replica_goes_down() -> None:
     read.hear(2, RIVAL)
     read.lose(3)
     assert read.op.phase is Phase.REPAIRING
-    read.mend(1)
-    read.mend(2)
+    read.repair(1)
+    read.repair(2)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
 
 
@@ -566,7 +566,7 @@ def test_unproven_replica_leaves_a_vote_provisional() -> None:
     read.hear(2, RIVAL)
     read.hear(3, OLD, status=Status.UNPROVEN)
     for node in (1, 2, 3):
-        read.mend(node)
+        read.repair(node)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
 
 
@@ -586,9 +586,9 @@ def test_version_that_expires_during_the_vote_is_still_treated_as_live() -> None
     assert read.op.phase is Phase.VOTING
     read.fx.now_ms += 1_000
     read.lose(3)
-    read.mend(1)
-    read.mend(2)
-    assert read.op.judged_ms == WALL_MS
+    read.repair(1)
+    read.repair(2)
+    assert read.op.expiry_time_ms == WALL_MS
     assert read.fx.value == b"c1"
 
 
@@ -641,7 +641,7 @@ def test_unproven_replica_does_not_count_towards_r_but_its_record_is_merged() ->
     read.hear(2, OLD)
     assert read.fx.is_open
     read.hear(3, OLD)
-    assert read.fx.mended == {2: NEW, 3: NEW}
+    assert read.fx.repaired == {2: NEW, 3: NEW}
 
 
 def test_read_fails_if_all_replicas_are_unproven() -> None:
@@ -681,9 +681,9 @@ def test_damaged_reply_at_the_end_of_a_vote_does_not_stall_the_read() -> None:
     read.hear(2, RIVAL)
     read.hear_bytes(3, b"\x01\x02")
     read.wake(10 + CONFLICT_US)
-    assert sorted(read.fx.mended) == [1, 2]
-    read.mend(1)
-    read.mend(2)
+    assert sorted(read.fx.repaired) == [1, 2]
+    read.repair(1)
+    read.repair(2)
     assert read.fx.decision.rule.endswith("2 of 4 replicas did not respond")
 
 
@@ -822,7 +822,7 @@ def test_session_read_queries_more_replicas_until_its_context_is_covered() -> No
     assert read.fx.is_open
     assert read.fx.asked == [1, 2, 3]
     read.hear(3, NEW)
-    assert read.fx.mended == {1: NEW, 2: NEW}
+    assert read.fx.repaired == {1: NEW, 2: NEW}
 
 
 def test_session_read_fails_if_no_replica_covers_its_context() -> None:
@@ -850,7 +850,7 @@ def test_session_read_does_not_return_absent_for_its_own_write() -> None:
     read.hear(2, None)
     assert read.fx.is_open
     read.hear(3, OLD)
-    assert read.fx.mended == {1: OLD, 2: OLD}
+    assert read.fx.repaired == {1: OLD, 2: OLD}
 
 
 def test_watermark_is_covered_if_one_replica_has_passed_it() -> None:
@@ -874,14 +874,14 @@ def test_session_read_needs_both_its_context_and_its_watermark_covered() -> None
     read.hear(1, NEW)
     read.hear(2, NEW)
     assert read.fx.is_open
-    assert read.op.silent() == [3]
+    assert read.op.outstanding() == [3]
 
 
 def test_silent_lists_the_queried_nodes_that_have_not_replied() -> None:
     read = Reading()
-    assert read.op.silent() == [1, 2]
+    assert read.op.outstanding() == [1, 2]
     read.hear(1, OLD)
-    assert read.op.silent() == [2]
+    assert read.op.outstanding() == [2]
 
 
 # ---- explained reads -----------------------------------------------------------------------------
@@ -910,7 +910,7 @@ def test_explained_read_does_not_repair_a_replica_whose_reply_was_damaged() -> N
     read.hear(1, OLD)
     read.hear_bytes(2, encode(KEY, OLD)[:-1] + b"#")
     read.hear(3, None)
-    assert read.fx.mended == {3: OLD}
+    assert read.fx.repaired == {3: OLD}
     assert read.op.replies.failed[2].startswith("damaged: ")
 
 
@@ -982,7 +982,7 @@ def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, RIVAL)
     read.hear(4, OLD)
-    read.mend(3)
+    read.repair(3)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
     assert read.fx.decision.rule.endswith("fallback nodes completed the quorum")
 
@@ -991,8 +991,8 @@ def test_replica_is_repaired_from_a_hint_but_the_fallback_is_never_repaired() ->
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, OLD)
     read.hear(4, record(version("b1", ms=2)))
-    assert read.fx.mended == {3: NEW}
-    read.mend(3)
+    assert read.fx.repaired == {3: NEW}
+    read.repair(3)
     assert read.fx.value == b"b1"
 
 
@@ -1113,7 +1113,7 @@ def test_session_read_is_satisfied_by_a_suspect_replica_that_replies_in_time() -
     read.hear(1, OLD)
     read.hear(2, OLD)
     read.hear(3, NEW)
-    assert set(read.fx.mended) == {1, 2}
+    assert set(read.fx.repaired) == {1, 2}
 
 
 def test_fallbacks_replace_down_or_abstaining_replicas_once_no_replica_is_left() -> None:
@@ -1135,7 +1135,7 @@ def test_session_read_queries_fallbacks_for_writes_that_the_replicas_lack() -> N
     read.hear(3, OLD)
     assert read.fx.is_open
     read.hear(4, NEW)
-    assert set(read.fx.mended) == {1, 2, 3}
+    assert set(read.fx.repaired) == {1, 2, 3}
 
 
 def test_session_read_fails_if_neither_replicas_nor_fallbacks_cover_its_context() -> None:
@@ -1186,9 +1186,9 @@ def test_dot_with_two_payloads_queries_all_replicas_and_returns_the_majority_pay
     assert reading.fx.asked == [1, 2, 3]
     reading.hear(3, third)
     loser = 2 if third is RIGHT else 1
-    assert reading.fx.mended == {loser: third}
+    assert reading.fx.repaired == {loser: third}
     refused = ReplicaWriteReply(40, Status.REFUSED_INVALID, Encoded(b""))
-    reading.op.on_mended(loser, refused, at(20), reading.fx)
+    reading.op.on_repaired(loser, refused, at(20), reading.fx)
     assert reading.fx.value == third.versions[0].value
     assert reading.op.repair_failed
 
@@ -1199,9 +1199,9 @@ def test_tied_payload_dispute_returns_the_greater_payload() -> None:
         reading = Reading(reachable=(1, 2))
         reading.hear(1, first)
         reading.hear(2, second)
-        ((node, _),) = reading.fx.mended.items()
+        ((node, _),) = reading.fx.repaired.items()
         refused = ReplicaWriteReply(40, Status.REFUSED_INVALID, Encoded(b""))
-        reading.op.on_mended(node, refused, at(20), reading.fx)
+        reading.op.on_repaired(node, refused, at(20), reading.fx)
         values.append(reading.fx.value)
     assert values == [max(RIGHT, WRONG).versions[0].value] * 2
 

@@ -23,7 +23,7 @@ class Asker(ReadOp):
         self.request, self.owners, self.holders = get(), owners, (*owners, *other_row)
         self.replies = ReadReplies(KEY, owners, holders=self.holders)
         self.asked, self._late, self._reachable = [], set(), list(owners)
-        self._may_stand_in = True
+        self._may_add_fallbacks = True
         self._suspects = late
 
     def ask(self, op: Asker, node: NodeNumber) -> None:
@@ -35,14 +35,14 @@ class Asker(ReadOp):
     def others(self, op: Asker) -> list[NodeNumber]:
         return [node for node in op.holders if node not in op.owners]
 
-    def stand_ins(self, op: Asker) -> list[NodeNumber]:
+    def fallbacks(self, op: Asker) -> list[NodeNumber]:
         return [8, 9]
 
     def more(self, count: int) -> int:
         return self._ask(self, count)
 
     def everybody(self) -> None:
-        self._think_of_all(self)
+        self._add_all_candidates(self)
         self._ask(self, len(self._reachable))
 
 
@@ -51,7 +51,7 @@ def test_requested_number_of_nodes_is_queried_without_repeats() -> None:
     assert read.more(2) == 2
     assert read.asked == [1, 2]
     assert read.more(2) == 1
-    assert read.asked == read.silent() == [1, 2, 3]
+    assert read.asked == read.outstanding() == [1, 2, 3]
 
 
 def test_suspect_replica_is_queried_but_not_counted_on() -> None:

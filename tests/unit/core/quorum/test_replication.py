@@ -244,7 +244,7 @@ def test_large_frame_is_replicated_in_several_batches(monkeypatch: pytest.Monkey
 
 def test_ack_range_does_not_count_for_a_read_with_one_of_its_ids(monkeypatch) -> None:
     desk, calls = Desk(), []
-    monkeypatch.setattr(ReadOp, "on_mended", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(ReadOp, "on_repaired", lambda *arguments: calls.append(arguments))
     desk.write(puts()[:1])
     desk.turn(lambda each: each.on_get(SESSION, get(key=KEYS[1])))
     desk.hear(2, FIRST, 1)

@@ -47,13 +47,13 @@ def merged(replies: dict[NodeNumber, Record | None]) -> Record:
 
 def test_proven_replicas_and_fallbacks_with_a_hint_count_towards_r() -> None:
     found = heard({1: OLD, 2: None, 4: OLD})
-    assert (found.believed, found.owners_believed) == (3, 2)
+    assert (found.usable, found.usable_owners) == (3, 2)
     assert found.at == {1: 10, 2: 20, 4: 40}
 
 
 def test_fallback_without_a_hint_does_not_count() -> None:
     found = heard({4: None})
-    assert (found.believed, found.answered) == (0, {})
+    assert (found.usable, found.answered) == (0, {})
     assert found.failed == {4: KEEPS_NOTHING}
     assert found.has(4)
 
@@ -69,20 +69,20 @@ def test_metadata_reply_resolves_to_the_matching_full_record() -> None:
 
 def test_reply_of_an_unproven_replica_is_recorded_but_does_not_count() -> None:
     found = heard({1: OLD}, Status.UNPROVEN)
-    assert (found.believed, found.owners_believed, list(found.answered)) == (0, 0, [1])
+    assert (found.usable, found.usable_owners, list(found.answered)) == (0, 0, [1])
 
 
 @pytest.mark.parametrize("node", [1, 4])
 def test_refusal_is_recorded_as_a_failure(node: NodeNumber) -> None:
     found = heard({node: None}, Status.ABSTAINED)
-    assert (found.believed, found.answered, found.failed) == (0, {}, {node: "abstained"})
+    assert (found.usable, found.answered, found.failed) == (0, {}, {node: "abstained"})
 
 
 def test_node_considered_unreachable_counts_once_it_replies() -> None:
     found = ReadReplies(KEY, OWNERS)
     found.failed[1] = "unreached"
     hear(found, 1, OLD)
-    assert (found.believed, found.failed) == (1, {})
+    assert (found.usable, found.failed) == (1, {})
 
 
 def test_no_reply_is_recorded_initially() -> None:
@@ -94,9 +94,9 @@ def test_a_damaged_reply_turns_into_an_abstention(node: NodeNumber) -> None:
     found = heard({2: OLD})
     bad = Encoded(encode(KEY, NEW)[:-1] + b"#")
     found.add(node, ReplicaReadReply(7, Status.DONE, bad, False), 10)
-    assert found.believed == 2
+    assert found.usable == 2
     found.merge(in_full=True)
-    assert (found.believed, found.owners_believed, found.merged) == (1, 1, OLD)
+    assert (found.usable, found.usable_owners, found.merged) == (1, 1, OLD)
     assert found.failed[node].startswith("damaged: ")
 
 

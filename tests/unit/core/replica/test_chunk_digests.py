@@ -23,7 +23,7 @@ def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> ChunkDigests:
     sums = ChunkDigests()
-    assert sums.told(start) is None
+    assert sums.digests(start) is None
     summed = sums.next()
     summed.next_range()
     summed.on_slice(records, covered=None)
@@ -35,7 +35,7 @@ RECORDS = {entry(number): number + 1 for number in range(100)}
 
 
 def test_chunk_boundaries_depend_on_keys_and_digests_xor_their_entries() -> None:
-    runs = grown(RECORDS).told(ROOM)
+    runs = grown(RECORDS).digests(ROOM)
     assert runs is not None
     assert list(runs) == [ROOM, *(key for key in RECORDS if begins_run(key))]
     assert 5 < len(runs) < 30
@@ -48,7 +48,7 @@ def test_chunk_boundaries_depend_on_keys_and_digests_xor_their_entries() -> None
 def test_changed_entry_is_located_in_its_chunk() -> None:
     mine, other = grown(RECORDS), grown(RECORDS)
     other.on_change(entry(42), RECORDS[entry(42)], 7_000)
-    ours, theirs = mine.told(ROOM), other.told(ROOM)
+    ours, theirs = mine.digests(ROOM), other.digests(ROOM)
     assert ours is not None
     assert theirs is not None
     [(start, end)] = differing(ours, theirs, b"\xff")
@@ -63,7 +63,7 @@ def test_appended_entries_extend_the_digests_incrementally() -> None:
     more = {entry(number): number for number in range(100, 200)}
     for key, after in more.items():
         sums.on_change(key, 0, after)
-    assert sums.told(ROOM) == grown(RECORDS | more).told(ROOM)
+    assert sums.digests(ROOM) == grown(RECORDS | more).digests(ROOM)
 
 
 def test_digests_are_rebuilt_after_many_insertions_between_existing_keys() -> None:
@@ -72,7 +72,7 @@ def test_digests_are_rebuilt_after_many_insertions_between_existing_keys() -> No
     for number in range(500):
         sums.on_change(entry(number), 0, 1)
     assert not sums.are_wanted
-    assert sums.told(ROOM) is not None  # still usable until then
+    assert sums.digests(ROOM) is not None  # still usable until then
     assert sums.are_wanted
 
 
@@ -80,9 +80,9 @@ def test_forgetting_a_range_discards_its_digests() -> None:
     for start, end, is_gone in ((b"", ROOM[:8], False), (ROOM[:8], None, True)):
         sums = grown(RECORDS)
         sums.forget(start, end)
-        assert (sums.told(ROOM) is None) is is_gone
+        assert (sums.digests(ROOM) is None) is is_gone
     growing = ChunkDigests()
-    growing.told(ROOM)
+    growing.digests(ROOM)
     growing.next()
     growing.forget(b"", None)
     assert not growing.are_wanted
@@ -93,10 +93,10 @@ def test_number_of_collections_with_digests_is_bounded() -> None:
     rooms = [encode_key("default", b"%d" % number) for number in range(SUMMED_MAX + 1)]
     sums = ChunkDigests()
     for room in rooms:
-        sums.told(room)
+        sums.digests(room)
         sums.next().on_slice({}, covered=None)
         sums.finish()
-        sums.told(rooms[0])
-    assert sums.told(rooms[0]) is not None
-    assert sums.told(rooms[1]) is None
-    assert sums.told(rooms[-1]) is not None
+        sums.digests(rooms[0])
+    assert sums.digests(rooms[0]) is not None
+    assert sums.digests(rooms[1]) is None
+    assert sums.digests(rooms[-1]) is not None

@@ -144,7 +144,7 @@ def test_unexpired_entries_are_purged_oldest_first_only_while_space_is_short() -
     log, batch = ConflictLog(bytes_max=sizes(pairs)), WriteBatch()
     assert log.add(batch, entries)
     assert log.purge(batch, pairs, end=b"") == 2
-    assert not log.is_short_of_room
+    assert not log.is_nearly_full
     assert [name for _, name, value in batch.changes if value is None] == [pairs[0][0], pairs[1][0]]
     assert log.purge(batch, pairs[2:], end=end_before(WALL_MS + 4)) == 2
 
