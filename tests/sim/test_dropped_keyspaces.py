@@ -113,7 +113,7 @@ def test_cleanup_of_a_dropped_keyspace_resumes_after_a_crash(seed: int) -> None:
 
 @pytest.mark.slow
 def test_checker_detects_data_of_a_dropped_keyspace_in_the_recreated_one(seed: int) -> None:
-    with planted(MUTANTS["a dropped keyspace's records under the new one"]):
+    with planted(MUTANTS["a recreated keyspace has the old records"]):
         cluster = cluster_of(seed)
         for what in (MADE, DROPPED, MADE):
             change(cluster, 1, what)

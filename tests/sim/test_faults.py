@@ -240,7 +240,7 @@ def begin_duplicate(faults: Faults) -> None:
 
 @pytest.mark.slow
 def test_copied_node_that_keeps_running_alongside_its_original_is_a_violation(seed: int) -> None:
-    with planted(MUTANTS["a copy of a folder is let in"]):
+    with planted(MUTANTS["a copied data directory accepted"]):
         cluster, _, faults = world_of(seed)
         begin_duplicate(faults)
         with pytest.raises(Broken) as broken:

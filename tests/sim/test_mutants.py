@@ -73,7 +73,7 @@ def test_mutant_patches_are_applied_and_then_reverted(name: str) -> None:
 
 def test_mutant_is_reverted_when_the_run_raises() -> None:
     before = WriteOp._is_met
-    with pytest.raises(KeyError), planted(MUTANTS["an owner and its stand-in count as two"]):
+    with pytest.raises(KeyError), planted(MUTANTS["a replica and its fallback count as two"]):
         assert WriteOp._is_met is not before
         raise KeyError
     assert WriteOp._is_met is before
@@ -99,7 +99,7 @@ def test_mutant_is_relevant_only_if_a_function_that_it_replaces_is_called() -> N
 
 
 def test_mutant_that_replaces_a_non_function_is_always_relevant() -> None:
-    bug = MUTANTS["floors kept where records were lost"]
+    bug = MUTANTS["node clock kept after records were lost"]
     with noted([bug]) as matter:
         assert matter == {bug.name}
 
@@ -163,7 +163,7 @@ def test_recorded_seed_of_every_mutant_is_within_the_seed_limit() -> None:
 
 
 def test_sampled_mutant_is_first_tried_with_the_seed_that_last_found_it() -> None:
-    rare = "an exchange that was broken off counts"
+    rare = "an aborted exchange counts as complete"
     seeds = seeds_for((rare,))
     assert seeds[0] == MUTANTS[rare].seed > 5
     assert sorted(seeds) == seeds_for(tuple(MUTANTS)) == [*range(1, SEEDS + 1)]

@@ -124,7 +124,7 @@ def test_liveness_check_requires_fallbacks_to_serve_puts_in_a_sloppy_keyspace(
     )
     assert run(plan).violation is None
 
-    with planted(MUTANTS["nobody stands in"]):
+    with planted(MUTANTS["fallback nodes never used"]):
         violation = run(plan).violation
 
     assert violation is not None

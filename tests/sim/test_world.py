@@ -113,7 +113,7 @@ def test_killed_process_keeps_unsynced_writes_and_only_a_stop_marks_the_disk_cle
 
 
 def test_checker_detects_a_wiped_node_that_stays_proven_after_meeting_its_peers(seed: int) -> None:
-    with planted(MUTANTS["a lost life is not admitted"]):
+    with planted(MUTANTS["an unknown incarnation ignored"]):
         cluster = cluster_of(seed)
         host = cluster.hosts[1]
         host.kill()
@@ -127,7 +127,7 @@ def test_checker_detects_a_wiped_node_that_stays_proven_after_meeting_its_peers(
 def test_checker_detects_a_node_that_stays_proven_after_losing_the_end_of_its_log(
     seed: int,
 ) -> None:
-    with planted(MUTANTS["lost ends of the log are not told"]):
+    with planted(MUTANTS["a truncated log not reported"]):
         cluster = cluster_of(seed)
         host = cluster.hosts[1]
         host.end()

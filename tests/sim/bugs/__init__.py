@@ -8,5 +8,5 @@ Three bugs have their own tests instead: an acknowledgement that still counts af
 (tests/sim/test_cluster.py), and a put that never gets one (tests/property/test_restamping.py).
 """
 
-from tests.sim.bugs import changes, disks, lives, mending, operations, versions  # noqa: F401
+from tests.sim.bugs import changes, disks, identity, operations, repair, versions  # noqa: F401
 from tests.sim.planted import MUTANTS as MUTANTS

@@ -25,9 +25,9 @@ from kvnode.core.versions.resolve import Decision
 from tests.sim.planted import Place, everywhere, mutant
 
 
-@mutant("a write that the old row alone took is ok", breaks="1-a-slot-counts-once", seed=24)
-def _old_row_alone() -> Sequence[Place]:
-    """While copies move, a write waits for those that reads ask, and for nobody else."""
+@mutant("writes ignore the pending replicas", breaks="1-a-slot-counts-once", seed=24)
+def _pending_replicas_ignored() -> Sequence[Place]:
+    """During rebalancing, a write waits only for a quorum of the replicas that serve reads."""
     lacking = write_quorums.lacking
 
     def broken(rows: JointQuorum, slots: Collection[NodeNumber], w: int) -> int:
@@ -36,15 +36,17 @@ def _old_row_alone() -> Sequence[Place]:
     return everywhere(lacking, broken)
 
 
-@mutant("answers counted by the rows of the question", breaks="1-a-slot-counts-once", seed=66)
-def _old_rows_count() -> Sequence[Place]:
-    """An operation under way ends by the topology by which it began."""
+@mutant("responses counted under an old topology", breaks="1-a-slot-counts-once", seed=66)
+def _stale_preference_lists() -> Sequence[Place]:
+    """An operation in flight ignores topology changes, and completes with the replicas that it
+    started with.
+    """
     return [(Operations, "has_moved", lambda self, op: False)]
 
 
-@mutant("newcomers believed at once", breaks="1-acknowledged-kept", seed=9)
-def _newcomers_believed() -> Sequence[Place]:
-    """Who gets a partition counts there before it was compared."""
+@mutant("pending replicas trusted at once", breaks="1-acknowledged-kept", seed=9)
+def _pending_replicas_trusted() -> Sequence[Place]:
+    """A new replica counts towards read quorums before it has received the partition's data."""
 
     def broken(self: RecordStore, began: Iterable[tuple[Partition, int]]) -> None:
         for partition, epoch in began:
@@ -53,13 +55,15 @@ def _newcomers_believed() -> Sequence[Place]:
     return [(RecordStore, "_begin_terms", broken)]
 
 
-@mutant("a copy goes as it is handed over", breaks="10-former-owners-keep", seed=14)
-def _gone_at_hand_over() -> Sequence[Place]:
-    """Who is read no more gives its copy up, though writes still need it."""
-    look = FormerReplica.search
+@mutant("a partition dropped as soon as reads switch", breaks="10-former-owners-keep", seed=14)
+def _dropped_at_hand_over() -> Sequence[Place]:
+    """A former replica drops a partition as soon as reads switch to the new replicas, although
+    write quorums still include it.
+    """
+    search = FormerReplica.search
 
     def broken(self: FormerReplica, now: Instant) -> None:
-        look(self, now)
+        search(self, now)
         topology, number = self._holdings.topology(), self._holdings.number
         for partition, row, stage, _ in topology.transfers:
             is_read = number in topology.owner_numbers[partition]
@@ -69,9 +73,11 @@ def _gone_at_hand_over() -> Sequence[Place]:
     return [(FormerReplica, "search", broken)]
 
 
-@mutant("a former owner keeps its copy", breaks="10-only-owners-hold", seed=2)
-def _kept_for_ever() -> Sequence[Place]:
-    """What was handed on, and compared, is no longer thought of, and stays where it was."""
+@mutant("a former replica keeps its partition", breaks="10-only-owners-hold", seed=2)
+def _partition_never_dropped() -> Sequence[Place]:
+    """A former replica stops tracking a partition that it has handed over, but never deletes its
+    data.
+    """
 
     def broken(self: FormerReplica, partition: Partition) -> None:
         del self._copies[partition]
@@ -79,9 +85,11 @@ def _kept_for_ever() -> Sequence[Place]:
     return [(FormerReplica, "_end", broken)]
 
 
-@mutant("present owners' votes alone", breaks="7-a-transfer-decides-nothing", seed=43)
-def _present_votes_alone() -> Sequence[Place]:
-    """Who has handed its copy on has no vote any more."""
+@mutant("votes of former replicas ignored", breaks="7-a-transfer-decides-nothing", seed=43)
+def _former_votes_ignored() -> Sequence[Place]:
+    """Conflict resolution counts only the votes of current replicas, so rebalancing can change
+    which sibling wins.
+    """
     majority = resolve._majority
 
     def broken(record: Record, owners: Sequence[int], unheard: int, now_ms: int) -> Decision:
@@ -91,9 +99,11 @@ def _present_votes_alone() -> Sequence[Place]:
     return [(resolve, "_majority", broken)]
 
 
-@mutant("a voter forgets what it accepted", breaks="10-a-vote-is-remembered", seed=13)
+@mutant("an acceptor forgets what it accepted", breaks="10-a-vote-is-remembered", seed=13)
 def _accepted_forgotten() -> Sequence[Place]:
-    """Each promise is given as if it were the first."""
+    """A Paxos acceptor forgets the topology that it has accepted, so its promises never
+    report it.
+    """
     on_ballot = Acceptor.on_ballot
 
     def broken(self: Acceptor, *args: Any) -> Ballot | None:
@@ -105,5 +115,5 @@ def _accepted_forgotten() -> Sequence[Place]:
 
 @mutant("a minority decides", breaks="10-one-topology-an-epoch", seed=34)
 def _minority_decides() -> Sequence[Place]:
-    """Who proposes goes by the first voter that answers."""
+    """A Paxos proposer treats a reply from any one acceptor as a majority."""
     return [(Proposer, "_are_most", lambda self, nodes: bool(nodes))]

@@ -36,13 +36,13 @@ from tests.sim.planted import Place, everywhere, mutant
 
 @mutant("acknowledged before it is durable", breaks="1-ok-is-durable", seed=1)
 def _acknowledged_early() -> Sequence[Place]:
-    """Owners acknowledge writes that a loss of power can still take back."""
+    """Replicas acknowledge writes before syncing them, so a power cut can lose them."""
     return [(RecordStore, "is_dirty", lambda self, key: False)]
 
 
 @mutant("hint acknowledged before it is durable", breaks="1-ok-is-durable", seed=2)
 def _hint_acknowledged_early() -> Sequence[Place]:
-    """Stand-ins acknowledge hints that a loss of power can still take back."""
+    """Fallback nodes acknowledge hints before syncing them, so a power cut can lose them."""
     on_requests = Node._on_requests
 
     class Early:
@@ -60,15 +60,15 @@ def _hint_acknowledged_early() -> Sequence[Place]:
     return [(Node, "_on_requests", broken)]
 
 
-@mutant("read error taken for absence", breaks="1-error-is-not-absence", seed=8)
+@mutant("read error treated as a missing key", breaks="1-error-is-not-absence", seed=8)
 def _error_is_absence() -> Sequence[Place]:
-    """What a disk cannot read is taken for not there."""
+    """A disk read error is treated as if the key did not exist."""
     return [(RecordStore, "_read_raw", lambda self, key: self._records.get(key))]
 
 
-@mutant("damage taken for absence", breaks="1-nothing-vanishes", seed=51)
+@mutant("corrupt record treated as a missing key", breaks="1-nothing-vanishes", seed=51)
 def _damage_is_absence() -> Sequence[Place]:
-    """A record whose checksum is wrong is taken for not there."""
+    """A record with a wrong checksum is treated as if the key did not exist."""
 
     def read(self: RecordStore, key: StorageKey) -> bytes | None:
         data = self._read_raw(key)
@@ -86,7 +86,7 @@ def _damage_is_absence() -> Sequence[Place]:
     return [(RecordStore, "held", read), (RecordStore, "peek", load)]
 
 
-_IN_TEXT = [
+_WITHOUT_C = [
     (module, name, lambda *_: None)
     for module, name in (
         (replica, "_accept_encoded"),
@@ -99,19 +99,21 @@ _IN_TEXT = [
 
 @mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)
 def _no_checksums() -> Sequence[Place]:
-    """Whatever bytes a disk gives are believed."""
-    return [(records, "_hash", lambda *_: 0), *_IN_TEXT]
+    """Record checksums are not verified, so corrupt data from the disk is used."""
+    return [(records, "_hash", lambda *_: 0), *_WITHOUT_C]
 
 
-@mutant("a node never doubts itself", breaks="5-damage-is-doubted", seed=2)
-def _no_doubt() -> Sequence[Place]:
-    """A store that is restored, wiped or damaged counts as if nothing were missing."""
+@mutant("partitions never marked unproven", breaks="5-damage-is-doubted", seed=2)
+def _never_unproven() -> Sequence[Place]:
+    """A node whose store was restored, wiped or damaged does not mark its partitions as possibly
+    missing writes (unproven).
+    """
     return [(RecordStore, "doubt", lambda self, partitions: None)]
 
 
-@mutant("an unproven owner counts towards r", breaks="5-unproven-says-so", seed=2)
+@mutant("an unproven replica counts towards r", breaks="5-unproven-says-so", seed=2)
 def _unproven_counts() -> Sequence[Place]:
-    """An owner that may have lost records is believed like any other."""
+    """A replica that may have lost records counts towards the read quorum like any other."""
     on_read = Replica.on_read
 
     def broken(self: Replica, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
@@ -122,9 +124,11 @@ def _unproven_counts() -> Sequence[Place]:
     return [(Replica, "on_read", broken)]
 
 
-@mutant("floors kept where records were lost", breaks="1-nothing-vanishes", seed=8)
-def _floors_kept() -> Sequence[Place]:
-    """What a store has lost passes for superseded there."""
+@mutant("node clock kept after records were lost", breaks="1-nothing-vanishes", seed=8)
+def _node_clock_kept() -> Sequence[Place]:
+    """A node that has lost records keeps its node clock, so it treats the lost versions as already
+    overwritten and never gets them back.
+    """
     delete = WriteBatch.delete
 
     def broken(self: WriteBatch, family: Family, key: bytes) -> None:
@@ -136,15 +140,19 @@ def _floors_kept() -> Sequence[Place]:
     return [copied, dropped, (WriteBatch, "delete", broken)]
 
 
-@mutant("a lost life is not admitted", breaks="5-lost-life-is-doubted", seed=5)
-def _lost_life_ignored() -> Sequence[Place]:
-    """A wiped or restored store does not heed that others know of later lives of its node."""
+@mutant("an unknown incarnation ignored", breaks="5-lost-life-is-doubted", seed=5)
+def _unknown_incarnation_ignored() -> Sequence[Place]:
+    """A node with a wiped or restored disk ignores that its peers know a later incarnation of it,
+    and so does not notice its data loss.
+    """
     return [(NodeIdentity, "_on_unknown_incarnation", lambda self, hello: None)]
 
 
-@mutant("lost ends of the log are not told", breaks="5-damage-is-doubted", seed=2)
-def _damage_untold() -> Sequence[Place]:
-    """A store that dropped part of its log opens as if it were whole."""
+@mutant("a truncated log not reported", breaks="5-damage-is-doubted", seed=2)
+def _log_damage_unreported() -> Sequence[Place]:
+    """A store that has discarded a damaged part of its write-ahead log opens as if it were
+    complete.
+    """
     judge = store_completeness.judge
 
     class Quiet:
@@ -163,13 +171,17 @@ def _damage_untold() -> Sequence[Place]:
     return everywhere(judge, broken)
 
 
-@mutant("a hole between two logs is not told", breaks="5-damage-is-doubted", seed=27)
-def _hole_untold() -> Sequence[Place]:
-    """An older log that lost its end passes for whole, though a newer one goes on behind it."""
+@mutant("a gap between two logs not reported", breaks="5-damage-is-doubted", seed=27)
+def _log_gap_unreported() -> Sequence[Place]:
+    """Recovery does not notice that writes are missing between the truncated end of one write-ahead
+    log file and the start of the next.
+    """
     return [(disk, "find_hole", lambda runs: None)]
 
 
-@mutant("an actor used again", breaks="3-one-payload-a-dot", seed=2)
+@mutant("an actor id reused", breaks="3-one-payload-a-dot", seed=2)
 def _actor_reused() -> Sequence[Place]:
-    """Every life of a node issues its writes under the same name, also on a wiped disk."""
+    """A node uses the same actor id after every restart, even on a wiped disk, so two writes can
+    get the same version id (dot).
+    """
     return [(Cluster, "new_actor", lambda self, number: 1_000 + number)]

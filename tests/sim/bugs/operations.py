@@ -25,9 +25,9 @@ from tests.sim.planted import Place, mutant
 # ---- outcomes ------------------------------------------------------------------------------------
 
 
-@mutant("uncertain called not applied by the node", breaks="6-not-applied-unseen", seed=2)
-def _node_says_not_applied() -> Sequence[Place]:
-    """A write that some owners may hold is said to be nowhere."""
+@mutant("a node reports uncertain as not applied", breaks="6-not-applied-unseen", seed=2)
+def _uncertain_reported_as_not_applied() -> Sequence[Place]:
+    """A coordinator reports a write as not applied although some replicas may have stored it."""
     uncertain = WriteOp.uncertain
 
     def broken(self: WriteOp, why: str, now: Instant) -> Failure:
@@ -39,7 +39,9 @@ def _node_says_not_applied() -> Sequence[Place]:
 
 @mutant("a retry turns uncertain into not applied", breaks="6-not-applied-unseen", seed=3)
 def _retry_forgets() -> Sequence[Place]:
-    """The client believes its last attempt, and forgets what the ones before may have done."""
+    """The client reports only the outcome of its last attempt, although an earlier attempt may have
+    applied the write.
+    """
     note = client_attempts._note
 
     def broken(operation: Operation, *args: Any) -> None:
@@ -49,9 +51,11 @@ def _retry_forgets() -> Sequence[Place]:
     return [(client_attempts, "_note", broken)]
 
 
-@mutant("a retry under another name", breaks="5-read-is-current", seed=8)
-def _retry_renamed() -> Sequence[Place]:
-    """Each attempt of a write is a write of its own."""
+@mutant("a retry with a new write id", breaks="5-read-is-current", seed=8)
+def _retry_changes_write_id() -> Sequence[Place]:
+    """The client retries a put with a different write id, so replicas treat the retry as a separate
+    write.
+    """
     send = client_attempts.Attempts._send
 
     def broken(self: client_attempts.Attempts, operation: Operation, *args: Any) -> None:
@@ -63,8 +67,10 @@ def _retry_renamed() -> Sequence[Place]:
 
 
 @mutant("a retry of an increment counts again", breaks="5-counts-are-whole", seed=1)
-def _increment_renamed() -> Sequence[Place]:
-    """Each attempt of an increment is one of another writer."""
+def _retry_changes_writer_id() -> Sequence[Place]:
+    """The client retries an increment with a different writer id, so the counter can add it
+    twice.
+    """
     send = client_attempts.Attempts._send
 
     def broken(self: client_attempts.Attempts, operation: Operation, *args: Any) -> None:
@@ -78,31 +84,37 @@ def _increment_renamed() -> Sequence[Place]:
 
 @mutant("a session that remembers nothing", breaks="5-session-goes-on", seed=11)
 def _session_forgets() -> Sequence[Place]:
-    """Operations go out with the context of no earlier one."""
+    """A session sends every operation without the causal context of its earlier operations."""
     return [(client_session.Session, "recall", lambda self, *place: (b"", b""))]
 
 
 # ---- direct (one-hop) reads ----------------------------------------------------------------
 
 
-@mutant("one owner's word is the answer", breaks="5-direct-is-agreed", seed=1)
-def _one_word() -> Sequence[Place]:
-    """A client takes what the first owner holds, and waits for no other."""
+@mutant("a direct read trusts one replica", breaks="5-direct-is-agreed", seed=1)
+def _direct_read_of_one_replica() -> Sequence[Place]:
+    """A client that reads directly from the replicas returns the first response, without waiting
+    for r matching ones.
+    """
     return [(client_direct.DirectReads, "is_settled", lambda self, operation, now: True)]
 
 
-@mutant("an owner in doubt vouches for its record", breaks="5-unproven-says-so", seed=22)
-def _doubt_vouches() -> Sequence[Place]:
-    """A node tells digests of whatever it can read."""
+@mutant("an unproven replica answers a direct read", breaks="5-unproven-says-so", seed=22)
+def _unproven_answers_direct_read() -> Sequence[Place]:
+    """A replica answers a client's direct read as authoritative even if it may be missing
+    acknowledged writes.
+    """
     return [(DirectReader, "_is_authoritative", lambda self, key, keyspace, epoch: True)]
 
 
 # ---- turns ---------------------------------------------------------------------------------------
 
 
-@mutant("what is too much for a turn waits whole", breaks="9-heard-in-time", seed=30)
-def _waits_whole() -> Sequence[Place]:
-    """An event that needs more than a turn reads is put aside as it is, each time."""
+@mutant("an oversized event is never split", breaks="9-heard-in-time", seed=30)
+def _oversized_event_not_split() -> Sequence[Place]:
+    """An event that needs more disk reads than one turn of the node allows is postponed as a whole
+    every time, instead of being split.
+    """
 
     def broken(
         events: Iterable[Event], waits: Callable[[Event], bool]

@@ -34,7 +34,7 @@ from tests.sim.planted import Place, everywhere, mutant
 
 @mutant("repair overwrites", breaks="4-superseded-stays-so", seed=1)
 def _repair_overwrites() -> Sequence[Place]:
-    """A repair replaces what is held, instead of being merged with it."""
+    """A repair overwrites the stored record instead of being merged with it."""
     merged = Replica._merged
 
     def broken(self: Replica, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
@@ -45,9 +45,11 @@ def _repair_overwrites() -> Sequence[Place]:
     return [(Replica, "_merged", broken)]
 
 
-@mutant("what was foreseen is taken for what is", breaks="3-one-payload-a-dot", seed=9)
-def _foreseen_taken() -> Sequence[Place]:
-    """What a thread worked out of a record stands, though another write has come between."""
+@mutant("a stale precomputed result used", breaks="3-one-payload-a-dot", seed=9)
+def _stale_precomputation_used() -> Sequence[Place]:
+    """A result that a reader thread precomputed from a record is used even if another write has
+    changed the record since.
+    """
     call = Precomputed.call
 
     def broken(self: Precomputed, function: Any, about: Any, *arguments: Any) -> Any:
@@ -62,7 +64,7 @@ def _foreseen_taken() -> Sequence[Place]:
 
 @mutant("a sibling dropped", breaks="1-nothing-vanishes", seed=1)
 def _sibling_dropped() -> Sequence[Place]:
-    """Of concurrent versions a merge keeps the newest alone."""
+    """A merge keeps only the newest of several concurrent versions."""
     sync = merge.sync
 
     def broken(left: Record, right: Record) -> Record:
@@ -75,15 +77,19 @@ def _sibling_dropped() -> Sequence[Place]:
     return everywhere(sync, broken)
 
 
-@mutant("an explicit put buries what it has not seen", breaks="1-nothing-vanishes", seed=1)
-def _explicit_buries() -> Sequence[Place]:
-    """A put with a context supersedes whatever is older, as a plain one does."""
+@mutant("a put with a context overwrites unseen versions", breaks="1-nothing-vanishes", seed=1)
+def _context_put_overwrites_unseen() -> Sequence[Place]:
+    """A put with a context replaces all older versions, including those that its context does not
+    cover.
+    """
     return [(merge, "_postdates", lambda version, old: old.timestamp < version.timestamp)]
 
 
 @mutant("repair votes", breaks="5-votes-are-facts", seed=1)
 def _repair_votes() -> Sequence[Place]:
-    """A repair casts its owner's vote for the newest that it brings."""
+    """A replica votes for the newest version that a repair brings, although only writes from a
+    coordinator may get its vote in conflict resolution.
+    """
     on_write = Replica.on_write
 
     def broken(self: Replica, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
@@ -99,7 +105,9 @@ def _repair_votes() -> Sequence[Place]:
 
 @mutant("copies counted instead of votes", breaks="5-votes-are-facts", seed=2)
 def _copies_counted() -> Sequence[Place]:
-    """Each owner counts for the newest version that it holds, whatever it voted for."""
+    """When a read resolves a conflict, each replica counts for its newest version instead of the
+    version that it voted for.
+    """
     on_reply = ReadOp.on_reply
 
     def broken(
@@ -121,7 +129,7 @@ def _copies_counted() -> Sequence[Place]:
 
 @mutant("expiry ignored", breaks="5-expired-is-gone", seed=6)
 def _never_expires() -> Sequence[Place]:
-    """A value that has expired is read all the same."""
+    """Reads return values whose TTL has expired."""
     return [(Version, "is_absence", lambda self, now_ms: self.is_tombstone)]
 
 
@@ -132,9 +140,11 @@ def _age(version: Version) -> tuple[int, Dot]:
 # ---- conflict resolution -------------------------------------------------------------------
 
 
-@mutant("settling before the log", breaks="1-nothing-vanishes", seed=3)
-def _settles_unlogged() -> Sequence[Place]:
-    """Losers are pruned without being in anybody's conflict log."""
+@mutant("siblings pruned before they are logged", breaks="1-nothing-vanishes", seed=3)
+def _pruned_without_logging() -> Sequence[Place]:
+    """The losing siblings of a conflict are removed without first being written to a
+    conflict log.
+    """
 
     def broken(self: Settlement, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
         self._verdict = verdict
@@ -145,8 +155,10 @@ def _settles_unlogged() -> Sequence[Place]:
 
 
 @mutant("settling without the fence", breaks="1-pruned-as-told", seed=175)
-def _settles_unfenced() -> Sequence[Place]:
-    """Losers are pruned from whatever is held meanwhile, in whatever life."""
+def _pruned_without_fence() -> Sequence[Place]:
+    """A replica removes the losing siblings of a conflict even if its record, incarnation or epoch
+    has changed since the winner was chosen.
+    """
 
     def broken(
         self: Pruner, key: StorageKey, fence: Fence, losers: tuple[Dot, ...]
@@ -161,19 +173,23 @@ def _settles_unfenced() -> Sequence[Place]:
 # ---- siblings that a read does not return --------------------------------------------------
 
 
-@mutant("a context covers what its reader was not shown", breaks="1-nothing-vanishes", seed=5)
+@mutant("a context covers siblings that were not returned", breaks="1-nothing-vanishes", seed=5)
 def _context_too_large() -> Sequence[Place]:
-    """Who puts back what it read buries the siblings that had lost to it."""
+    """A read returns a context that also covers the losing siblings, so the next put overwrites
+    versions that the client never saw.
+    """
     contexts = explain.contexts
 
     def broken(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, Context]:
-        heard, _ = contexts(op, decision, merged)
-        return heard, heard
+        full, _ = contexts(op, decision, merged)
+        return full, full
 
     return [(explain, "contexts", broken)]
 
 
-@mutant("siblings that are too many leave no trace", breaks="1-nothing-vanishes", seed=5)
-def _crowded_out_unlogged() -> Sequence[Place]:
-    """The oldest siblings go for a new one, and no conflict log has them."""
+@mutant("excess siblings dropped without logging", breaks="1-nothing-vanishes", seed=5)
+def _excess_siblings_not_logged() -> Sequence[Place]:
+    """When a key exceeds the sibling limit, its oldest siblings are removed without being written
+    to the conflict log.
+    """
     return [(sibling_limit, "_log", lambda *siblings: True)]

@@ -28,9 +28,11 @@ from tests.sim.planted import Place, mutant
 # ---- deletes and trees ---------------------------------------------------------------------------
 
 
-@mutant("reaped without the others' proof", breaks="2-reaped-with-proof", seed=6)
-def _reaped_alone() -> Sequence[Place]:
-    """A tombstone goes as soon as its holder has seen what it covers."""
+@mutant("reaped without proof from other replicas", breaks="2-reaped-with-proof", seed=6)
+def _reaped_without_proof() -> Sequence[Place]:
+    """A replica removes a tombstone without checking that the other replicas have seen the
+    delete.
+    """
     obstacle = ReapProof._obstacle
 
     def broken(
@@ -49,7 +51,9 @@ def _is_deleted(key: StorageKey, data: bytes) -> bool:
 
 @mutant("a deletion leaves no tombstone", breaks="1-nothing-vanishes", seed=1)
 def _no_tombstone() -> Sequence[Place]:
-    """What is deleted is removed at once, with all that was known of it."""
+    """A delete removes the whole record at once, including its causal context, instead of storing a
+    tombstone.
+    """
     commit = RecordStore.commit
 
     def broken(self: RecordStore, key: StorageKey, new: Any, **known: Any) -> None:
@@ -62,7 +66,9 @@ def _no_tombstone() -> Sequence[Place]:
 
 @mutant("trees skip tombstones", breaks="8-owners-equal", seed=2)
 def _trees_skip_tombstones() -> Sequence[Place]:
-    """Owners that differ in a deletion alone have equal trees."""
+    """Hash trees leave out tombstones, so anti-entropy misses replicas that differ only by a
+    tombstone.
+    """
     note = HashTrees.note
 
     def alive(key: StorageKey, data: bytes | None) -> bytes | None:
@@ -74,9 +80,11 @@ def _trees_skip_tombstones() -> Sequence[Place]:
     return [(HashTrees, "note", broken)]
 
 
-@mutant("an exchange that was broken off counts", breaks="1-nothing-vanishes", seed=59)
-def _exchange_counts() -> Sequence[Place]:
-    """Floors are taken over although not all that differs was mended."""
+@mutant("an aborted exchange counts as complete", breaks="1-nothing-vanishes", seed=59)
+def _aborted_exchange_counts() -> Sequence[Place]:
+    """An aborted anti-entropy exchange counts as complete, so the node merges its peer's node clock
+    although some keys were not repaired.
+    """
     end = ExchangeRunner._end
 
     def broken(self: ExchangeRunner, run: Any, *, is_complete: bool) -> None:
@@ -90,7 +98,7 @@ def _exchange_counts() -> Sequence[Place]:
 
 @mutant("hint deleted before its acknowledgement", breaks="1-hint-kept", seed=2)
 def _hint_deleted_early() -> Sequence[Place]:
-    """A hint goes when it is sent, not when its owner has it."""
+    """A hint is deleted when it is sent, instead of when the target replica acknowledges it."""
     begin = Handoff._begin
 
     def broken(self: Handoff, request: Any) -> int:
@@ -101,9 +109,11 @@ def _hint_deleted_early() -> Sequence[Place]:
     return [(Handoff, "_begin", broken)]
 
 
-@mutant("hint given up for its age alone", breaks="1-hint-kept", seed=6)
-def _hint_aged() -> Sequence[Place]:
-    """A hint that is too old goes, whoever holds what it keeps."""
+@mutant("an old hint dropped without a check", breaks="1-hint-kept", seed=6)
+def _old_hint_dropped() -> Sequence[Place]:
+    """A hint that reaches its maximum age is dropped without checking that a replica has
+    its write.
+    """
 
     def broken(
         self: Handoff, name: bytes, hint: Any, walk: Any, deadline: Instant, out: Outbox
@@ -114,9 +124,9 @@ def _hint_aged() -> Sequence[Place]:
     return [(Handoff, "_check_expired", broken)]
 
 
-@mutant("hints beyond their bound", breaks="9-within-bounds", seed=2)
+@mutant("hints exceed their size limit", breaks="9-within-bounds", seed=2)
 def _hints_unbounded() -> Sequence[Place]:
-    """Stand-ins keep hints as long as they come."""
+    """Fallback nodes ignore the limit on the total size of their hints."""
     keep = Hints.keep
 
     def broken(self: Hints, *args: Any, **more: Any) -> Any:
@@ -140,20 +150,24 @@ def _with_sloppy(*, sloppy: bool) -> Sequence[Place]:
 
 
 @mutant("a hint counts in a strict keyspace", breaks="1-ok-is-durable", seed=6)
-def _hint_counts_strictly() -> Sequence[Place]:
-    """With `sloppy` off stand-ins fill the slots of owners all the same."""
+def _hint_counts_in_strict_keyspace() -> Sequence[Place]:
+    """Acknowledgements from fallback nodes count towards w even in a keyspace without sloppy
+    quorums.
+    """
     return _with_sloppy(sloppy=True)
 
 
-@mutant("nobody stands in", breaks="liveness-core-serves", seed=4)
-def _nobody_stands_in() -> Sequence[Place]:
-    """Sloppy keyspaces are served as if they were strict."""
+@mutant("fallback nodes never used", breaks="liveness-core-serves", seed=4)
+def _fallbacks_unused() -> Sequence[Place]:
+    """Writes never use fallback nodes, even in a keyspace with sloppy quorums."""
     return _with_sloppy(sloppy=False)
 
 
-@mutant("an owner and its stand-in count as two", breaks="1-a-slot-counts-once", seed=14)
-def _two_of_one_slot() -> Sequence[Place]:
-    """`ok` is said once w nodes hold a write, though they fill one slot."""
+@mutant("a replica and its fallback count as two", breaks="1-a-slot-counts-once", seed=14)
+def _replica_and_fallback_both_count() -> Sequence[Place]:
+    """A write succeeds after any w acknowledgements, even if two of them come from one replica and
+    from that replica's fallback node.
+    """
 
     def broken(self: WriteOp) -> bool:
         counted = [n for n in self.acked if not (self._merges and n == self._merging_at)]
