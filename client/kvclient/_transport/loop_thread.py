@@ -112,7 +112,7 @@ class LoopThread:
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
-        self.loop.add_reader(self._wake_reader, self._drain)
+        self.loop.add_reader(self._wake_reader, self._on_wake_up)
         self._ident: int | None = None
         """The thread's identifier while it runs. A later thread may get the same one."""
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
@@ -127,10 +127,11 @@ class LoopThread:
         self._submitted.append(action)
         drained = self._drained
         if self._due <= drained and not self._has_ended:
-            try:  # noqa: SIM105 (`suppress` would cost more than the wake-up)
+            try:
                 self._wake_writer.send(b"\0")
             except OSError:
-                pass  # Either the socket is full and the loop will wake, or the loop has ended.
+                # Unless the loop has ended, the socket is full, so the loop will wake anyway.
+                self._require_loop()
             # Set this last: if the caller is interrupted earlier, other threads must still wake the
             # loop.
             self._due = drained + 1
@@ -245,11 +246,11 @@ class LoopThread:
         if self._has_ended:
             raise RuntimeError(CLOSED)
 
+    def _on_wake_up(self) -> None:
+        self._wake_reader.recv(256)
+        self._drain()
+
     def _drain(self) -> None:
-        try:  # noqa: SIM105 (as in `post`)
-            self._wake_reader.recv(256)
-        except BlockingIOError:
-            pass  # The loop scheduled this run itself.
         # Increment the counter first, so that an action submitted from now on either runs below or
         # schedules another run of this method.
         self._drained += 1

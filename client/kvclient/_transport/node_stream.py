@@ -254,7 +254,7 @@ class NodeStream:
                     await stream.write(frame)
                     del frame, operations  # free them while waiting for the next frame
         except StreamEnded:
-            pass  # The reader reports the reason.
+            return  # The reader reports the reason.
         except Exception:
             log.exception("writer_failed", extra={"node": connection.node})
         finally:

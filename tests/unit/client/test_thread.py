@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -61,6 +62,20 @@ def test_failing_action_is_logged_and_later_actions_still_run(
     assert finished.wait(10)
     loop_thread.release(thread)
     assert "KeyError: 'k'" in caplog.text
+
+
+def test_action_runs_although_the_wake_up_socket_is_full() -> None:
+    thread = loop_thread.acquire()
+    held, blocked, finished = threading.Event(), threading.Event(), threading.Event()
+    thread.post(lambda: (blocked.set(), held.wait(10)))
+    assert blocked.wait(10)
+    with suppress(BlockingIOError):
+        while True:
+            thread._wake_writer.send(b"\0")
+    thread.post(finished.set)
+    held.set()
+    assert finished.wait(10)
+    loop_thread.release(thread)
 
 
 def test_an_error_in_the_loop_reaches_the_caller() -> None:
