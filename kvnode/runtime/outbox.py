@@ -127,12 +127,14 @@ class InFlight:
         """Record responses."""
         count, slow_ids = 0, self._slow_ids
         for response in responses:
-            if type(response) is ReplicaWriteReply:
-                count += response.more
-            if (number := response.id) in slow_ids:
-                slow_ids.remove(number)
-            elif number <= OPERATION_ID_MAX:
-                count += 1
+            first = response.id
+            answered = response.more + 1 if type(response) is ReplicaWriteReply else 1
+            if slow_ids:
+                slow = slow_ids.intersection(range(first, first + answered))
+                slow_ids -= slow
+                answered -= len(slow)
+            if first <= OPERATION_ID_MAX:
+                count += answered
         if count:
             self.response_time.end(count)
             self.count = self.response_time.outstanding

@@ -563,3 +563,14 @@ def test_budget_holds_exactly_the_bytes_that_have_not_been_written(seed: int) ->
         assert budget.free == 1 << 20
 
     run(test)
+
+
+def test_ack_range_answers_all_its_requests_on_the_bulk_stream() -> None:
+    in_flight = InFlight()
+    replies = [ReplicaWriteReply(number, Status.DONE, b"") for number in range(1, 6)]
+    in_flight.begin(replies[:3], is_bulk=True)
+    in_flight.begin(replies[3:], is_bulk=False)
+    in_flight.end([replies[0]._replace(more=2)])
+    assert (in_flight.unanswered, in_flight.count) == (2, 2)
+    in_flight.end([replies[3]._replace(more=1)])
+    assert in_flight.is_empty
