@@ -32,7 +32,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Role, User
-from kvnode.core.writes.put import Delete
+from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.orphaned_parts import PartStore, adopt
@@ -203,7 +203,7 @@ class PartAccess:
         if isinstance(put.operation, Delete):
             # Restoring a backup also writes the tombstones of deleted cards.
             return writes_all and not cards
-        new = card_of(put.operation.value)
+        new = card_of(put.operation.value) if isinstance(put.operation, Put) else None
         if new is None or not user.may(Role.WRITE, keyspace, new.key):
             return False
         if cards:
