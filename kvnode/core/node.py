@@ -179,7 +179,7 @@ class Node:
 
         Other nodes would refuse the writes of a client whose clock was dragged ahead.
         """
-        return 0 if self.coordinator.clock_is_off else self.clock.read(wall_ms)
+        return 0 if self._skews.is_off else self.clock.read(wall_ms)
 
     def propose(self, proposal: Proposal) -> None:
         """Queue a topology change, which the next turn starts to propose."""
@@ -239,8 +239,8 @@ class Node:
         self.coordinator.begin(out, now, wall_ms)
         if self._pages_due_at is not None:
             self._begin_pages()
-        self._skews.begin(now, wall_ms)
-        self.coordinator.clock_is_off = self._skews.is_off
+        if self._skews.begin(now, wall_ms):
+            self.coordinator.clock_is_off = self._skews.is_off
         for event in events:
             match event:
                 case SyncedUpTo():

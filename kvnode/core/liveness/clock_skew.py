@@ -62,12 +62,14 @@ class ClockSkews:
         self.is_off = False
         """Whether this node's clock is considered wrong."""
 
-    def begin(self, now: Instant, wall_ms: int) -> None:
-        """Check whether this node's wall clock has jumped, and if so re-evaluate the clock skew."""
+    def begin(self, now: Instant, wall_ms: int) -> bool:
+        """Return whether this node's wall clock has jumped, and if so re-evaluate the skew."""
         own_ms = wall_ms - now // 1_000
-        if abs(own_ms - self._own_ms) > NEWS_MS:
-            self._own_ms = own_ms
-            self._evaluate()
+        if abs(own_ms - self._own_ms) <= NEWS_MS:
+            return False
+        self._own_ms = own_ms
+        self._evaluate()
+        return True
 
     def is_confirmed(self, members: int) -> bool:
         """Return whether a majority of the members, counting this node, agree with its clock."""

@@ -33,41 +33,39 @@ def wall_ms(stamp: Timestamp) -> int:
 class HybridClock:
     """One node's hybrid logical clock. Callers pass in physical time, in ms since 1970."""
 
-    __slots__ = ("_last", "_max_skew_ms")
+    __slots__ = ("_max_skew_ms", "last")
 
     def __init__(self, *, max_skew_ms: int) -> None:
-        self._last = Timestamp(0)
-        self._max_skew_ms = max_skew_ms
-
-    @property
-    def last(self) -> Timestamp:
+        self.last = Timestamp(0)
         """The greatest timestamp issued or observed."""
-        return self._last
+        self._max_skew_ms = max_skew_ms
 
     def tick(self, now_ms: int) -> Timestamp:
         """Return a timestamp greater than all before it.
 
         More than 65,535 ticks within one millisecond carry into the physical part.
         """
-        self._last = Timestamp(max(self._known(now_ms) + 1, now_ms << LOGICAL_BITS))
-        return self._last
+        self.last = Timestamp(max(self._known(now_ms) + 1, now_ms << LOGICAL_BITS))
+        return self.last
 
     def read(self, now_ms: int) -> Timestamp:
         """Return the current time, for an outgoing frame, without advancing the clock."""
-        self._last = self._known(now_ms)
-        return Timestamp(max(self._last, now_ms << LOGICAL_BITS))
+        self.last = self._known(now_ms)
+        return Timestamp(max(self.last, now_ms << LOGICAL_BITS))
 
     def observe(self, stamp: Timestamp, now_ms: int) -> None:
         """Advance the clock to a received timestamp, unless that is too far ahead."""
-        # `_known` and `is_too_far` are inlined, because this runs for every write on every replica.
+        # This repeats `_known`, because it runs for every write on every replica.
         latest_ms = now_ms + self._max_skew_ms
-        known = self._last if self._last >> LOGICAL_BITS <= latest_ms else 0
+        known = self.last if self.last >> LOGICAL_BITS <= latest_ms else 0
         if stamp > known and stamp >> LOGICAL_BITS <= latest_ms:
-            self._last = stamp
+            self.last = stamp
 
     def _known(self, now_ms: int) -> Timestamp:
         """Return the last timestamp, or 0 if the physical clock has since been set far back."""
-        return Timestamp(0) if self.is_too_far(self._last, now_ms) else self._last
+        return (
+            self.last if self.last >> LOGICAL_BITS <= now_ms + self._max_skew_ms else Timestamp(0)
+        )
 
     def past_ms(self, now_ms: int) -> int:
         """Return the latest time that has passed on every clock within the allowed skew."""

@@ -49,7 +49,9 @@ class WarmStart:
 
     def note(self, keys: Sequence[bytes]) -> None:
         """Add a sample of the keys that the node is reading to the list of hot keys."""
-        self._recent.extend(key for key in keys[::WARM_STEP] if len(key) <= WARM_KEY_BYTES_MAX)
+        for key in keys[::WARM_STEP]:
+            if len(key) <= WARM_KEY_BYTES_MAX:
+                self._recent.append(key)
 
     def close(self) -> None:
         """Save the current sample and stop accessing the store."""
