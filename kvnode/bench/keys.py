@@ -45,8 +45,8 @@ third of all draws.
 
 def uniform(count: int, rng: Random) -> Draw:
     """Return a function that draws every key number with equal probability."""
-    chance = rng.random
-    return lambda: int(chance() * count)
+    next_random = rng.random
+    return lambda: int(next_random() * count)
 
 
 def zipfian(count: int, rng: Random) -> Draw:
@@ -55,10 +55,10 @@ def zipfian(count: int, rng: Random) -> Draw:
     alpha = 1.0 / (1.0 - THETA)
     eta = (1.0 - (2.0 / count) ** (1.0 - THETA)) / (1.0 - zeta(2) / zeta_n) if count > 2 else 0.0
     second = 1.0 + 0.5**THETA
-    chance = rng.random
+    next_random = rng.random
 
     def draw() -> int:
-        share = chance()
+        share = next_random()
         scaled = share * zeta_n
         if scaled < 1.0:
             return 0

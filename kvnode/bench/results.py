@@ -107,12 +107,12 @@ class RunResults:
         }
 
     @classmethod
-    def from_json(cls, told: Mapping[str, Any]) -> RunResults:
+    def from_json(cls, document: Mapping[str, Any]) -> RunResults:
         """Rebuild the results from the output of `to_json`."""
-        latencies = told["latency_ns"].items()
+        latencies = document["latency_ns"].items()
         return cls(
             latency={kind: Histogram.from_json(counts) for kind, counts in latencies},
-            late=Histogram.from_json(told["late_ns"]),
-            faults=Counter(told["faults"]),
-            windows=[Window(*one) for one in told["windows"]],
+            late=Histogram.from_json(document["late_ns"]),
+            faults=Counter(document["faults"]),
+            windows=[Window(*one) for one in document["windows"]],
         )

@@ -108,8 +108,8 @@ class KvnodeDriver:
 
     async def scan(self, collection: bytes, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Read a range of `len(keys)` entries, starting at the first key."""
-        room = self._keyspace.collection(collection)
-        return [value async for _, value in room.range(keys[0], limit=len(keys), r=self._r)]
+        entries = self._keyspace.collection(collection)
+        return [value async for _, value in entries.range(keys[0], limit=len(keys), r=self._r)]
 
     def counters(self) -> Mapping[str, int]:
         """Return the client's metrics, such as attempts, reroutes and frames."""

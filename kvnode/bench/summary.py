@@ -27,19 +27,19 @@ def latency_ms(histogram: Histogram) -> dict[str, float]:
     return {"mean": histogram.mean / 1e6, **quantiles, "max": histogram.highest / 1e6}
 
 
-def rows(figures: RunMetrics) -> list[dict[str, Any]]:
+def rows(metrics: RunMetrics) -> list[dict[str, Any]]:
     """Return a row for each kind of operation, plus a total unless there is exactly one kind."""
-    kinds = {str(kind): one for kind, one in sorted(figures.tally.latency.items())}
+    kinds = {str(kind): one for kind, one in sorted(metrics.tally.latency.items())}
     if len(kinds) != 1:
-        kinds[ALL] = figures.tally.all_latencies()
-    return [_row(kind, histogram, figures) for kind, histogram in kinds.items()]
+        kinds[ALL] = metrics.tally.all_latencies()
+    return [_row(kind, histogram, metrics) for kind, histogram in kinds.items()]
 
 
-def _row(kind: str, histogram: Histogram, figures: RunMetrics) -> dict[str, Any]:
+def _row(kind: str, histogram: Histogram, metrics: RunMetrics) -> dict[str, Any]:
     return {
         "operation": kind,
         "operations": histogram.total,
-        "ops_per_s": histogram.total / max(figures.elapsed_s, 1e-9),
+        "ops_per_s": histogram.total / max(metrics.elapsed_s, 1e-9),
         "latency_ms": latency_ms(histogram),
     }
 
@@ -53,10 +53,10 @@ def outage(windows: list[Window]) -> dict[str, float]:
         highest latency.
     """
     seconds = [windows[at : at + _PER_S] for at in range(0, len(windows), _PER_S)]
-    silent = longest = 0
+    empty_windows = longest = 0
     for window in windows:
-        silent = 0 if window.done else silent + 1
-        longest = max(longest, silent)
+        empty_windows = 0 if window.done else empty_windows + 1
+        longest = max(longest, empty_windows)
     return {
         "failed": sum(one.failed for one in windows),
         "error_s": sum(any(one.failed for one in second) for second in seconds),
@@ -78,16 +78,16 @@ def _with_nulls(value: Any) -> Any:
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def to_json(figures: RunMetrics) -> dict[str, Any]:
+def to_json(metrics: RunMetrics) -> dict[str, Any]:
     """Return the full results of a run as a JSON object."""
     return {
-        "job": figures.job.to_json(),
-        "elapsed_s": figures.elapsed_s,
-        "is_whole": figures.is_whole,
-        "rows": rows(figures),
-        "outage": outage(figures.tally.windows),
-        "late_ms": latency_ms(figures.tally.late) if figures.tally.late.total else None,
-        "generator_cpu_s": figures.cpu_s,
-        "client": figures.client,
-        "tally": figures.tally.to_json(),
+        "job": metrics.job.to_json(),
+        "elapsed_s": metrics.elapsed_s,
+        "is_whole": metrics.is_whole,
+        "rows": rows(metrics),
+        "outage": outage(metrics.tally.windows),
+        "late_ms": latency_ms(metrics.tally.late) if metrics.tally.late.total else None,
+        "generator_cpu_s": metrics.cpu_s,
+        "client": metrics.client,
+        "tally": metrics.tally.to_json(),
     }

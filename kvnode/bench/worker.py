@@ -30,29 +30,29 @@ Commands: TypeAlias = "asyncio.Queue[Mapping[str, Any] | None]"
 """The queue of commands from the parent. None marks the end of the input."""
 
 
-async def carry_out(store: StoreDriver, job: Job, commands: Commands, tell: Report) -> None:
+async def run_job(store: StoreDriver, job: Job, commands: Commands, report: Report) -> None:
     """Run one job and report its results. Any command, or the end of input, stops it early."""
     run = Run(store, job, clock=time.perf_counter_ns)
     before = store.counters()
     cpu_s = time.process_time()
-    telling = asyncio.create_task(_report_progress(run, tell))
+    reporting = asyncio.create_task(_report_progress(run, report))
     listening = asyncio.create_task(_stop_on_command(run, commands))
     elapsed_s = await run.run()
     cpu_s = time.process_time() - cpu_s
-    for task in (telling, listening):
+    for task in (reporting, listening):
         task.cancel()
-    await asyncio.gather(telling, listening, return_exceptions=True)
+    await asyncio.gather(reporting, listening, return_exceptions=True)
     rises = {name: count - before.get(name, 0) for name, count in store.counters().items()}
-    figures = {"elapsed_s": elapsed_s, "cpu_s": cpu_s, "client": rises}
-    tell({"done": figures | {"tally": run.tally.to_json()}})
+    metrics = {"elapsed_s": elapsed_s, "cpu_s": cpu_s, "client": rises}
+    report({"done": metrics | {"tally": run.tally.to_json()}})
 
 
-async def _report_progress(run: Run, tell: Report) -> None:
+async def _report_progress(run: Run, report: Report) -> None:
     """Report the totals of successful and failed operations every second."""
     while True:
         await asyncio.sleep(PROGRESS_INTERVAL_S)
         failed = sum(run.tally.faults.values())
-        tell({"so_far": {"done": run.tally.operations, "failed": failed}})
+        report({"so_far": {"done": run.tally.operations, "failed": failed}})
 
 
 async def _stop_on_command(run: Run, commands: Commands) -> None:
@@ -70,7 +70,7 @@ async def serve(adapter: str, where: str, options: Options) -> None:
         _write_message({"ready": {}})
         while (command := await commands.get()) is not None:
             if "run" in command:
-                await carry_out(store, Job(**command["run"]), commands, _write_message)
+                await run_job(store, Job(**command["run"]), commands, _write_message)
         await reading
     finally:
         await store.close()

@@ -95,12 +95,12 @@ class Workers:
             generator.where,
         ]
         command += ["--loop", generator.loop, "--options", json.dumps(dict(generator.options))]
-        made_in = generator.environment or environment()
-        self._all = [_Worker(command, made_in) for _ in range(generator.processes)]
+        variables = generator.environment or environment()
+        self._all = [_Worker(command, variables) for _ in range(generator.processes)]
         self._is_stopped = False
         try:
             for one in self._all:
-                one.listen("ready")
+                one.receive("ready")
         except BaseException:
             self.kill()
             raise
@@ -118,14 +118,14 @@ class Workers:
         count = min(len(self._all), job.in_flight)
         busy = self._all[:count]
         for number, one in enumerate(busy):
-            one.tell({"run": job.part(number, count).to_json()})
+            one.send({"run": job.part(number, count).to_json()})
         return self._together(job, [*_finished(busy, so_far)])
 
     def stop(self) -> None:
         """Stop the current run. This is safe to call from a signal handler."""
         self._is_stopped = True
         for one in self._all:
-            one.tell({"stop": {}})
+            one.send({"stop": {}})
 
     def close(self) -> None:
         """Let the processes exit, and kill any that do not exit in time."""
@@ -157,13 +157,13 @@ def _finished(busy: list[_Worker], so_far: SoFar) -> Iterator[Mapping[str, Any]]
     while busy:
         done = failed = 0
         for one in [*busy]:
-            said = one.listen("so_far", "done")
-            if "done" in said:
+            message = one.receive("so_far", "done")
+            if "done" in message:
                 busy.remove(one)
-                yield said["done"]
+                yield message["done"]
             else:
-                done += said["so_far"]["done"]
-                failed += said["so_far"]["failed"]
+                done += message["so_far"]["done"]
+                failed += message["so_far"]["failed"]
         if busy:
             so_far(done, failed)
 
@@ -183,18 +183,18 @@ def working(generator: Generator) -> Iterator[Workers]:
 class _Worker:
     """One worker process and its pipes."""
 
-    def __init__(self, command: list[str], made_in: Mapping[str, str]) -> None:
+    def __init__(self, command: list[str], variables: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=made_in,
+            env=variables,
             start_new_session=True,  # Ctrl-C reaches only the parent, which then stops the workers.
         )
         self.pid = self._process.pid
 
-    def tell(self, what: dict[str, Any]) -> None:
+    def send(self, what: dict[str, Any]) -> None:
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps(what) + "\n")
@@ -202,14 +202,14 @@ class _Worker:
         except BrokenPipeError as error:
             raise WorkerDied from error
 
-    def listen(self, *expected: str) -> Mapping[str, Any]:
+    def receive(self, *expected: str) -> Mapping[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
             raise WorkerDied
-        said: dict[str, Any] = json.loads(line)
-        assert said.keys() & set(expected), said.keys()
-        return said
+        message: dict[str, Any] = json.loads(line)
+        assert message.keys() & set(expected), message.keys()
+        return message
 
     def close(self) -> None:
         try:

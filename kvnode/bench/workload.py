@@ -205,11 +205,11 @@ class Work:
         batch = workload.batch
         other = others[0][0] if others else usual
         reads, key = self._precomputed_reads(), self._key
-        draw, chance = self._draw(), self._rng.random
+        draw, next_random = self._draw(), self._rng.random
         values = itertools.cycle(self._pool)
         inserts = itertools.count()
         while True:
-            kind = usual if chance() < share else other
+            kind = usual if next_random() < share else other
             if kind == "read":
                 drawn = draw()
                 yield reads[drawn] if reads else Step("read", key(drawn))
@@ -218,7 +218,7 @@ class Work:
                 key_made = self._inserted_key(next(inserts), is_last=bool(thread))
                 yield Step(kind, key_made, next(values), collection=thread)
             elif kind == "scan":
-                yield self._scan(draw(), batch or 1 + int(chance() * SCAN_MAX))
+                yield self._scan(draw(), batch or 1 + int(next_random() * SCAN_MAX))
             elif kind == "many":
                 yield self._many(draw(), batch)
             elif kind == "update-many":

@@ -88,8 +88,8 @@ def call_all(
             return _failure_reason(ended.status)
 
     async def call_each() -> dict[str, _Answer | str]:
-        asked = dict.fromkeys(addresses)
-        return dict(zip(asked, await asyncio.gather(*map(call_one, asked)), strict=True))
+        distinct = dict.fromkeys(addresses)
+        return dict(zip(distinct, await asyncio.gather(*map(call_one, distinct)), strict=True))
 
     answers = asyncio.run(call_each())
     if rejections and all(isinstance(answer, str) for answer in answers.values()):

@@ -84,9 +84,9 @@ def _command(name: str) -> Command:
     if name in COMMANDS:
         return COMMANDS[name]
     if name.startswith("-"):
-        meant = nearest(name, ("--version", "--help"))
+        suggestion = nearest(name, ("--version", "--help"))
         raise UsageError(
-            f"unknown option {name}{meant}; options go after the command (see `kvnode --help`)"
+            f"unknown option {name}{suggestion}; options go after the command (see `kvnode --help`)"
         )
     raise UsageError(f"unknown command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
 
@@ -100,7 +100,7 @@ def _call(command: Command, name: str, words: list[str]) -> int:
     interrupts.set_outcome(_OUTCOMES.get(name, f"`kvnode {name}` may or may not have taken effect"))
     if "certs" not in arguments:
         return int(handler(arguments))
-    from kvnode.cli.access.credentials import in_environment  # noqa: PLC0415 (not every command asks nodes)
+    from kvnode.cli.access.credentials import in_environment  # noqa: PLC0415 (not every command contacts nodes)
 
     with in_environment(arguments):
         return int(handler(arguments))

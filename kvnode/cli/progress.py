@@ -92,7 +92,7 @@ class _OnBar:
 
 
 def _bar(*, is_by_size: bool) -> Bar:
-    from rich import progress as rich_progress  # noqa: PLC0415 (slow: only where it is drawn)
+    from rich import progress as rich_progress  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     sizes = (rich_progress.DownloadColumn(), rich_progress.TransferSpeedColumn())
     return rich_progress.Progress(

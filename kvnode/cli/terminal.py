@@ -55,7 +55,7 @@ def is_terminal(stream: IO[str] | None = None) -> bool:
 
 def console(*, stderr: bool = False) -> Console:
     """Return a rich console that prints text literally, without markup, emoji or highlighting."""
-    from rich.console import Console  # noqa: PLC0415 (slow: only where something is drawn)
+    from rich.console import Console  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     return Console(stderr=stderr, markup=False, emoji=False, highlight=False)
 

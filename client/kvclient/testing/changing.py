@@ -102,9 +102,9 @@ class Changer:
         origin = asyncio.get_running_loop().time()
         async with asyncio.TaskGroup() as tasks:
             for change in self._changes:
-                tasks.create_task(self._carry_out(change, origin))
+                tasks.create_task(self._apply_and_undo(change, origin))
 
-    async def _carry_out(self, change: Fault, origin: float) -> None:
+    async def _apply_and_undo(self, change: Fault, origin: float) -> None:
         await self._wait_until(origin + change.at_s)
         async with AsyncExitStack() as held:
             for name in sorted(change.nodes or (PASSING,)):  # sorted, to avoid a deadlock
@@ -116,13 +116,13 @@ class Changer:
                 return
             self._active += 1
             self._on_event(Event("begun", change))
-            await self._make(change, is_undone=False)
+            await self._apply(change, is_undone=False)
             await self._wait_until(origin + change.end_s)
-            await self._make(change, is_undone=True)
+            await self._apply(change, is_undone=True)
             self._active -= 1
             self._on_event(Event("ended", change))
 
-    async def _make(self, change: Fault, *, is_undone: bool) -> None:
+    async def _apply(self, change: Fault, *, is_undone: bool) -> None:
         if change.kind in WORDS:
             await self._cluster.async_change(WORDS[change.kind][is_undone].format(*change.nodes))
             return
@@ -195,27 +195,27 @@ async def change(
     Raises:
         KitError: The change is invalid or timed out, or a joining node crashed.
     """
-    words, comes, goes = _read(wanted, nodes)
+    words, joining, leaving = _read(wanted, nodes)
     seeds = [node.files.address for node in nodes.values() if node.pid is not None]
-    for node in goes:
+    for node in leaving:
         node.standing = "leaving"
-    for node in comes:  # in a thread, so that disk and process I/O do not block the loop
+    for node in joining:  # in a thread, so that disk and process I/O do not block the loop
         await asyncio.to_thread(watch, await asyncio.to_thread(node.welcome))
     try:
         async with asyncio.timeout(timeout_s), AsyncExitStack() as stack:
             # No `async with`: the client connects on first use, and again after a timeout.
             client = AsyncClient(seeds, session=False, timeout=_ANSWER_S)
             stack.push_async_callback(client.close)
-            names = {node.files.id for node in comes}, {node.files.id for node in goes}
-            while not await _is_agreed(client, words, *names):
-                await _pause(comes)
-            for node in comes:
+            names = {node.files.id for node in joining}, {node.files.id for node in leaving}
+            while not await _request_change(client, words, *names):
+                await _pause(joining)
+            for node in joining:
                 node.standing = "inside"
             while not await _is_done(client, *names):
-                await _pause(comes)
-            for node in goes:
+                await _pause(joining)
+            for node in leaving:
                 await asyncio.to_thread(node.see_off)
-            while any(node.pid is not None for node in goes):  # noqa: ASYNC110
+            while any(node.pid is not None for node in leaving):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
         raise KitError(f"the change did not finish within {timeout_s:.0f} s: {wanted}") from error
@@ -225,37 +225,39 @@ def _read(
     wanted: str, nodes: Mapping[str, NodeProcess]
 ) -> tuple[str, list[NodeProcess], list[NodeProcess]]:
     """Return the command with addresses inserted, the joining nodes and the leaving nodes."""
-    parts, comes, goes = parted(wanted.split()), list[NodeProcess](), list[NodeProcess]()
+    parts, joining, leaving = parted(wanted.split()), list[NodeProcess](), list[NodeProcess]()
     try:
         for part in parts:
             if part[0] in {"remove", "replace"}:
-                goes.append(nodes[part[1]])
+                leaving.append(nodes[part[1]])
             if part[0] in {"add", "replace"}:
                 at = 1 if part[0] == "add" else 2
-                comes.append(nodes[part[at]])
-                part.insert(at + 1, comes[-1].files.address)
+                joining.append(nodes[part[at]])
+                part.insert(at + 1, joining[-1].files.address)
     except LookupError as error:
         known = ", ".join(nodes)
         raise KitError(
             f"{wanted!r} must name a node out of {known}; Cluster(newcomers=...) provides more "
             "nodes"
         ) from error
-    return f" {AND} ".join(" ".join(part) for part in parts), comes, goes
+    return f" {AND} ".join(" ".join(part) for part in parts), joining, leaving
 
 
-async def _pause(comes: Sequence[NodeProcess]) -> None:
+async def _pause(joining: Sequence[NodeProcess]) -> None:
     """Wait for one poll interval, or raise KitError if a joining node has crashed."""
-    for node in comes:
+    for node in joining:
         node.refuse_crash()
     await asyncio.sleep(_POLL_S)
 
 
-async def _is_agreed(client: AsyncClient, words: str, comes: set[str], goes: set[str]) -> bool:
+async def _request_change(
+    client: AsyncClient, words: str, joining: set[str], leaving: set[str]
+) -> bool:
     """Request a change, and return whether it was accepted. Raise KitError if it never can be."""
     try:
         await client.change(words)
     except KVError as error:
-        if (comes or goes) and await _is_begun(client, comes, goes):
+        if (joining or leaving) and await _is_begun(client, joining, leaving):
             return True  # an earlier attempt with an uncertain outcome was applied
         if isinstance(error, InvalidRequest | UnknownKeyspace) and not _is_temporary(error):
             raise KitError(f"{words}: {error}") from error
@@ -263,19 +265,19 @@ async def _is_agreed(client: AsyncClient, words: str, comes: set[str], goes: set
     return True
 
 
-async def _is_begun(client: AsyncClient, comes: set[str], goes: set[str]) -> bool:
+async def _is_begun(client: AsyncClient, joining: set[str], leaving: set[str]) -> bool:
     with suppress(KVError):
         moving = await client.transfers()
         members = {member.id for member in client.topology.members}
-        return comes <= members and not goes & (members - {*moving.leaving})
+        return joining <= members and not leaving & (members - {*moving.leaving})
     return False
 
 
-async def _is_done(client: AsyncClient, comes: set[str], goes: set[str]) -> bool:
+async def _is_done(client: AsyncClient, joining: set[str], leaving: set[str]) -> bool:
     with suppress(KVError):
         moving = await client.transfers()
         members = {member.id for member in client.topology.members}
-        return comes <= members - {*moving.joining} and not goes & members
+        return joining <= members - {*moving.joining} and not leaving & members
     return False
 
 

@@ -161,14 +161,14 @@ def check(
         keys.setdefault((op.keyspace, op.key), []).append(op)
     findings: list[Finding] = []
     for (keyspace, _), ops in keys.items():
-        judge = _Key(
+        checker = _Key(
             ops,
             history.final_at,
             is_strict=keyspace in strict,
             keeps=keyspace in siblings,
             is_timed=keyspace in timed,
         )
-        findings += judge.findings()
+        findings += checker.findings()
     return Verdict(
         len(history.ops),
         Counter(op.end or "none" for op in history.ops),
@@ -319,11 +319,11 @@ class _Key:
                 text = f"read {value} together with the write that had replaced it"
                 self._report(Kind.RESURFACED, read, write, text)
             else:
-                self._judge(read, write, known, newest_acked, is_final=is_final)
+                self._check_returned_write(read, write, known, newest_acked, is_final=is_final)
         if self._keeps and (is_final or self._is_strict):
-            self._judge_siblings(read, found, known, is_final=is_final)
+            self._check_siblings(read, found, known, is_final=is_final)
         elif not read.values:
-            self._judge_absence(read, known, newest_acked, is_final=is_final)
+            self._check_absence(read, known, newest_acked, is_final=is_final)
         self._returned[read.op] = self._with_covered(found)
         for write in found:
             self._learn(write, read.worker)
@@ -344,7 +344,7 @@ class _Key:
 
     # ---- checking reads ----
 
-    def _judge(
+    def _check_returned_write(
         self, read: Op, write: Op, known: _Seen, newest_acked: Place, *, is_final: bool
     ) -> None:
         number = self._number[write.op]
@@ -366,7 +366,7 @@ class _Key:
             kind, read, by, f"{write.value} was read after operation {by.op} had {what} it"
         )
 
-    def _judge_absence(
+    def _check_absence(
         self, read: Op, known: _Seen, newest_acked: Place, *, is_final: bool
     ) -> None:
         live = [self._writes[n] for n in _members(known.writes & ~known.covered)]
@@ -383,9 +383,9 @@ class _Key:
                 text = f"the key was absent after {later[-1].value} was acknowledged"
                 self._report(kind, read, later[-1], text)
         elif self._is_timed and is_final:
-            self._judge_absence_by_time(read)
+            self._check_absence_by_time(read)
 
-    def _judge_absence_by_time(self, read: Op) -> None:
+    def _check_absence_by_time(self, read: Op) -> None:
         """Report a lost write if a read found the key absent, although an acknowledged put began
         well after every delete had ended.
         """
@@ -403,7 +403,7 @@ class _Key:
             for number in reversed(self._deletes)  # Recent deletes are the likeliest match.
         )
 
-    def _judge_siblings(
+    def _check_siblings(
         self, read: Op, found: Sequence[Op], known: _Seen, *, is_final: bool
     ) -> None:
         """Check that a read of all siblings lost no write: each known put must be returned,

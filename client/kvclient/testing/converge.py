@@ -56,7 +56,7 @@ async def _reports_convergence(client: AsyncClient) -> bool:
 
 
 async def _read_until_equal(client: AsyncClient, keys: list[Key]) -> None:
-    while keys := await _unequal(client, keys):  # noqa: ASYNC110 (nothing tells of agreement)
+    while keys := await _unequal(client, keys):  # noqa: ASYNC110 (there is no event to wait for)
         await asyncio.sleep(_PAUSE_S)
 
 

@@ -40,9 +40,9 @@ class Ports:
         self._held.clear()
 
     def _taken(self, count: int) -> tuple[int, ...]:
-        chance = random.SystemRandom()  # unseeded, so that clusters try different ports
+        rng = random.SystemRandom()  # unseeded, so that clusters try different ports
         for _ in range(_TRIES):
-            first = chance.randrange(_FIRST, _LAST)
+            first = rng.randrange(_FIRST, _LAST)
             numbers = tuple(range(first, first + count))
             if all(map(self._take, numbers)):
                 return numbers
@@ -51,12 +51,12 @@ class Ports:
 
     def _take(self, port: int) -> bool:
         both = (port, port + HTTP_PORT_OFFSET)
-        keepers = [_keeper(one) for one in both]
+        keepers = [_reservation(one) for one in both]
         self._held += [one for one in keepers if one is not None]
         return None not in keepers and all(map(_is_free, both))
 
 
-def _keeper(port: int) -> socket.socket | None:
+def _reservation(port: int) -> socket.socket | None:
     keeper = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         keeper.bind(("127.0.0.1", port))

@@ -51,8 +51,8 @@ def _tried(command: list[str], otherwise: str) -> str | None:
         done = subprocess.run(command, capture_output=True, timeout=_PROBE_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{otherwise} ({error})"
-    said = done.stderr.decode(errors="replace").strip()
-    return None if done.returncode == 0 else f"{otherwise} ({said})"
+    stderr = done.stderr.decode(errors="replace").strip()
+    return None if done.returncode == 0 else f"{otherwise} ({stderr})"
 
 
 PROBES: Mapping[str, Callable[[], str | None]] = {

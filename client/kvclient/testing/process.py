@@ -47,9 +47,9 @@ def command_found() -> tuple[str, ...]:
     This is the `kvnode` next to this Python, or else the one on PATH, or else the Python module,
     which `environment_for` makes importable.
     """
-    beside = Path(sys.executable).with_name("kvnode")
-    if beside.exists():
-        return (str(beside),)
+    adjacent = Path(sys.executable).with_name("kvnode")
+    if adjacent.exists():
+        return (str(adjacent),)
     if found := shutil.which("kvnode"):
         return (found,)
     if importlib.util.find_spec("kvnode") is None:
@@ -92,7 +92,9 @@ class NodeProcess:
         self.is_paused = False
         self.standing: Standing = "inside"
         self._lock = threading.RLock()
-        """Held while starting the node, or while deciding whether it may be started."""
+        """The lock that is held while starting the node, or while deciding whether it may be
+        started.
+        """
         self._is_exit_expected = False
         self._command = [*command]
         self._environment = environment_for(files, environment)
@@ -165,7 +167,7 @@ class NodeProcess:
         if self.pid is None:
             raise self._died()
         try:
-            return self._ask("/ready")[0] == http.client.OK or self.standing == "joining"
+            return self._http_get("/ready")[0] == http.client.OK or self.standing == "joining"
         except (OSError, http.client.HTTPException):
             return False
 
@@ -182,7 +184,7 @@ class NodeProcess:
             KitError: The node does not respond.
         """
         try:
-            return self._ask(path)[1]
+            return self._http_get(path)[1]
         except (OSError, http.client.HTTPException) as error:
             raise KitError(f"{self.files.id} does not answer: {error}") from error
 
@@ -263,7 +265,7 @@ class NodeProcess:
         log_tail = self.files.log_text()[-_LOG_TAIL:]
         return KitError(f"{self.files.id} died ({self.exit_status}): {log_tail}")
 
-    def _ask(self, path: str) -> tuple[int, str]:
+    def _http_get(self, path: str) -> tuple[int, str]:
         connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET)
         try:
             connection.request("GET", path)

@@ -279,7 +279,7 @@ class Relay:
             return
         if not data:
             flow.has_ended = True
-            self._settle(flow)
+            self._forward_eof(flow)
             return
         delay_s = self._delays_s.get(flow.name, 0.0)
         if delay_s or flow.held:
@@ -325,9 +325,9 @@ class Relay:
                 flow.held[0] = due, data[sent:]
                 break
             flow.held.popleft()
-        self._settle(flow)
+        self._forward_eof(flow)
 
-    def _settle(self, flow: Flow) -> None:
+    def _forward_eof(self, flow: Flow) -> None:
         """Forward an EOF once the buffer is empty, and close a connection that has ended both
         ways.
         """
@@ -361,8 +361,8 @@ class Relay:
         return reads | (selectors.EVENT_WRITE if self._may_write(drains) else 0)
 
     def _may_read(self, flow: Flow) -> bool:
-        room = DELAYED_BYTES if flow.name in self._delays_s else FLOW_BYTES
-        return flow.name not in self._cut and not flow.has_ended and flow.held_bytes < room
+        capacity = DELAYED_BYTES if flow.name in self._delays_s else FLOW_BYTES
+        return flow.name not in self._cut and not flow.has_ended and flow.held_bytes < capacity
 
     def _may_write(self, flow: Flow) -> bool:
         return flow.name not in self._cut and bool(flow.held) and flow.held[0][0] <= self._now()
@@ -432,7 +432,7 @@ class Watch:
         """
         if self.folder is None:
             return
-        import shutil  # noqa: PLC0415 (slow, as is pathlib: only where they are needed)
+        import shutil  # noqa: PLC0415 (slow to import, and seldom needed)
         from pathlib import Path  # noqa: PLC0415
 
         deadline = time.monotonic() + _REMOVAL_S

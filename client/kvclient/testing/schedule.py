@@ -138,23 +138,23 @@ def by_chance(
     _refuse_too_few(kinds, ids)
     if not is_hard and for_s >= every_s:
         raise KitError(f"faults of {for_s:g} s every {every_s:g} s would overlap")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     # Always wipe the same node, since wiping two replicas could lose a write.
-    wiped = chance.choice(ids)
-    suffered = [kind for kind in kinds if kind not in CHANGES]
+    wiped = rng.choice(ids)
+    fault_kinds = [kind for kind in kinds if kind not in CHANGES]
     stays = wiped if "wipe" in kinds else ""
     changes = _changes(seed, ids, kinds, stays, seconds=seconds, every_s=every_s, for_s=for_s)
     faults: list[Fault] = []
     at_s = every_s / 5
-    while suffered and at_s + for_s <= seconds and len(faults) + len(changes) < FAULTS_MAX:
-        kind = chance.choice(suffered)
+    while fault_kinds and at_s + for_s <= seconds and len(faults) + len(changes) < FAULTS_MAX:
+        kind = rng.choice(fault_kinds)
         there = ids if kind == "wipe" else [*ids, *_joined(changes, at_s)]
-        fault = _one(chance, there, kind, at_s=at_s, for_s=for_s)
+        fault = _one(rng, there, kind, at_s=at_s, for_s=for_s)
         if kind == "wipe" and not is_hard:
             fault = Fault(at_s=at_s, kind=kind, nodes=(wiped,), for_s=for_s)
         faults.append(fault)
-        rest = REST_OF_A_WIPE if kind == "wipe" else 1
-        at_s += chance.uniform(0, 2 * every_s / 3) if is_hard else rest * every_s
+        pause_factor = REST_OF_A_WIPE if kind == "wipe" else 1
+        at_s += rng.uniform(0, 2 * every_s / 3) if is_hard else pause_factor * every_s
     return sorted([*faults, *changes], key=lambda fault: fault.at_s)
 
 
@@ -172,7 +172,7 @@ def _changes(
 
     The node `stays` is never changed.
     """
-    chance = random.Random(f"{seed} changes")
+    rng = random.Random(f"{seed} changes")
     kinds = [kind for kind in kinds if kind in CHANGES]
     changes: list[Fault] = []
     at_s = every_s / 10
@@ -181,11 +181,11 @@ def _changes(
         possible = [kind for kind in kinds if kind not in {each.kind for each in running}]
         if possible and len(running) < NEWCOMERS:
             busy = {name for each in running for name in each.nodes}
-            kind = chance.choice(possible)
-            member = chance.choice([name for name in ids if name not in {*busy, stays}])
-            newcomer = next(name for name in newcomers_of(ids) if name not in busy)
-            named = {"add": (newcomer,), "replace": (member, newcomer), "keyspace": ()}
-            lasts = min(for_s + chance.choice((0.0, every_s)), seconds - at_s)
+            kind = rng.choice(possible)
+            member = rng.choice([name for name in ids if name not in {*busy, stays}])
+            spare_node = next(name for name in newcomers_of(ids) if name not in busy)
+            named = {"add": (spare_node,), "replace": (member, spare_node), "keyspace": ()}
+            lasts = min(for_s + rng.choice((0.0, every_s)), seconds - at_s)
             nodes = named.get(kind, (member,))
             changes.append(Fault(at_s=at_s, kind=kind, nodes=nodes, for_s=lasts))
         at_s += every_s
@@ -204,17 +204,15 @@ def _refuse_absent(faults: Iterable[Fault], ids: Sequence[str]) -> None:
     _refuse_unknown((name for each in faults for name in each.nodes), [*ids, *joining], "node")
 
 
-def _one(
-    chance: random.Random, ids: Sequence[str], kind: str, *, at_s: float, for_s: float
-) -> Fault:
+def _one(rng: random.Random, ids: Sequence[str], kind: str, *, at_s: float, for_s: float) -> Fault:
     count = nodes_of(kind)
     low, high = AMOUNTS_MS.get(kind, (0.0, 0.0))
     return Fault(
         at_s=at_s,
         kind=kind,
-        nodes=tuple(chance.sample(ids, count)),
+        nodes=tuple(rng.sample(ids, count)),
         for_s=for_s,
-        amount_ms=round(chance.uniform(low, high)) or high,  # 0 ms would have no effect
+        amount_ms=round(rng.uniform(low, high)) or high,  # 0 ms would have no effect
     )
 
 
@@ -307,12 +305,12 @@ def _read(table: dict[str, Any], ids: Sequence[str]) -> Fault:
         )
     if not (0 <= fault.at_s < _LATEST_S and 0 < fault.for_s < _LATEST_S):
         raise KitError(f"at_s must be 0 or more seconds, and for_s above 0: {table}")
-    if kind in HARMLESS and not _is_felt(fault):
+    if kind in HARMLESS and not _has_effect(fault):
         raise KitError(f"{kind} needs amount_ms, {'not' if kind == 'skew' else 'above'} 0: {table}")
     return fault
 
 
-def _is_felt(fault: Fault) -> bool:
+def _has_effect(fault: Fault) -> bool:
     amount_ms = abs(fault.amount_ms) if fault.kind == "skew" else fault.amount_ms
     return 0 < amount_ms < math.inf
 

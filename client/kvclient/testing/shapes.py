@@ -63,7 +63,7 @@ def flows_cut(ids: Sequence[str], groups: Groups) -> list[Flow]:
         ValueError: A group contains an id that is not in `ids`.
     """
     known = set(ids)
-    if strangers := [name for group in groups for name in group if name not in known]:
-        raise ValueError(f"unknown node {strangers[0]!r}; the nodes are: {', '.join(ids)}")
+    if unknown := [name for group in groups for name in group if name not in known]:
+        raise ValueError(f"unknown node {unknown[0]!r}; the nodes are: {', '.join(ids)}")
     together = [set(group) for group in groups]
     return [(x, y) for x, y in flows_between(ids) if not any(x in g and y in g for g in together)]

@@ -122,7 +122,9 @@ def _warn(text: str) -> None:
 
 
 def is_open(home: Path) -> bool:
-    """Return whether the cluster in a directory uses plaintext. Raises: CommandError."""
+    """Return whether the cluster in a directory uses plaintext. Raises CommandError if the
+    directory has no cluster.toml.
+    """
     if not (home / _FILE).exists():
         raise CommandError(
             f"no {_FILE} in {home}: write one that lists your nodes (see `kvnode config "

@@ -36,7 +36,7 @@ def _folder(arguments: Arguments) -> str | None:
         return str(arguments.certs)
     if arguments.seeds:
         return None
-    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
+    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (not needed with --seeds)
     from kvnode.runtime.settings.config import ConfigError  # noqa: PLC0415
 
     with suppress(ConfigError):  # The command reports an invalid cluster.toml later.

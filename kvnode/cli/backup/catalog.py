@@ -76,26 +76,26 @@ def choose(
     # Skip clusters whose backups are all empty: such a cluster is the new, still empty replacement
     # of the one to restore.
     with_data = {each.cluster_id for each in candidates if _keys(each, keyspaces)}
-    meant = [each for each in candidates if each.cluster_id in with_data] or candidates
-    if unreadable and (not meant or max(unreadable) > meant[-1].name):
+    eligible = [each for each in candidates if each.cluster_id in with_data] or candidates
+    if unreadable and (not eligible or max(unreadable) > eligible[-1].name):
         error = unreadable[max(unreadable)]
         raise type(error)(f"{error}; choose another one with --snapshot")
-    if not meant:
+    if not eligible:
         of_cluster = f" of cluster {cluster_id}" if cluster_id else ""
         raise CommandError(f"{folder.path} holds no backup{of_cluster}")
     if len(with_data) > 1:
-        latest = {each.cluster_id: each for each in meant}.values()
+        latest = {each.cluster_id: each for each in eligible}.values()
         choices = " or ".join(
             f"--from-cluster {_short_id(each)} ({each.name}, {terminal.count(each.keys, 'key')})"
             for each in latest
         )
         raise CommandError(f"{folder.path} holds backups of several clusters: pass {choices}")
-    chosen = meant[-1]
+    chosen = eligible[-1]
     if chosen is not candidates[-1]:
         print(
             f"ignoring {candidates[-1].name}, an empty backup of another cluster", file=sys.stderr
         )
-    own = (each for each in meant if each.cluster_id == chosen.cluster_id)
+    own = (each for each in eligible if each.cluster_id == chosen.cluster_id)
     others = {name for each in own for name in _names(each)} - {*_names(chosen)}
     if others and not keyspaces:
         text = f"not restored, because only earlier backups hold them: {', '.join(sorted(others))}"

@@ -82,7 +82,7 @@ class Snapshot:
 
     @property
     def keys(self) -> int:
-        """The number of keys in all its keyspaces."""
+        """The number of keys in all keyspaces of the backup."""
         return sum(space.keys for space in self.keyspaces)
 
 
@@ -220,7 +220,9 @@ class BackupFolder:
         return _snapshot({**_read_document(place), "name": name})
 
     def users(self, name: str) -> list[dict[str, Any]] | None:
-        """Return the users of a snapshot, or None if they were not saved. Raises: CommandError."""
+        """Return the users of a snapshot, or None if they were not saved. Raises CommandError if
+        their file cannot be read.
+        """
         place = self._users_file(name)
         return list(_read_document(place)["users"]) if place.exists() else None
 

@@ -48,7 +48,7 @@ class Store(Protocol):
     """The keyspace that a restore writes to."""
 
     def first_owner(self, key: SavedRecord) -> int:
-        """Return the numeric id of the node that should coordinate the write of a key."""
+        """Return the number of the node that should coordinate the write of a key."""
 
     async def restore(self, several: Iterable[SavedRecord]) -> int:
         """Write records with their original timestamps; return how many had expired."""

@@ -50,7 +50,9 @@ def packed(key: SavedRecord) -> bytes:
 
 
 def keys_of(data: bytes) -> Iterator[SavedRecord]:
-    """Yield the keys of a segment. Raises: DamagedSegment."""
+    """Decode and yield the records of a backup data file (segment). Raises DamagedSegment if it is
+    malformed.
+    """
     at = 0
     while at < len(data):
         collection, at = _part(data, at)

@@ -22,7 +22,7 @@ def require(word: str = "") -> None:
             "cannot ask for confirmation because stdin is not a terminal; pass --yes (nothing "
             "was changed)"
         )
-    asks = f"Type {word} to confirm: " if word else "Proceed? [y/N] "
-    print(asks, end="", file=sys.stderr, flush=True)
+    prompt = f"Type {word} to confirm: " if word else "Proceed? [y/N] "
+    print(prompt, end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ({word.lower()} if word else {"y", "yes"}):
         raise CommandError("nothing was changed")

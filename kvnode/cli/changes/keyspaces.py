@@ -136,7 +136,7 @@ def _report_change(done: str, client: kvclient.Client, arguments: Arguments) -> 
 
 
 def _await_strictness(client: kvclient.Client, arguments: Arguments) -> None:
-    """Wait until all hints are delivered. Raises: CommandError, after --timeout."""
+    """Wait until all hints are delivered. Raises CommandError after --timeout."""
     interrupts.set_outcome(
         f"keyspace {arguments.name} was changed, but is not strict until all hints are delivered; "
         f"`{command_line('hints', arguments.data)}` shows them"

@@ -68,12 +68,12 @@ class NewNodes:
         return node
 
     def start(self) -> None:
-        """Start the new nodes and wait until they respond. Raises: CommandError."""
+        """Start the new nodes and wait until they respond. Raises CommandError if one does not."""
         if not self._blocks:
             return
         cluster = LocalCluster.open(self._directory)
         if cluster.certs is not None:
-            from kvnode.cli.access.certs import issue  # noqa: PLC0415 (slow, and seldom needed)
+            from kvnode.cli.access.certs import issue  # noqa: PLC0415 (slow import, seldom needed)
 
             for each in issue(self._directory):
                 if each.problem and each.name in self._blocks:

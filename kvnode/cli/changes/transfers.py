@@ -114,7 +114,7 @@ def _progress_display(copies: int) -> Iterator[ShowProgress]:
     if not terminal.is_terminal(sys.stderr):
         yield Lines()
         return
-    from rich import progress  # noqa: PLC0415 (slow: only where it is drawn)
+    from rich import progress  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     with progress.Progress(
         progress.TextColumn("moving replicas"),

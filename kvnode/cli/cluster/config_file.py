@@ -69,7 +69,7 @@ def nodes_not_joined(cluster: LocalCluster) -> set[str]:
 
 
 def render_topology(
-    known: kv_pb2.Topology, before: ClusterConfig, text: str, newcomers: Collection[str] = ()
+    known: kv_pb2.Topology, before: ClusterConfig, text: str, joining: Collection[str] = ()
 ) -> str:
     """Return the text of a cluster.toml for a topology.
 
@@ -77,14 +77,14 @@ def render_topology(
         known: The cluster's current topology.
         before: The settings in the existing file.
         text: The text of the existing file.
-        newcomers: Nodes that stay in the file although they have not joined yet.
+        joining: Nodes that stay in the file although they have not joined yet.
 
     Raises:
         ConfigError: Nodes would reject the result.
     """
     now = config.settings_now(decode_topology(known), before)
     members = {node.id for node in now.nodes}
-    more = [node for node in before.nodes if node.id in newcomers and node.id not in members]
+    more = [node for node in before.nodes if node.id in joining and node.id not in members]
     return render_with_limits(replace(now, nodes=(*now.nodes, *more)), text)
 
 

@@ -32,7 +32,7 @@ def prepare(arguments: Arguments) -> Path:
     before = config.load(file) if file.exists() else None
     if before is not None and any(node.id == arguments.node for node in before.nodes):
         return file
-    certs = before.certs if before is not None else _certs_beside(file)
+    certs = before.certs if before is not None else _adjacent_certs(file)
     tls = None if certs is None else TLS(*node_files(file.parent / certs, arguments.node))
     try:
         known = admin_rpc.topology(arguments.join, tls=tls)
@@ -61,8 +61,8 @@ def prepare(arguments: Arguments) -> Path:
                 f"{arguments.address} is already the address of {owner}. "
                 f"{address_reuse_advice(owner)}"
             )
-        newcomer = NodeConfig(id=arguments.node, address=arguments.address)
-        now = replace(now, nodes=(*now.nodes, newcomer))
+        new_node = NodeConfig(id=arguments.node, address=arguments.address)
+        now = replace(now, nodes=(*now.nodes, new_node))
     write_file(
         file, render_with_limits(now, file.read_text("utf-8-sig") if before is not None else "")
     )
@@ -90,6 +90,6 @@ def _missing_certs(file: Path, node: str) -> str:
     return text
 
 
-def _certs_beside(file: Path) -> str | None:
+def _adjacent_certs(file: Path) -> str | None:
     """Return the certificate directory next to `file`, if there is one."""
     return _CERTS if (file.parent / _CERTS / AUTHORITY).exists() else None

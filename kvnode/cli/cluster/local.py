@@ -105,18 +105,20 @@ class LocalCluster:
 
     @property
     def certs(self) -> Path | None:
-        """The certificate directory, or None if TLS is disabled. Raises: ConfigError."""
+        """The certificate directory, or None if TLS is disabled. Raises ConfigError if cluster.toml
+        is invalid.
+        """
         folder = self._members.certs
         return None if folder is None else self.directory / folder
 
     @property
     def name(self) -> str:
-        """The cluster's name. Raises: ConfigError."""
+        """The cluster's name. Raises ConfigError if cluster.toml is invalid."""
         return self._members.name
 
     @cached_property
     def nodes(self) -> dict[str, LocalNode]:
-        """The nodes in cluster.toml, by id. Raises: ConfigError."""
+        """The nodes in cluster.toml, by id. Raises ConfigError if that file is invalid."""
         tls = None if self.certs is None else TLS(self.certs / AUTHORITY)
         return {node.id: local_node(self.directory, node, tls) for node in self._members.nodes}
 
@@ -196,7 +198,7 @@ class LocalCluster:
 
         If the cluster responds nevertheless, it runs from another directory and this one is a copy.
         """
-        from kvnode.storage.data_directory import is_left  # noqa: PLC0415 (slow, and seldom needed)
+        from kvnode.storage.data_directory import is_left  # noqa: PLC0415 (slow import, seldom needed)
 
         return not self.living() and any(is_left(node.folder) for node in self.nodes.values())
 
@@ -249,7 +251,7 @@ class LocalCluster:
         waiting = [self.nodes[name] for name in ids]
         failed: dict[str, str] = {}
         deadline = time.monotonic() + timeout_s
-        look_at, refused = time.monotonic() + _REFUSES_S, False
+        next_poll, refused = time.monotonic() + _REFUSES_S, False
         while waiting and time.monotonic() < deadline:
             for node in tuple(waiting):
                 if self._is_settled(node, failed):
@@ -258,11 +260,11 @@ class LocalCluster:
                         on_ready(node.id)
             if waiting:
                 time.sleep(_READY_POLL_S)
-            if waiting and time.monotonic() >= look_at:
+            if waiting and time.monotonic() >= next_poll:
                 reasons = self._refusals(waiting)
                 if refused and len(reasons) == len(waiting):
                     return failed | reasons
-                look_at, refused = time.monotonic() + _REFUSES_S, len(reasons) == len(waiting)
+                next_poll, refused = time.monotonic() + _REFUSES_S, len(reasons) == len(waiting)
         for node in waiting:
             why = node.why_not_ready() or "no response"
             failed[node.id] = f"not ready after {timeout_s:.0f} s: {why}; see {node.log}"
@@ -322,7 +324,7 @@ class LocalCluster:
 
     def _refusals(self, nodes: Sequence[LocalNode]) -> dict[str, str]:
         """Return the nodes that have started but reject all requests, each with its reason."""
-        from kvnode.cli import admin_rpc  # noqa: PLC0415 (slow, and seldom needed)
+        from kvnode.cli import admin_rpc  # noqa: PLC0415 (slow import, seldom needed)
 
         tls = None if self.certs is None else TLS.of(self.certs)
         if tls is not None:

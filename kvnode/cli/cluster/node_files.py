@@ -38,11 +38,11 @@ class LocalNode:
     folder: Path
     pid_file: Path
     tls: TLS | None = None
-    """The TLS settings for requests to its HTTP port, or None for plaintext."""
+    """The TLS settings for requests to the node's HTTP port, or None for plaintext."""
 
     @property
     def host(self) -> str:
-        """The host it listens on, without brackets."""
+        """The host that the node listens on, without IPv6 brackets."""
         return self.address.rpartition(":")[0].strip("[]")
 
     @property
@@ -57,21 +57,21 @@ class LocalNode:
 
     @property
     def metrics(self) -> str:
-        """The URL of its metrics."""
+        """The URL of the node's metrics."""
         return f"http{'s' if self.tls else ''}://{http_address(self.address)}/metrics"
 
     @property
     def log(self) -> Path:
-        """The path of its log."""
+        """The path of the node's log."""
         return self.folder / "node.log"
 
     @property
     def stderr_file(self) -> Path:
-        """The file with its standard error, which says why it exited."""
+        """The file with the node's standard error, which says why it exited."""
         return self.pid_file.with_suffix(".err")
 
     def process(self) -> Process | None:
-        """Return its process, or None if it is not running."""
+        """Return the node's process, or None if it is not running."""
         return process.read(self.pid_file)
 
     def why_not_ready(self) -> str | None:

@@ -35,7 +35,7 @@ class Process:
 
     def is_alive(self) -> bool:
         """Return whether this process, and not another with its pid, is running."""
-        return birth_of(self.pid) == self.born
+        return start_time_of(self.pid) == self.born
 
     def age_s(self) -> float:
         """Return the seconds since the process started, or 0 if that is unknown."""
@@ -71,7 +71,7 @@ class Process:
 
 def observed(pid: int) -> Process | None:
     """Return the process that has `pid` now."""
-    born = birth_of(pid)
+    born = start_time_of(pid)
     return None if born is None else Process(pid, born)
 
 
@@ -107,7 +107,7 @@ def read(path: Path) -> Process | None:
     return process if process is not None and process.is_alive() else None
 
 
-def birth_of(pid: int) -> str | None:
+def start_time_of(pid: int) -> str | None:
     """Return when the process `pid` began; None if there is none or it is a zombie."""
     seen = _seen(pid)
     return None if seen is None else seen.born

@@ -115,7 +115,7 @@ def _print_marked(text: str, marks: dict[str, str]) -> None:
     if not terminal.is_terminal():
         print(text)
         return
-    from rich.text import Text  # noqa: PLC0415 (slow: only where it is drawn)
+    from rich.text import Text  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     colours = {mark: _COLOURS[i % len(_COLOURS)] for i, mark in enumerate(marks.values())}
     drawing = Text()

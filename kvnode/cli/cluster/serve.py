@@ -20,7 +20,7 @@ from kvnode.cli.errors import CommandError, UsageError
 def serve(arguments: Arguments) -> NoReturn:
     """Run one node until it is stopped."""
     if arguments.join is not None:
-        from kvnode.cli.cluster.joining import prepare, require_key  # noqa: PLC0415 (slow)
+        from kvnode.cli.cluster.joining import prepare, require_key  # noqa: PLC0415 (slow import)
 
         arguments.config = prepare(arguments)
         require_key(arguments.config)
@@ -30,7 +30,7 @@ def serve(arguments: Arguments) -> NoReturn:
         )
     # Garbage collection during imports frees nothing, and takes a tenth of the start-up time.
     gc.disable()
-    from kvnode.runtime.lifecycle.serve import ServeOptions, run  # noqa: PLC0415 (slow)
+    from kvnode.runtime.lifecycle.serve import ServeOptions, run  # noqa: PLC0415 (slow import)
 
     options = ServeOptions(
         node=arguments.node,
@@ -62,7 +62,7 @@ def config(arguments: Arguments) -> int:
     if arguments.key is not None:
         return _make_key(arguments.key)
     if arguments.of is not None:
-        from kvnode.cli.cluster.config_file import show  # noqa: PLC0415 (slow)
+        from kvnode.cli.cluster.config_file import show  # noqa: PLC0415 (slow import)
 
         return show(arguments.of)
     if not arguments.defaults:
@@ -70,15 +70,15 @@ def config(arguments: Arguments) -> int:
             "kvnode config needs --defaults (print the default settings), --of HOST:PORT "
             "(print a running cluster's settings) or --key DIR (create a cluster.key)"
         )
-    from kvnode.runtime.settings.config import render_defaults  # noqa: PLC0415 (slow)
+    from kvnode.runtime.settings.config import render_defaults  # noqa: PLC0415 (slow import)
 
     print(render_defaults(), end="")
     return 0
 
 
 def _make_key(folder: Path) -> int:
-    from kvnode.runtime.lifecycle import cluster_key  # noqa: PLC0415 (slow)
-    from kvnode.runtime.settings import config  # noqa: PLC0415 (slow)
+    from kvnode.runtime.lifecycle import cluster_key  # noqa: PLC0415 (slow import)
+    from kvnode.runtime.settings import config  # noqa: PLC0415 (slow import)
 
     file, settings = folder / cluster_key.FILE, folder / "cluster.toml"
     if file.exists():

@@ -84,7 +84,7 @@ class Node:
         }
 
     def as_row(self) -> list[str]:
-        """Return its row of the table."""
+        """Return the node's row in the status table."""
         response = self.status
         known = ["-"] * 7
         if response is not None:

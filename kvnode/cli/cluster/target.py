@@ -39,7 +39,7 @@ def addresses_of(arguments: Arguments) -> tuple[str, ...]:
     """Return the addresses of --seeds, or of the nodes in --data."""
     if arguments.seeds:
         return tuple(arguments.seeds)
-    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
+    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (not needed with --seeds)
 
     return LocalCluster.open(arguments.data).addresses
 
@@ -59,7 +59,7 @@ def reachable(arguments: Arguments) -> tuple[str, ...]:
 @contextmanager
 def client(arguments: Arguments) -> Iterator[kvclient.Client]:
     """Open a client for admin requests. Raises: CommandError, if no node is reachable."""
-    import kvclient  # noqa: PLC0415 (slow, and most commands ask without it)
+    import kvclient  # noqa: PLC0415 (slow import, which most commands do not need)
 
     with kvclient.Client(reachable(arguments), timeout=_FIND_S, session=False) as found:
         check_cluster(found.topology.cluster_id, arguments)
@@ -94,7 +94,7 @@ def check_cluster(cluster_id: bytes, arguments: Arguments) -> None:
 
 def _refuse_copy(data: Path) -> None:
     """Raise CommandError if `data` is a copy of the running cluster's directory."""
-    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
+    from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (not needed with --seeds)
 
     if LocalCluster.open(data).is_copy():
         raise CommandError(
@@ -105,7 +105,7 @@ def _refuse_copy(data: Path) -> None:
 
 def own_id(data: Path) -> bytes | None:
     """Return the id of the cluster in a directory, or None if its cluster.key is unreadable."""
-    from kvnode.runtime.lifecycle.cluster_key import ClusterKeyError, load  # noqa: PLC0415 (--seeds needs no file)
+    from kvnode.runtime.lifecycle.cluster_key import ClusterKeyError, load  # noqa: PLC0415 (not needed with --seeds)
 
     try:
         return load(data).cluster_id

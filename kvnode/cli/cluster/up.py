@@ -293,7 +293,7 @@ def _print_state(
 
 @contextmanager
 def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState]:
-    from rich.live import Live  # noqa: PLC0415 (the nodes are starting: now there is time)
+    from rich.live import Live  # noqa: PLC0415 (slow import, done while the nodes start)
     from rich.spinner import Spinner  # noqa: PLC0415
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415

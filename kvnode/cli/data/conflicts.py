@@ -26,7 +26,7 @@ def conflicts(arguments: Arguments) -> int:
     request = kv_pb2.ListConflictsRequest(
         keyspace=arguments.keyspace or "", limit=arguments.limit, state=arguments.state or ""
     )
-    pages, silent = _pages(members, request, known.cluster_id)
+    pages, unresponsive = _pages(members, request, known.cluster_id)
     listed = merged_conflicts(pages)
     opened = [one for one in listed if one.is_open]
     settled = [one for one in listed if not one.is_open]
@@ -38,8 +38,10 @@ def conflicts(arguments: Arguments) -> int:
         )
     if terminal.is_terminal():
         print(f"{terminal.count(len(opened), 'open conflict')}, {len(settled):,} settled")
-    if silent:
-        raise CommandError(f"the list may be incomplete: no response from {', '.join(silent)}")
+    if unresponsive:
+        raise CommandError(
+            f"the list may be incomplete: no response from {', '.join(unresponsive)}"
+        )
     return 0
 
 
@@ -49,25 +51,25 @@ def _pages(
     """Return each node's conflicts, up to about twice the limit, and the unresponsive nodes."""
     found: dict[str, list[kv_pb2.Conflict]] = {address: [] for address in members}
     after = dict.fromkeys(members, b"")
-    silent = []
+    unresponsive = []
     while after:
-        asked, after = after, {}
-        for address, start in asked.items():
+        query, after = after, {}
+        for address, start in query.items():
             page = _page(address, request, start, cluster_id)
             if isinstance(page, str):
-                silent.append(members[address])
+                unresponsive.append(members[address])
                 continue
             found[address] += page.conflicts
             if page.next and len(found[address]) <= 2 * request.limit:
                 after[address] = page.next
-    return list(found.values()), silent
+    return list(found.values()), unresponsive
 
 
 def _page(
-    address: str, asked: kv_pb2.ListConflictsRequest, start: bytes, cluster_id: bytes
+    address: str, query: kv_pb2.ListConflictsRequest, start: bytes, cluster_id: bytes
 ) -> kv_pb2.ListConflictsResponse | str:
     request = kv_pb2.ListConflictsRequest()
-    request.CopyFrom(asked)
+    request.CopyFrom(query)
     request.after = start
     parse = kv_pb2.ListConflictsResponse.FromString
     return admin_rpc.call_all([address], "ListConflicts", request, parse, cluster_id=cluster_id)[
@@ -83,7 +85,9 @@ def _open_rows(conflict: Conflict) -> list[list[str]]:
 
 
 def _settled_rows(conflict: Conflict) -> list[list[str]]:
-    """Return the winner's row, with the rule, and one for each loser."""
+    """Return the table rows of a resolved conflict: one for the winning version, with the rule that
+    chose it, and one for each losing version.
+    """
     winner = conflict.winner
     rows = []
     if winner is not None:

@@ -41,7 +41,7 @@ def incr(arguments: Arguments) -> int:
             continue  # The node did not respond.
         interrupts.set_outcome("the increment may or may not have been applied")
         try:
-            asked = stream.call_unary(
+            call = stream.call_unary(
                 address,
                 _METHOD,
                 data,
@@ -49,7 +49,7 @@ def incr(arguments: Arguments) -> int:
                 tls=usual(),
                 cluster_id=topology.cluster_id,
             )
-            print(kv_pb2.IncrementResponse.FromString(asyncio.run(asked)).value)
+            print(kv_pb2.IncrementResponse.FromString(asyncio.run(call)).value)
         except StreamEnded as ended:
             refusal = _refusal(ended)
         else:

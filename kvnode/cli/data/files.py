@@ -352,7 +352,7 @@ class Verifier(FileProcessor):
     async def _compared(
         self, key: bytes, meaning: bytes | Manifest, reader: Reader
     ) -> tuple[str, bytes, str] | None:
-        """Return how the file differs from what is stored, or None."""
+        """Return how the file differs from its stored value, or None if they are equal."""
         stored = meaning.size if isinstance(meaning, Manifest) else len(meaning)
         if stored != reader.size:
             return "differ", key, f"{stored:,} bytes stored, {reader.size:,} in the file"

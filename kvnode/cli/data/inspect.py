@@ -64,9 +64,9 @@ def _stored(folder: Path, keyspace: str, name: bytes) -> tuple[StorageKey, bytes
     read_identity(folder)
     store = open_read_only(folder / "store")
     try:
-        if (life := _generation(store, keyspace)) is None:
+        if (generation := _generation(store, keyspace)) is None:
             return encode_key(keyspace, name), None
-        key = encode_key(keyspace, name, life=life)
+        key = encode_key(keyspace, name, life=generation)
         (found,) = store.multi_get(Family.RECORDS, [key])
     finally:
         store.close()

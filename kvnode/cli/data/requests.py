@@ -104,7 +104,7 @@ def _value(word: str) -> bytes:
     if not word.startswith("@"):
         return os.fsencode(word)
     try:
-        with open(word[1:], "rb") as file:  # noqa: PTH123 (a path as typed, bytes and all)
+        with open(word[1:], "rb") as file:  # noqa: PTH123 (Path would normalise the name)
             return _limited(file, word[1:])
     except FileNotFoundError:
         text = f"file not found: {word[1:]}; pass --raw to store {word} literally"

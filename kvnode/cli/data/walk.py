@@ -58,12 +58,12 @@ def walk(folder: Path, prefix: bytes = b"") -> Found:
     found = Found()
     waiting = [(root, prefix)]
     while waiting:
-        waiting += _look_into(*waiting.pop(), found)
+        waiting += _scan_directory(*waiting.pop(), found)
     found.files.sort(key=lambda file: file.key)
     return found
 
 
-def _look_into(folder: bytes, prefix: bytes, found: Found) -> list[tuple[bytes, bytes]]:
+def _scan_directory(folder: bytes, prefix: bytes, found: Found) -> list[tuple[bytes, bytes]]:
     """Record the files in `folder`, and return its subdirectories."""
     folders: list[tuple[bytes, bytes]] = []
     try:

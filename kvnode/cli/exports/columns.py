@@ -95,7 +95,7 @@ class Columns:
                 self._notes.add(f"column {name!r} sets the expiry; --ignore-expiry turns that off")
 
     def row(self, record: Record) -> Row:
-        """Return the row to store. Raises: BadRow."""
+        """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
         if isinstance(self._cell(record, KEY), dict | list):
             raise BadRow(f"the key in {self._name(KEY)!r} must be a string or a number")
         key = self._data(record, KEY)

@@ -104,7 +104,7 @@ class _Table:
             raise BadLine(header.first_line, str(error)) from None
 
     def rows(self, lines: Iterable[str]) -> Iterator[Row]:
-        """Yield the rows. Raises: BadLine."""
+        """Yield the table's rows. Raises BadLine at the first invalid line."""
         header, count = self._header, 0
         table = reader(
             lines, header.separator, self._options, strict=True, skipinitialspace=header.is_spaced

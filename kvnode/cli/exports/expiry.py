@@ -47,7 +47,7 @@ def format_time(expires_ms: int) -> str:
 
 
 def parse_ttl(text: str, *, is_json_number: bool) -> float:
-    """Return a TTL in seconds. Raises: ValueError."""
+    """Parse a TTL in seconds. Raises ValueError if it is out of range or ambiguous."""
     if not _SECONDS.fullmatch(text) or not 0 < float(text) <= TTL_S:
         raise ValueError(f"must be seconds (above 0, at most {TTL_S:,.0f}) or '{NEVER}'")
     if not is_json_number and _THOUSANDS.fullmatch(text):

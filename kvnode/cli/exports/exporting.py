@@ -51,13 +51,13 @@ def export(arguments: Arguments) -> int:
         settings = client.topology.keyspaces.get(arguments.keyspace)
         # If the keyspace has a default TTL, write "never" for values without an expiry. Otherwise a
         # re-import would give them that TTL.
-        says_never = settings is not None and settings.ttl_ms > 0
+        writes_never = settings is not None and settings.ttl_ms > 0
         sheet = RowWriter(file, _SEPARATORS.get(kind))
         with progress("exported", noun="keys") as shown, ExitStack() as stack:
             stack.callback(sheet.end)
             for row in rows_of(keyspace, arguments.prefix, arguments.timeout):
                 if isinstance(row, Row):
-                    sheet.write(row._replace(ttl_s=math.inf) if says_never else row)
+                    sheet.write(row._replace(ttl_s=math.inf) if writes_never else row)
                     exported += 1
                 else:
                     missing += 1

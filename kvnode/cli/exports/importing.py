@@ -52,9 +52,9 @@ class ImportTally(Tally):
 
 
 def import_rows(arguments: Arguments) -> int:
-    """Store the rows of a file."""
+    """Run `kvnode import`, which stores the rows of a file."""
     if arguments.file != "-":
-        with open(arguments.file, "rb") as file:  # noqa: PTH123 (a path as typed, bytes and all)
+        with open(arguments.file, "rb") as file:  # noqa: PTH123 (Path would normalise the name)
             return _import(file, arguments)
     if sys.stdin is None:
         raise CommandError("no rows: standard input is closed")
@@ -170,7 +170,7 @@ class Collections(Protocol):
     """The part of a keyspace's interface that an import uses to write to collections."""
 
     def collection(self, key: bytes, /) -> Store:
-        """Return the keys in a collection."""
+        """Return the interface for reading and writing the keys of a collection."""
 
 
 class Importer:

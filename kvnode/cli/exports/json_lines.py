@@ -88,7 +88,9 @@ class _Scanner:
         return self._line + self._text.count("\n", 0, self._start)
 
     def objects(self) -> Iterator[dict[str, Any]]:
-        """Yield each object. Raises: BadRow, BadLine."""
+        """Yield each JSON object. Raises BadRow for invalid JSON, and BadLine for undecodable
+        text.
+        """
         while first := self._peek():
             if first == "[":
                 yield from self._array()

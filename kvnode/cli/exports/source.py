@@ -66,7 +66,9 @@ class Source:
         )
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines with their line ends. Raises: BadLine."""
+        """Yield the lines with their line ends. Raises BadLine if one is too long or cannot be
+        decoded.
+        """
         number = 1
         try:
             while line := self._text.readline(LINE_MAX + 1):
@@ -80,7 +82,7 @@ class Source:
             raise self._undecodable(number) from None
 
     def chunks(self) -> Iterator[str]:
-        """Yield the text in pieces of bounded size. Raises: BadLine."""
+        """Yield the text in pieces of bounded size. Raises BadLine if it cannot be decoded."""
         number = 1
         try:
             while chunk := self._text.read(_CHUNK_CHARACTERS):

@@ -64,7 +64,9 @@ def bench(arguments: Arguments) -> int:
 
 
 def planned(arguments: Arguments) -> list[Job]:
-    """Return the runs that the flags ask for, the load phase first. Raises: UsageError."""
+    """Return the benchmark runs that the options request, the load phase first. Raises UsageError
+    for invalid options.
+    """
     for name in arguments.workload:
         if name not in WORKLOADS:
             hint = nearest(name, WORKLOADS) if len(name) > 1 else ""
@@ -181,32 +183,32 @@ def _about(job: Job) -> str:
 
 def show(done: Sequence[RunMetrics]) -> None:
     """Print a row for each operation type of each run, followed by the failures."""
-    rows = [_cells(figures, row) for figures in done for row in summary.rows(figures)]
+    rows = [_cells(metrics, row) for metrics in done for row in summary.rows(metrics)]
     if rows:
         terminal.table(
             _COLUMNS, rows, right=",".join(_COLUMNS[2:]), spare="mean ms,p90 ms,p99.9 ms"
         )
-    for figures in done:
-        name = _name(figures.job)
-        if not figures.is_whole:
-            print(f"{name}: interrupted after {terminal.seconds(figures.elapsed_s)}")
-        if figures.tally.faults:
+    for metrics in done:
+        name = _name(metrics.job)
+        if not metrics.is_whole:
+            print(f"{name}: interrupted after {terminal.seconds(metrics.elapsed_s)}")
+        if metrics.tally.faults:
             reasons = ", ".join(
-                f"{n:,} {reason}" for reason, n in figures.tally.faults.most_common()
+                f"{n:,} {reason}" for reason, n in metrics.tally.faults.most_common()
             )
             print(f"{name}: failed: {reasons}")
-        if figures.tally.late.total:
-            late = summary.latency_ms(figures.tally.late)
+        if metrics.tally.late.total:
+            late = summary.latency_ms(metrics.tally.late)
             print(
                 f"{name}: operations started late by {late['p50']:.2f} ms (p50), "
                 f"{late['p99']:.2f} ms (p99)"
             )
 
 
-def _cells(figures: RunMetrics, row: dict[str, Any]) -> list[str]:
+def _cells(metrics: RunMetrics, row: dict[str, Any]) -> list[str]:
     latency = row["latency_ms"]
     return [
-        _name(figures.job),
+        _name(metrics.job),
         row["operation"],
         f"{row['operations']:,}",
         f"{row['ops_per_s']:,.0f}",
@@ -225,5 +227,5 @@ def document(arguments: Arguments, done: Sequence[RunMetrics]) -> dict[str, Any]
         "format": FORMAT,
         "machine": machine.describe(),
         "settings": settings,
-        "runs": [summary.to_json(figures) for figures in done],
+        "runs": [summary.to_json(metrics) for metrics in done],
     }

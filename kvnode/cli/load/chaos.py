@@ -71,7 +71,7 @@ class Plan:
 def chaos(arguments: Arguments) -> int:
     """Run a load under faults, or check a saved history; return 0 if it is consistent."""
     if arguments.judge is not None:
-        return _judge(arguments.judge)
+        return _check_saved_history(arguments.judge)
     plan = planned(arguments)
     interrupts.run_in_foreground()
     with (
@@ -85,7 +85,7 @@ def chaos(arguments: Arguments) -> int:
     return 0 if outcome.is_sound and is_tried else FAILED
 
 
-def _judge(path: Path) -> int:
+def _check_saved_history(path: Path) -> int:
     with path.open() as lines:
         verdict = judged(history.read(lines))
     show_verdict(verdict)
@@ -184,7 +184,9 @@ def _lines(path: Path) -> Iterator[TextIO]:
 def _run(
     arguments: Arguments, plan: Plan, named: TextIO | None, shown: View
 ) -> tuple[Outcome, KeptFiles | None]:
-    """Return the run's outcome, and the files to inspect if the check failed."""
+    """Run the load and faults on a new cluster. Return the outcome, and the files to inspect if the
+    check failed.
+    """
     more = NEWCOMERS if any(fault.kind in CHANGES for fault in plan.faults) else 0
     with (
         Cluster(

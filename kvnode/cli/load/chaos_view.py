@@ -57,7 +57,7 @@ def view(ids: Sequence[str], load: Load, faults: Sequence[Fault]) -> Iterator[Vi
     if not terminal.is_terminal():
         yield Lines()
         return
-    from rich.live import Live  # noqa: PLC0415 (slow: only where it is drawn)
+    from rich.live import Live  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     with Live(console=terminal.console(), refresh_per_second=8, transient=True) as live:
         yield Picture(ids, live)
@@ -110,21 +110,21 @@ class Lines:
 
     def on_event(self, event: Event) -> None:
         """Print the start or end of a fault."""
-        self._say(f"{event.fault} {event.what}")
+        self._print(f"{event.fault} {event.what}")
 
     def on_phase(self, phase: Phase) -> None:
         """Print the new phase."""
-        self._say(_PHASES[phase])
+        self._print(_PHASES[phase])
 
     def on_tick(self, tally: Tally) -> None:
         """Print the load's progress if the interval has passed."""
         rate = self._clock.rate(tally.done)
         if self._clock.elapsed_s >= self._next_s:
             self._next_s += self._every_s
-            self._say(load_summary(tally, rate))
+            self._print(load_summary(tally, rate))
             tally.latest_worst_ms = 0.0
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         print(f"{self._clock.elapsed_s:.1f} s\t{text}", flush=True)
 
 
@@ -235,7 +235,7 @@ def show_verdict(verdict: Verdict) -> None:
 
 
 def rows_of(verdict: Verdict) -> list[tuple[str, str]]:
-    """Return a verdict as names and values."""
+    """Return the result of a consistency check as (name, value) rows for display."""
     errors = ", ".join(f"{count:,} {name}" for name, count in sorted(verdict.errors.items()))
     unread = "all: it was cut short, or did not converge"
     if verdict.unread is not None:

@@ -71,8 +71,8 @@ def _rows(
 def _summary(ledgers: Ledgers) -> str:
     known = [kept for kept in ledgers.values() if kept is not None]
     pending = sum(each.pending for kept in known for each in kept)
-    silent = len(ledgers) - len(known)
-    unknown = f"; {terminal.count(silent, 'node')} did not answer" if silent else ""
+    unresponsive = len(ledgers) - len(known)
+    unknown = f"; {terminal.count(unresponsive, 'node')} did not answer" if unresponsive else ""
     return f"{terminal.count(pending, 'hint')} pending{unknown}"
 
 

@@ -49,7 +49,7 @@ class RepairProgress:
     """Each comparison of a partition between two replicas, with the id of the node that performs
     it.
     """
-    silent: tuple[str, ...]
+    unresponsive: tuple[str, ...]
     states: Mapping[str, str]
 
     @classmethod
@@ -77,7 +77,7 @@ class RepairProgress:
         """Whether every remaining comparison is cancelled or blocked by an unreachable node."""
         return not any(
             self.states[node] == "running"
-            and line.peer not in self.silent
+            and line.peer not in self.unresponsive
             and line.state != "unreached"
             for node, line in self.left
         )
@@ -88,7 +88,7 @@ class RepairProgress:
         pairs = {
             " and ".join(sorted((node, line.peer)))
             for node, line in self.left
-            if line.state == "unreached" and line.peer not in self.silent
+            if line.state == "unreached" and line.peer not in self.unresponsive
         }
         return sorted(pairs)
 
@@ -112,7 +112,7 @@ def repair(arguments: Arguments) -> int:
         interrupts.set_outcome(f"the repair may not have started on every node; {watch}")
     began = time.monotonic()
     start = kv_pb2.StartRepairRequest(partitions=sorted(set(arguments.partition)))
-    answers = _ask(
+    answers = _call_members(
         known.cluster_id, members, "GetRepair" if arguments.watch else "StartRepair", start
     )
     if arguments.watch and all(one is None or one.state == "none" for one in answers.values()):
@@ -148,24 +148,28 @@ def _watched(
             return view
         time.sleep(POLL_S)
         if start and fresh:
-            _ask(cluster_id, {address: members[address] for address in fresh}, "StartRepair", start)
-        answers = _ask(cluster_id, members, "GetRepair", kv_pb2.GetRepairRequest())
+            _call_members(
+                cluster_id, {address: members[address] for address in fresh}, "StartRepair", start
+            )
+        answers = _call_members(cluster_id, members, "GetRepair", kv_pb2.GetRepairRequest())
 
 
 def _cancel(cluster_id: bytes, members: dict[str, str]) -> int:
-    answers = _ask(cluster_id, members, "CancelRepair", kv_pb2.CancelRepairRequest())
+    answers = _call_members(cluster_id, members, "CancelRepair", kv_pb2.CancelRepairRequest())
     view = RepairProgress.of(answers)
     broken = [node for node, state in view.states.items() if state == "cancelled"]
     if not broken:
         print("nothing to cancel: no repair is running")
     else:
         print(f"cancelled: {view.done:,} of {len(view.lines):,} comparisons were done")
-    if view.silent:
-        raise CommandError(f"no response from {', '.join(view.silent)}")
+    if view.unresponsive:
+        raise CommandError(f"no response from {', '.join(view.unresponsive)}")
     return 0
 
 
-def _ask(cluster_id: bytes, members: dict[str, str], method: str, request: _Message) -> Answers:
+def _call_members(
+    cluster_id: bytes, members: dict[str, str], method: str, request: _Message
+) -> Answers:
     answers = admin_rpc.call_all(
         members, method, request, kv_pb2.Repair.FromString, cluster_id=cluster_id
     )
@@ -186,8 +190,8 @@ def _end(view: RepairProgress, took_s: float, arguments: Arguments) -> int:
         raise CommandError(
             f"the repair was cancelled: `{command_line('repair', arguments.data)}` resumes it"
         )
-    if view.silent:
-        names = ", ".join(view.silent)
+    if view.unresponsive:
+        names = ", ".join(view.unresponsive)
         raise CommandError(
             f"no response from {names}; the repair of its replicas continues when it is back"
         )
@@ -233,8 +237,8 @@ def _progress_display(pairs: int) -> Iterator[Show]:
         task = bar.add_task("comparing", total=pairs, mended="")
 
         def show(view: RepairProgress) -> None:
-            mended = f"{view.total('mended'):,} of {view.total('differing'):,} repaired"
-            bar.update(task, total=len(view.lines), completed=view.done, mended=mended)
+            repaired = f"{view.total('mended'):,} of {view.total('differing'):,} repaired"
+            bar.update(task, total=len(view.lines), completed=view.done, mended=repaired)
 
         yield show
 
@@ -255,7 +259,7 @@ class Lines:
 
 
 def _bar() -> Bar:
-    from rich import progress  # noqa: PLC0415 (slow: only where it is drawn)
+    from rich import progress  # noqa: PLC0415 (slow import, only needed on a terminal)
 
     return progress.Progress(
         progress.TextColumn("{task.description}"),

@@ -57,9 +57,9 @@ def why_not_reaped(arguments: Arguments) -> int:
     )
     if terminal.is_terminal():
         print(f"\n{_verdict([one.state for one in reported.values() if one.owner])}")
-    silent = [members[address] for address, one in answers.items() if isinstance(one, str)]
-    if silent:
-        raise CommandError(f"no response from {', '.join(silent)}")
+    unresponsive = [members[address] for address, one in answers.items() if isinstance(one, str)]
+    if unresponsive:
+        raise CommandError(f"no response from {', '.join(unresponsive)}")
     return 0
 
 

@@ -31,7 +31,7 @@ def test_worker_reports_its_results_and_the_clients_counters() -> None:
 
     async def carried_out() -> None:
         job = a_job(is_load=True, seconds=0.0)
-        await worker.carry_out(store, job, asyncio.Queue(), told.append)
+        await worker.run_job(store, job, asyncio.Queue(), told.append)
 
     asyncio.run(carried_out())
     (last,) = told
@@ -45,7 +45,7 @@ def test_end_of_input_stops_a_run_and_stays_in_the_queue() -> None:
     async def stopped() -> bool:
         commands: worker.Commands = asyncio.Queue()
         commands.put_nowait(None)
-        await worker.carry_out(Memory(), a_job("put", seconds=3600.0), commands, lambda _: None)
+        await worker.run_job(Memory(), a_job("put", seconds=3600.0), commands, lambda _: None)
         return commands.get_nowait() is None
 
     assert asyncio.run(asyncio.wait_for(stopped(), timeout=30))
