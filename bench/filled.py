@@ -139,6 +139,8 @@ def _records(
             write_id=number.to_bytes(16, "big"),
             value=pool[number % len(pool)],
         )
-        votes = tuple(Vote(owner, dot) for owner in topology.row(partition, topology.replicas))
+        votes = tuple(
+            Vote(owner, dot) for owner in topology.current_replicas(partition, topology.replicas)
+        )
         record = Record(Context({dot.actor: dot.counter}), (version,), votes)
         yield key, dot, encode(key, record)

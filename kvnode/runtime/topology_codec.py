@@ -78,12 +78,16 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
         made=[kv_pb2.TopologyChange(id=one.id, epoch=one.epoch) for one in topology.made],
         transfers=[
             kv_pb2.PartitionRow(
-                partition=each.partition, owner=each.row, stage=each.stage.value, since=each.since
+                partition=each.partition,
+                owner=each.owners,
+                stage=each.stage.value,
+                since=each.since,
             )
             for each in topology.transfers
         ],
         goals=[
-            kv_pb2.PartitionRow(partition=each.partition, owner=each.row) for each in topology.goals
+            kv_pb2.PartitionRow(partition=each.partition, owner=each.owners)
+            for each in topology.goals
         ],
         terms=[kv_pb2.OwnerTerm(**term._asdict()) for term in topology.terms],
         paused=topology.is_paused,

@@ -68,8 +68,8 @@ def following(now: Topology, chance: Random) -> Topology:
     elif transfer.stage is TransferStage.HANDING_OVER or chance.random() < 0.3:
         moves = []
     else:
-        row, moves = transfer.row, [Transfer(0, row, TransferStage.HANDING_OVER, epoch)]
-    held = [n for n in NODES if n in row or any(n in each.row for each in moves)]
+        row, moves = transfer.owners, [Transfer(0, row, TransferStage.HANDING_OVER, epoch)]
+    held = [n for n in NODES if n in row or any(n in each.owners for each in moves)]
     was = now.holders(0, 3)
     terms = [OwnerTerm(0, n, now.term(0, n) if n in was else epoch) for n in held]
     terms = [each for each in terms if each.epoch > 1]
@@ -252,7 +252,7 @@ class World:
         self.judged.add(request.write_id)
         now = life.topology
         self.found["ok while it moves"] += bool(now.transfers)
-        for row in (now.row(0, 3), *(each.row for each in now.transfers)):
+        for row in (now.current_replicas(0, 3), *(each.owners for each in now.transfers)):
             filled = [
                 slot
                 for slot in row

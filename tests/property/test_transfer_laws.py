@@ -37,7 +37,7 @@ from kvnode.core.ring.changes import (
     TransferAction,
     changed,
 )
-from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology, TransferStage
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
@@ -63,7 +63,9 @@ class Node:
         self.proven = {p: term for p, term in self.proven.items() if self.terms.get(p) == term}
 
     def standing(self, topology: Topology, number: int) -> MemberStatus:
-        proven = frozenset(each for each in to_prove(topology, number) if each in self.proven)
+        proven = frozenset(
+            each for each in partitions_to_catch_up(topology, number) if each in self.proven
+        )
         return MemberStatus(self.epoch, proven, 1_000 * len(self.terms), 10**10)
 
 
@@ -77,7 +79,7 @@ class History:
             for n in range(1, count + 1)
         ]
         keyspaces = [Keyspace(name="default"), Keyspace(name="one", n=2, r=1, w=2)]
-        self.topology = Topology.at_birth(
+        self.topology = Topology.initial(
             cluster_id=b"c" * 16,
             name="t",
             partitions=self.chance.choice((4, 16)),
@@ -207,23 +209,26 @@ class History:
         ns = {each.n for each in before.keyspaces if now.stored(each.stored) is not None}
         old, new = before.transfer(partition), now.transfer(partition)
         if old and old.stage is TransferStage.HANDING_OVER and new is None:
-            late = [n for n in old.row if n in self.nodes and self.nodes[n].epoch < old.since]
+            late = [n for n in old.owners if n in self.nodes and self.nodes[n].epoch < old.since]
             for keyspace in before.keyspaces:
-                assert len({*late} & {*old.row[: keyspace.n]}) < keyspace.r
+                assert len({*late} & {*old.owners[: keyspace.n]}) < keyspace.r
         if all({*was[:n]} == {*row[:n]} for n in ns):
             return
         if lost and {*was} & {0, *lost}:
             assert {*was[:width]} - {0, *lost} <= {*row}
-            assert {*row[:width]} - {*was, 0} <= {*now.newcomers(partition)}
+            assert {*row[:width]} - {*was, 0} <= {*now.pending_replicas(partition)}
             return
         assert old is not None
         assert new is not None
-        assert (new.stage, new.since, new.row) == (TransferStage.HANDING_OVER, now.epoch, was)
-        for owner in before.newcomers(partition):
+        assert (new.stage, new.since, new.owners) == (TransferStage.HANDING_OVER, now.epoch, was)
+        for owner in before.pending_replicas(partition):
             assert self.nodes[owner].proven[partition] == now.term(partition, owner)
         for owner in {*row} - {*was, 0}:
             # Otherwise the node has been a replica since before the transfer began.
-            assert owner in before.newcomers(partition) or now.term(partition, owner) < old.since
+            assert (
+                owner in before.pending_replicas(partition)
+                or now.term(partition, owner) < old.since
+            )
 
     def end(self) -> None:
         """Bring all nodes back, resume paused or cancelled moves, and check the final state."""

@@ -80,7 +80,7 @@ class Atlas:
 
     def _is_equal(self, partition: Partition) -> bool:
         topology = self._world.topology
-        row = topology.row(partition, topology.replicas)
+        row = topology.current_replicas(partition, topology.replicas)
         lives = [self._world.hosts[number].life for number in row]
         is_proven = all(life and life.replica.proving.is_proven(partition) for life in lives)
         return is_proven and self._world.is_equal(partition)

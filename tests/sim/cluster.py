@@ -41,7 +41,7 @@ from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.types import VACANT
 from kvnode.core.settings import Limits
 from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import encode_topology
@@ -360,7 +360,7 @@ class Cluster:
         row = self.topology.owner_numbers[partition]
         first: Node | None = None
         for place, number in enumerate(row, start=1):
-            if number == NOBODY or (among and number not in among):
+            if number == VACANT or (among and number not in among):
                 continue
             life = self.hosts[number].life
             if life is None:
@@ -376,7 +376,7 @@ class Cluster:
 
     def owners(self, key: StorageKey) -> tuple[NodeNumber, ...]:
         """Return the node numbers of a key's current replicas, which serve its reads."""
-        return self.topology.row(self.partition_of(key), self.keyspace_of(key).n)
+        return self.topology.current_replicas(self.partition_of(key), self.keyspace_of(key).n)
 
     def needs(
         self, key: StorageKey, node: NodeNumber, w: int, known: Topology | None = None
@@ -392,10 +392,10 @@ class Cluster:
         sets = [*([keyspace.other] if keyspace.other else [])]
         if len(self.numbers_of(key)) > 1:
             w = min(w, keyspace.w)
-        rows = [topology.owner_numbers[partition], *([transfer.row] if transfer else [])]
+        rows = [topology.owner_numbers[partition], *([transfer.owners] if transfer else [])]
         numbers = [(keyspace.n, w), *((n, min(w, needed)) for n, _, needed in sets)]
         return [
-            (tuple(number for number in row[:n] if number != NOBODY), needed)
+            (tuple(number for number in row[:n] if number != VACANT), needed)
             for row in rows
             for n, needed in numbers
         ]
@@ -476,7 +476,7 @@ def _topology(nodes: int, keyspaces: Sequence[Keyspace]) -> Topology:
         Member(id=NodeId(f"n{number}"), number=number, address=f"sim:{number}")
         for number in range(1, nodes + 1)
     ]
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"simulated cluste",
         name="sim",
         partitions=PARTITIONS,

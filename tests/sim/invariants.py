@@ -169,7 +169,9 @@ def misplaced(cluster: Cluster) -> str:
         for name in host.engine.spaces.families[Family.RECORDS]:
             key = StorageKey(name)
             keyspace = topology.stored(keyspace_of(key))
-            owners = topology.row(cluster.partition_of(key), keyspace.n) if keyspace else ()
+            owners = (
+                topology.current_replicas(cluster.partition_of(key), keyspace.n) if keyspace else ()
+            )
             if keyspace and number not in owners:
                 return f"node {number} holds {decode_key(key)}, and does not own it"
         for name in host.engine.spaces.families[Family.FLOORS]:
@@ -183,7 +185,10 @@ def unmade(topology: Topology) -> list[int]:
     if topology.transfers or topology.goals or topology.altering:
         return []
     owning = {member.number for member in topology.members if member.owns}
-    rows = [topology.row(partition, topology.replicas) for partition in range(topology.partitions)]
+    rows = [
+        topology.current_replicas(partition, topology.replicas)
+        for partition in range(topology.partitions)
+    ]
     return [at for at, row in enumerate(rows) if len(row) < min(len(owning), topology.replicas)]
 
 

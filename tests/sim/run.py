@@ -304,7 +304,7 @@ class Running:
         if keyspace.other is None:
             return True
         n, r, w = keyspace.other
-        held = {*topology.row(partition, n)}.intersection(self._core)
+        held = {*topology.current_replicas(partition, n)}.intersection(self._core)
         return len(held) >= max(r, w, min(item.r or 0, n))
 
     def _can_read(self, item: Operation, partition: Partition) -> bool:
@@ -338,9 +338,9 @@ class Running:
         topology, n = self.world.topology, self._keyspace_of(item).n
         partition = self.world.partition_of(storage_key(item.keyspace, item.key.encode()))
         moving = (*topology.transfers, *topology.goals)
-        rows = [each.row[:n] for each in moving if each.partition == partition]
+        rows = [each.owners[:n] for each in moving if each.partition == partition]
         if (other := self._keyspace_of(item).other) is not None:
-            rows.append(topology.row(partition, other.n))
+            rows.append(topology.current_replicas(partition, other.n))
         return [{*row}.intersection(self._core) for row in rows]
 
     def _keyspace_of(self, item: Operation) -> Keyspace:

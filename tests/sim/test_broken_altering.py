@@ -46,7 +46,7 @@ def what_others_saw_is_believed() -> Sequence[Place]:
 
 def who_stays_is_not_compared() -> Sequence[Place]:
     """Reads ask fewer owners at once, and each may lack what the others have acknowledged."""
-    return [(replication_change, "_may_lack_too_much", lambda old, new: False)]
+    return [(replication_change, "_existing_owners_must_catch_up", lambda old, new: False)]
 
 
 def hand_over_waits_for_nobody() -> Sequence[Place]:
@@ -101,7 +101,7 @@ def all_owners_get_one_more_keyspace(cluster: Cluster) -> None:
     fill(cluster, name=TWO.name)
     name = encode_key(TWO.name, KEY)
     partition = cluster.partition_of(name)
-    first, _, third = cluster.topology.row(partition, 3)
+    first, _, third = cluster.topology.current_replicas(partition, 3)
     lives = [cluster.hosts[node].life for node in (first, third)]
 
     def has_taken_over() -> bool:

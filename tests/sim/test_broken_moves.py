@@ -22,7 +22,7 @@ from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Keyspace, Topology, Transfer
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.types import VACANT
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import counted_votes
@@ -52,7 +52,7 @@ def no_hand_over() -> Sequence[Place]:
     """As soon as newcomers are proven the old row is forgotten, and some may read by it still."""
 
     def broken(self: PreferenceLists, partition: int) -> None:
-        self.read[partition] = self.moving.pop(partition).row
+        self.read[partition] = self.moving.pop(partition).owners
 
     return [(PreferenceLists, "hand_over", broken)]
 
@@ -66,7 +66,7 @@ def terms_ignored() -> Sequence[Place]:
     """A newcomer counts as proven by what it told in an earlier term."""
 
     def broken(self: ClusterView, topology: Topology, partition: int, number: int) -> bool:
-        return partition in self.standings[number].proven
+        return partition in self.statuses[number].proven
 
     return [(ClusterView, "_is_proven", broken)]
 
@@ -105,7 +105,7 @@ def former_owner_deletes_at_once() -> Sequence[Place]:
 
 def copied_from_anybody() -> Sequence[Place]:
     """A newcomer copies from whoever answers first, who may lack the votes of the one that goes."""
-    return [(Topology, "predecessor", lambda self, partition, newcomer: NOBODY)]
+    return [(Topology, "predecessor", lambda self, partition, newcomer: VACANT)]
 
 
 # ---- plans ---------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
     assert Client(cluster, 0).put(KEY, b"old").outcome == OK
     cluster.change(leaving, b"drained", SetNode(f"n{leaving}", weight=0))
     assert cluster.run(30 * S, until=lambda: transfer(cluster) is not None)
-    (newcomer,) = cluster.topology.newcomers(partition)
+    (newcomer,) = cluster.topology.pending_replicas(partition)
     life = cluster.hosts[newcomer].life
     assert life is not None
 
@@ -152,7 +152,7 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     partition = cluster.partition_of(NAME)
 
     def is_known() -> bool:
-        told = [host.life.rebalancer.view.standings.get(newcomer) for host in others if host.life]
+        told = [host.life.rebalancer.view.statuses.get(newcomer) for host in others if host.life]
         return all(each is not None and partition in each.proven for each in told)
 
     assert cluster.run(S, until=is_known)

@@ -66,7 +66,7 @@ def newcomer_of(cluster: Cluster) -> int:
     until(
         cluster, lambda: any(t.stage is TransferStage.FILLING for t in cluster.topology.transfers)
     )
-    return cluster.topology.newcomers(cluster.topology.transfers[0].partition)[0]
+    return cluster.topology.pending_replicas(cluster.topology.transfers[0].partition)[0]
 
 
 @pytest.mark.slow

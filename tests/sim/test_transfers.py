@@ -51,12 +51,12 @@ def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
     """Assert that all replicas of each partition are proven and hold the same data."""
     for partition in map(Partition, range(topology.partitions)):
         roots = set()
-        for number in topology.row(partition, 3):
+        for number in topology.current_replicas(partition, 3):
             life = cluster.host_at(NodeNumber(number)).life
             assert life is not None
             assert life.replica.proving.is_proven(partition), (number, partition)
             roots.add(life.replica.trees.root(partition, 1))
-        assert len(roots) == 1, (partition, topology.row(partition, 3))
+        assert len(roots) == 1, (partition, topology.current_replicas(partition, 3))
 
 
 @pytest.mark.slow

@@ -393,7 +393,7 @@ class Transport:
             return
         votes, number, life = self._world.votes, self._identity.number, self.host.life
         votes.on_ballots(number, sent)
-        own = life.rebalancer.view.standings.get(number) if life is not None else None
+        own = life.rebalancer.view.statuses.get(number) if life is not None else None
         is_proposing = any(
             ballot.kind is BallotKind.PREPARE for ballots in sent for ballot in ballots
         )

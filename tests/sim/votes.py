@@ -67,9 +67,13 @@ class Votes:
         for transfer in before.transfers:
             partition = Partition(transfer.partition)
             was, reads = before.owner_numbers[partition], now.owner_numbers[partition]
-            if transfer.stage is not TransferStage.FILLING or was == reads or reads != transfer.row:
+            if (
+                transfer.stage is not TransferStage.FILLING
+                or was == reads
+                or reads != transfer.owners
+            ):
                 continue
-            for node in before.newcomers(partition):
+            for node in before.pending_replicas(partition):
                 term = before.term(partition, node)
                 is_same = now.term(partition, node) == term
                 if is_same and self._proven.get((partition, node), 0) < term:

@@ -24,7 +24,7 @@ from tests.support.peer_frames import check_sendable
 
 
 def founded(nodes: int) -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="council",
         partitions=16,

@@ -101,7 +101,7 @@ class Cores:
         """Store a record on the given nodes, or by default on all replicas of its key."""
         topology = self.topology
         partition = int.from_bytes(key[:8], "big") >> (64 - topology.partition_bits)
-        for owner in owners or topology.row(partition, 3):
+        for owner in owners or topology.current_replicas(partition, 3):
             self.stores[owner].apply([(Family.RECORDS, key, encode(key, record))])
 
     def hear(self, number: int, *events: Event) -> None:

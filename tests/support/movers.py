@@ -6,14 +6,14 @@ from collections.abc import Collection, Sequence
 
 from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import Change, changed
-from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 
 FREE = 10**12
 
 
 def born(nodes: int = 5, *keyspaces: Keyspace, partitions: int = 256, racks: int = 1) -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="test",
         partitions=partitions,
@@ -35,16 +35,16 @@ def seen(
 ) -> ClusterView:
     """Return the cluster view in which every member that is not `away` has caught up."""
     here = [member.number for member in topology.members if member.number not in away]
-    standings = {
+    statuses = {
         number: MemberStatus(
             topology.epoch,
-            frozenset(to_prove(topology, number)),
+            frozenset(partitions_to_catch_up(topology, number)),
             copy_bytes * sum(number in row for row in topology.owner_numbers),
             free_bytes,
         )
         for number in here
     }
-    return ClusterView(standings, here)
+    return ClusterView(statuses, here)
 
 
 def steps(topology: Topology) -> list[Topology]:

@@ -49,7 +49,7 @@ BITS = 1
 
 
 def three_owners(*keyspaces: Keyspace, nodes: int = 3, bits: int = BITS) -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="sides",
         partitions=1 << bits,

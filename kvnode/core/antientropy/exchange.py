@@ -115,7 +115,7 @@ def _place(topology: Topology, node: int, partition: Partition) -> int | None:
     The node replicates the keyspaces whose n is greater than that index.
     """
     transfer = topology.transfer(partition)
-    rows = (topology.owner_numbers[partition], transfer.row if transfer else ())
+    rows = (topology.owner_numbers[partition], transfer.owners if transfer else ())
     return min((row.index(node) for row in rows if node in row), default=None)
 
 

@@ -102,7 +102,7 @@ class FormerReplica:
             for partition, confirmed in self._copies.items()
             if confirmed.get(owner) != self.root(partition) != 0
             and topology.transfer(partition) is None
-            and owner in topology.row(partition, topology.replicas)
+            and owner in topology.current_replicas(partition, topology.replicas)
         ]
 
     def root(self, partition: Partition) -> int:
@@ -138,7 +138,7 @@ class FormerReplica:
         """Return whether, in every keyspace, at least w owners have all the local records."""
         topology, root = self._holdings.topology(), self.root(partition)
         for keyspace in topology.keyspaces:
-            row = topology.row(partition, keyspace.n)
+            row = topology.current_replicas(partition, keyspace.n)
             have = sum(confirmed.get(owner) == root for owner in row)
             if have < min(keyspace.w, len(row)):
                 return False

@@ -153,7 +153,9 @@ class LogHandoff(Service):
             keyspace = topology.stored(keyspace_of(key))
             if keyspace is None:
                 continue
-            row = topology.row(partition_of_key(key, topology.partition_bits), keyspace.n)
+            row = topology.current_replicas(
+                partition_of_key(key, topology.partition_bits), keyspace.n
+            )
             slice_.needs[row, min(keyspace.w, len(row))] = None
             for owner in filter(self._is_healthy, row):
                 boxes.setdefault(owner, []).append((name, value))

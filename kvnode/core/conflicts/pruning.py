@@ -152,7 +152,7 @@ class Pruner(Service):
             return None  # The key's owners may have been different in the requester's epoch.
         if keyspace.resolve is Resolve.SIBLINGS:
             return None  # The keyspace was switched to keeping siblings after the requester began.
-        is_owner = replica.number in topology.row(partition, keyspace.n)
+        is_owner = replica.number in topology.current_replicas(partition, keyspace.n)
         if not is_owner or not replica.proving.is_proven(partition):
             return None
         try:

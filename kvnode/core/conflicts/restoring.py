@@ -23,4 +23,6 @@ def _owns(replica: Replica, key: StorageKey) -> bool:
     topology = replica.topology
     keyspace = topology.stored(keyspace_of(key))
     partition = partition_of_key(key, topology.partition_bits)
-    return keyspace is not None and replica.number in topology.row(partition, keyspace.n)
+    return keyspace is not None and replica.number in topology.current_replicas(
+        partition, keyspace.n
+    )

@@ -320,7 +320,7 @@ class Settler(Service):
         partition = partition_of_key(key, topology.partition_bits)
         if topology.transfer(partition) is not None:
             return None, ()
-        return keyspace, topology.row(partition, keyspace.n)
+        return keyspace, topology.current_replicas(partition, keyspace.n)
 
     def _earliest(self) -> Instant:
         log, soon = self._replica.conflicts, Instant(self._now + max(_GAP_US, self._lacks_us()))

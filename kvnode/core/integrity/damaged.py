@@ -96,7 +96,9 @@ class Integrity(Service):
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None:
             return ()
-        owners = topology.row(partition_of_key(key, topology.partition_bits), keyspace.n)
+        owners = topology.current_replicas(
+            partition_of_key(key, topology.partition_bits), keyspace.n
+        )
         return owners if self._replica.number in owners else ()
 
     def _rule_of(self, key: StorageKey) -> RecoveryRule | None:
@@ -108,7 +110,9 @@ class Integrity(Service):
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None:
             return None
-        owners = topology.row(partition_of_key(key, topology.partition_bits), keyspace.n)
+        owners = topology.current_replicas(
+            partition_of_key(key, topology.partition_bits), keyspace.n
+        )
         others = tuple(node for node in owners if node != self._replica.number)
         return RecoveryRule(others, keyspace.n - keyspace.w + 1)
 

@@ -195,7 +195,7 @@ class Operations:
     def owners(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
         """Return the key's first n replicas in the preference list that reads use."""
         topology = self._replica.topology
-        return topology.row(partition_of_key(key, topology.partition_bits), n)
+        return topology.current_replicas(partition_of_key(key, topology.partition_bits), n)
 
     def holders(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
         """Return all nodes that must store the key: its owners, and then any pending replicas."""
@@ -232,7 +232,7 @@ class Operations:
         if keyspace.other is not None:
             other_n, _, other_w = keyspace.other
             sizes.append((other_n, other_w if w >= keyspace.w else min(other_w, w)))
-        lists = [topology.owner_numbers[partition], *([transfer.row] if transfer else ())]
+        lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
         return tuple(WriteQuorum(nodes[:n], needed) for nodes in lists for n, needed in sizes)
 
     def with_current_keyspace(self, request: _Request) -> _Request:

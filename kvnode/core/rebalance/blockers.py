@@ -14,7 +14,7 @@ from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Keyspace, TransferStage
+from kvnode.core.ring.types import VACANT, Keyspace, TransferStage
 from kvproto.formatting import count, listed, size
 
 
@@ -39,9 +39,11 @@ def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iter
     if topology.is_paused and keyspace.stage is TransferStage.FILLING:
         yield f"paused: {what} keeps its n, r and w until `kvnode transfers --resume`"
     unready = replication_change.unready(topology, keyspace, view)
-    for number, times in sorted(unready.items(), key=lambda each: (view.is_here(each[0]), each)):
+    for number, times in sorted(
+        unready.items(), key=lambda each: (view.is_reporting(each[0]), each)
+    ):
         name = _name(topology, number)
-        if view.is_here(number):
+        if view.is_reporting(number):
             yield f"{name} has {count(times, 'partition')} of {what} left to compare"
         else:
             cancel = keyspace.stage is TransferStage.FILLING
@@ -59,7 +61,7 @@ def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
     obstacles: list[tuple[TransferBlocker, int]] = []
     for transfer in topology.transfers:
         for number in view.unproven(topology, transfer.partition):
-            reason = BlockReason.BUSY if view.is_here(number) else BlockReason.AWAY
+            reason = BlockReason.BUSY if view.is_reporting(number) else BlockReason.AWAY
             obstacles.append((TransferBlocker(number, reason), transfer.partition))
     if not (topology.is_paused or topology.altering):
         for partition, _, obstacle in openings(
@@ -77,7 +79,7 @@ def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
             case BlockReason.BUSY:
                 yield f"{name} has {what} left to receive"
             case BlockReason.NO_ROOM:
-                free = size(view.standings[obstacle.number].free_bytes)
+                free = size(view.statuses[obstacle.number].free_bytes)
                 need = size(view.copy_bytes(topology))
                 where = f"partition {first[obstacle]} ({need})"
                 yield (
@@ -104,7 +106,7 @@ def _unmade(topology: Topology) -> Iterator[str]:
     """Yield a line if a cancelled transfer has left partitions with too few replicas."""
     could = min(sum(member.owns for member in topology.members), topology.replicas)
     rows = topology.owner_numbers
-    if lacking := sum(sum(each != NOBODY for each in row) < could for row in rows):
+    if lacking := sum(sum(each != VACANT for each in row) < could for row in rows):
         what = count(lacking, "partition")
         yield (
             f"{what} with fewer than {could} replicas: run `kvnode transfers --resume` to create "
@@ -121,7 +123,7 @@ def _narrow(topology: Topology) -> Iterator[str]:
     owners = sum(member.owns for member in topology.members)
     for keyspace in topology.keyspaces:
         could = min(owners, keyspace.n)
-        rows = (topology.row(each, keyspace.n) for each in range(topology.partitions))
+        rows = (topology.current_replicas(each, keyspace.n) for each in range(topology.partitions))
         if lacking := sum(len(row) < could for row in rows):
             what = f"{count(lacking, 'partition')} of keyspace {keyspace.name}"
             yield (
@@ -138,9 +140,9 @@ def _members(topology: Topology, view: ClusterView) -> Iterator[str]:
         if member.number not in view.up:
             ways = f"start it; {_gone(member.id)}"
             yield f"{member.id} is unreachable and may hold data that other nodes need: {ways}"
-        elif not view.is_empty_handed(topology, member.number):
+        elif not view.is_drained(topology, member.number):
             yield f"{member.id} will leave once it has handed its remaining data over"
-        elif not view.reaches_most(each for each in topology.members if each.stays):
+        elif not view.reaches_majority(each for each in topology.members if each.stays):
             ways = "start any node that is down"
             yield (
                 f"{member.id} cannot leave until a majority of the remaining members is "

@@ -104,6 +104,6 @@ def _is_filling(topology: Topology, following: Topology, view: ClusterView) -> b
     """
     left = {each for each in topology.transfers if each.stage is TransferStage.FILLING}
     return any(
-        all(map(view.is_here, view.unproven(topology, each.partition)))
+        all(map(view.is_reporting, view.unproven(topology, each.partition)))
         for each in left.intersection(following.transfers)
     )

@@ -16,7 +16,7 @@ from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.rebalance.driver import RebalanceDriver
 from kvnode.core.rebalance.steps import is_moving
-from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Topology
 from kvnode.core.timer_wheel import earliest
 
@@ -50,7 +50,8 @@ class Rebalancer(Service):
 
     __slots__ = (
         "_current_topology", "_driver", "_is_proven", "_keeps", "_near", "_number", "_poll_at",
-        "_proposer", "_report_at", "_reported", "_statuses", "_to_prove", "_topology", "disk_usage",
+        "_proposer", "_report_at", "_reported", "_statuses", "_to_catch_up", "_topology",
+        "disk_usage",
     )  # fmt: skip
 
     job = JobName.REBALANCING
@@ -82,7 +83,7 @@ class Rebalancer(Service):
         self._number = number
         self._current_topology = topology
         self._topology = topology()
-        self._to_prove = to_prove(self._topology, number)
+        self._to_catch_up = partitions_to_catch_up(self._topology, number)
         self._proposer = proposer
         self._is_proven = is_proven
         self._keeps = keeps
@@ -104,7 +105,7 @@ class Rebalancer(Service):
         self._topology = topology = self._current_topology()
         # Cache the partitions that status reports must cover; they are needed several times a
         # second.
-        self._to_prove = to_prove(topology, self._number)
+        self._to_catch_up = partitions_to_catch_up(topology, self._number)
         self._poll_at = Instant(0)
         gone = [number for number in self._statuses if topology.by_number(number) is None]
         for number in gone:
@@ -145,7 +146,7 @@ class Rebalancer(Service):
         self._poll_at = Instant(now + (_POLL_US if is_busy else _QUIET_US))
         if topology.is_planned:
             return
-        pending = map(Partition, self._to_prove)
+        pending = map(Partition, self._to_catch_up)
         proven = frozenset([partition for partition in pending if self._is_proven(partition)])
         status = MemberStatus(
             topology.epoch,

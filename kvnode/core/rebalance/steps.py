@@ -31,7 +31,7 @@ from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Member, MemberState, Row, TransferStage
+from kvnode.core.ring.types import VACANT, Member, MemberState, PreferenceList, TransferStage
 
 
 def is_moving(topology: Topology) -> bool:
@@ -53,15 +53,15 @@ def due(topology: Topology, view: ClusterView) -> Topology | None:
     _end_stages(topology, view, rows)
     _begin(topology, view, rows)
     members = _members(topology, view, rows)
-    if members == topology.members and rows.is_as_before():
+    if members == topology.members and rows.is_unchanged():
         return None
     terms = terms_after(topology, topology.terms, rows.read, rows.moving, rows.epoch)
     return rows.built(epoch=rows.epoch, members=members, terms=terms)
 
 
-def newcomers(read: Row, goal: Row) -> tuple[int, ...]:
+def newcomers(read: PreferenceList, goal: PreferenceList) -> tuple[int, ...]:
     """Return the nodes that are in the target preference list but not in the current one."""
-    return tuple(number for number in goal if number not in read and number != NOBODY)
+    return tuple(number for number in goal if number not in read and number != VACANT)
 
 
 def _end_stages(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
@@ -72,8 +72,8 @@ def _end_stages(topology: Topology, view: ClusterView, rows: PreferenceLists) ->
         if transfer.stage is TransferStage.HANDING_OVER:
             if not view.late(topology, partition):
                 del rows.moving[partition]
-        elif rows.is_same(rows.read[partition], transfer.row):
-            rows.read[partition] = rows.moving.pop(partition).row
+        elif rows.is_same(rows.read[partition], transfer.owners):
+            rows.read[partition] = rows.moving.pop(partition).owners
         else:
             rows.hand_over(partition)
 
@@ -117,7 +117,7 @@ class TransferStarter:
     def obstacle(self, newcomers: Iterable[int]) -> TransferBlocker | None:
         """Return what blocks a transfer to these nodes, or None if it can start."""
         for number in newcomers:
-            if not self._view.is_here(number):
+            if not self._view.is_reporting(number):
                 return TransferBlocker(number, BlockReason.AWAY)
             copies = self._filling[number] + 1
             if not self._has_space(number, copies):
@@ -132,7 +132,7 @@ class TransferStarter:
 
     def _has_space(self, number: int, copies: int) -> bool:
         need = TRANSFER_ROOM * copies * self._copy_bytes + self._view.min_free_bytes
-        return not self._copy_bytes or self._view.standings[number].free_bytes >= need
+        return not self._copy_bytes or self._view.statuses[number].free_bytes >= need
 
 
 def _begin(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
@@ -148,13 +148,13 @@ def _begin(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None
 
 def openings(
     topology: Topology, view: ClusterView, rows: PreferenceLists
-) -> Iterator[tuple[int, Row, TransferBlocker | None]]:
+) -> Iterator[tuple[int, PreferenceList, TransferBlocker | None]]:
     """Yield each partition that is waiting to move, with its target list and any blocker."""
     filling = [
         number
         for partition, transfer in rows.moving.items()
         if transfer.stage is TransferStage.FILLING
-        for number in topology.newcomers(partition)
+        for number in topology.pending_replicas(partition)
     ]
     beginnings = TransferStarter(view, view.copy_bytes(topology), filling)
     for partition in sorted(rows.goals):
@@ -165,7 +165,7 @@ def openings(
             continue
         read = rows.read[partition]
         goal = rows.ordered(rows.goals[partition], read)
-        if goal[0] == NOBODY:
+        if goal[0] == VACANT:
             # The target preference list has no first replica. Wait until a node joins that can fill
             # it.
             continue
@@ -190,18 +190,16 @@ def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tu
         replace(member, state=MemberState.JOINED)
         if member.state is MemberState.JOINING
         and member.number not in arriving
-        and view.is_here(member.number)
+        and view.is_reporting(member.number)
         else member
         for member in topology.members
     )
     left = tuple(
         member
         for member in everyone
-        if member.stays
-        or member.number in holding
-        or not view.is_empty_handed(topology, member.number)
+        if member.stays or member.number in holding or not view.is_drained(topology, member.number)
     )
-    return left if view.reaches_most(left) else everyone
+    return left if view.reaches_majority(left) else everyone
 
 
 def _arriving(topology: Topology, rows: PreferenceLists) -> set[int]:
@@ -209,12 +207,12 @@ def _arriving(topology: Topology, rows: PreferenceLists) -> set[int]:
     found = {each for at, goal in rows.goals.items() for each in newcomers(rows.read[at], goal)}
     for partition, transfer in rows.moving.items():
         if transfer == topology.transfer(partition):
-            found.update(topology.newcomers(partition))
+            found.update(topology.pending_replicas(partition))
         elif transfer.stage is TransferStage.FILLING:
-            found.update(newcomers(rows.read[partition], transfer.row))
+            found.update(newcomers(rows.read[partition], transfer.owners))
     return found
 
 
 def _holding(rows: PreferenceLists) -> set[int]:
-    moving = (transfer.row for transfer in rows.moving.values())
+    moving = (transfer.owners for transfer in rows.moving.values())
     return {number for row in (*rows.read, *moving, *rows.goals.values()) for number in row}

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.keyspaces.comparisons import Comparisons, has_heard_enough
+from kvnode.core.ring.keyspaces.comparisons import Comparisons, has_compared_enough
 from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
 
@@ -102,7 +102,7 @@ class UnprovenPartitions:
         """Return whether this node may lack most of a partition, so that streaming is
         worthwhile.
         """
-        return partition in self._doubts or self.comparisons.is_new_to(partition)
+        return partition in self._doubts or self.comparisons.is_pending_replica(partition)
 
     def doubt_of(self, partition: Partition) -> int:
         """Return the generation number of a partition that is catching up (unproven), or else 0.
@@ -207,7 +207,7 @@ class UnprovenPartitions:
     def _prove_one(self, partition: Partition) -> bool:
         compared = self._compared.get(partition, {})
         for keyspace in self._topology.keyspaces:
-            if not has_heard_enough(self._topology, self._number, partition, keyspace, compared):
+            if not has_compared_enough(self._topology, self._number, partition, keyspace, compared):
                 return False
         del self._doubts[partition]
         self._compared.pop(partition, None)

@@ -22,34 +22,34 @@ from kvnode.core.ring.topology import NodeId, Topology
 class Bootstrap:
     """Tracks which of the nodes in cluster.toml have reported that they are new."""
 
-    __slots__ = ("_is_as_meant", "_members", "_unheard", "has_waited")
+    __slots__ = ("_has_initial_nodes", "_members", "_unreported", "has_waited")
 
-    def __init__(self, here: NodeId, planned: Topology, meant: Collection[str]) -> None:
+    def __init__(self, here: NodeId, planned: Topology, initial_nodes: Collection[str]) -> None:
         """Start without any report.
 
         Args:
             here: This node.
             planned: The topology that cluster.toml describes.
-            meant: The nodes for which the cluster key was made; empty if the key does not say.
+            initial_nodes: The nodes for which the cluster key was made; empty if unknown.
         """
         members = [member.id for member in planned.members]
         self._members = len(members)
-        self._is_as_meant = {*members} == {*meant}
-        self._unheard = dict.fromkeys(member for member in members if member != here)
+        self._has_initial_nodes = {*members} == {*initial_nodes}
+        self._unreported = dict.fromkeys(member for member in members if member != here)
         self.has_waited = False
         """Whether the initial wait for the other nodes is over."""
 
     @property
     def waits_for(self) -> tuple[NodeId, ...]:
         """The nodes that have not reported yet, in the order of cluster.toml."""
-        return tuple(self._unheard)
+        return tuple(self._unreported)
 
     @property
     def is_due(self) -> bool:
         """Whether the cluster should be created now."""
-        are_most = 2 * len(self._unheard) < self._members
-        return not self._unheard or (are_most and self._is_as_meant and self.has_waited)
+        is_majority = 2 * len(self._unreported) < self._members
+        return not self._unreported or (is_majority and self._has_initial_nodes and self.has_waited)
 
     def on_new(self, peer: str) -> None:
         """Record that a peer also has an empty store and plans the same partition assignment."""
-        self._unheard.pop(NodeId(peer), None)
+        self._unreported.pop(NodeId(peer), None)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, assert_never
 from kvnode.core.constants import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTES_MAX, KEYSPACES_MAX
 from kvnode.core.ring.errors import InvalidChange as InvalidChange
 from kvnode.core.ring.errors import UnknownName as UnknownName
-from kvnode.core.ring.keyspaces.list_length import closed_up, with_keyspaces
+from kvnode.core.ring.keyspaces.list_length import with_keyspaces, with_vacancies_last
 from kvnode.core.ring.keyspaces.replication_change import altered, cancelled
 from kvnode.core.ring.membership import AddNode as AddNode
 from kvnode.core.ring.membership import MemberChange, MembershipEditor
@@ -26,7 +26,7 @@ from kvnode.core.ring.membership import SetNode as SetNode
 from kvnode.core.ring.membership import SteerTransfers as SteerTransfers
 from kvnode.core.ring.membership import TransferAction as TransferAction
 from kvnode.core.ring.preference_lists import terms_after
-from kvnode.core.ring.targets import aimed
+from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import (
     AppliedChange,
     DroppedKeyspace,
@@ -90,32 +90,34 @@ def changed(
             users = with_user(following.users, change, epoch)
             following = replace(following, users=users)
         else:
-            following = _with(following, change, epoch)
+            following = _apply_keyspace_change(following, change, epoch)
     if any(
         each.stage is TransferStage.FILLING and each.since == epoch for each in following.altering
     ):
-        _check_rest(topology, membership)
+        _check_not_rebalancing(topology, membership)
     if membership is not None:
-        membership.is_dealt_anew &= not (topology.altering and _is_steering(changes))
-        following = aimed(_beside(following, membership, epoch), membership, epoch)
+        membership.needs_reassignment &= not (topology.altering and _is_steering(changes))
+        following = with_targets(
+            _reconcile_with_keyspace_change(following, membership, epoch), membership, epoch
+        )
     moving = {transfer.partition: transfer for transfer in following.transfers}
-    rows = following.owner_numbers
+    lists = following.owner_numbers
     return replace(
         following,
         epoch=epoch,
         made=(*topology.made, AppliedChange(change_id, epoch))[-CHANGES_KNOWN:],
-        terms=terms_after(topology, following.terms, rows, moving, epoch),
+        terms=terms_after(topology, following.terms, lists, moving, epoch),
     )
 
 
-def _check_rest(topology: Topology, membership: MembershipEditor | None) -> None:
+def _check_not_rebalancing(topology: Topology, membership: MembershipEditor | None) -> None:
     """Check that no rebalancing is in progress when a keyspace's n, r or w starts to change.
 
     Raises:
         InvalidChange: Replicas are moving or members are changing.
     """
-    is_still = all(member.state is MemberState.JOINED for member in topology.members)
-    if membership is not None or topology.transfers or topology.goals or not is_still:
+    all_joined = all(member.state is MemberState.JOINED for member in topology.members)
+    if membership is not None or topology.transfers or topology.goals or not all_joined:
         raise InvalidChange(
             "cannot change n, r or w during rebalancing: wait until that is done, or "
             "cancel it (kvnode transfers)"
@@ -126,7 +128,9 @@ def _is_steering(changes: Sequence[Change]) -> bool:
     return all(isinstance(change, SteerTransfers) for change in changes)
 
 
-def _beside(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
+def _reconcile_with_keyspace_change(
+    topology: Topology, membership: MembershipEditor, epoch: int
+) -> Topology:
     """Return the topology to which membership changes are applied while a keyspace may be changing
     its n, r or w. That change is cancelled if a member is lost or transfers are cancelled.
 
@@ -139,20 +143,20 @@ def _beside(topology: Topology, membership: MembershipEditor, epoch: int) -> Top
     # forever.
     if membership.is_cancelled or membership.lost:
         return cancelled(topology, epoch)
-    if membership.is_dealt_anew or membership.successors:
-        text = _being_altered(topology.altering[0])
+    if membership.needs_reassignment or membership.successors:
+        text = _describe_change(topology.altering[0])
         raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
     return topology
 
 
-def _with(topology: Topology, change: KeyspaceChange, epoch: int) -> Topology:
+def _apply_keyspace_change(topology: Topology, change: KeyspaceChange, epoch: int) -> Topology:
     match change:
         case CreateKeyspace(name, settings):
             return _create(topology, name, settings, epoch)
         case AlterKeyspace(name, settings):
-            return _altered(topology, _known(topology, name), settings, epoch)
+            return _altered(topology, _require_keyspace(topology, name), settings, epoch)
         case DropKeyspace(name):
-            return _drop(topology, _known(topology, name), epoch)
+            return _drop(topology, _require_keyspace(topology, name), epoch)
         case _:
             assert_never(change)
 
@@ -167,9 +171,9 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
         raise InvalidChange(f"a cluster has at most {KEYSPACES_MAX:,} keyspaces")
     nodes = sum(member.owns for member in topology.members)
     n = settings.get("n", min(3, nodes))
-    _check_copies(name, n, nodes)
+    _check_replication_factor(name, n, nodes)
     numbers = {"n": n, "r": n // 2 + 1, "w": n // 2 + 1}
-    keyspace = _made(name, numbers | dict(settings) | {"life": epoch})
+    keyspace = _new_keyspace(name, numbers | dict(settings) | {"life": epoch})
     return with_keyspaces(topology, (*topology.keyspaces, keyspace))
 
 
@@ -179,21 +183,21 @@ def _altered(
     numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
     others = {name: value for name, value in settings.items() if name not in numbers}
     now = Keyspace(**{**_fields(keyspace), **others})
-    aim = (
+    target = (
         keyspace.other
         if keyspace.other and keyspace.stage is TransferStage.FILLING
         else now.numbers
     )
-    if any(value != getattr(aim, name) for name, value in numbers.items()):
+    if any(value != getattr(target, name) for name, value in numbers.items()):
         if keyspace.other is not None:
-            text = _being_altered(keyspace)
+            text = _describe_change(keyspace)
             raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
-        now = altered(now, _aimed(topology, keyspace, numbers), epoch)
+        now = altered(now, _target_settings(topology, keyspace, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)
-    return with_keyspaces(closed_up(topology) if numbers else topology, kept)
+    return with_keyspaces(with_vacancies_last(topology) if numbers else topology, kept)
 
 
-def _aimed(
+def _target_settings(
     topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]
 ) -> ReplicationSettings:
     """Return a keyspace's new n, r and w.
@@ -206,7 +210,7 @@ def _aimed(
     """
     old, n = keyspace.numbers, numbers.get("n", keyspace.n)
     nodes = sum(member.owns for member in topology.members)
-    _check_copies(keyspace.name, n, max(nodes, old.n) if n <= old.n else nodes)
+    _check_replication_factor(keyspace.name, n, max(nodes, old.n) if n <= old.n else nodes)
     usual = {"r": old.r, "w": old.w}
     if n != old.n and old.r == old.w == old.n // 2 + 1:
         usual = {"r": n // 2 + 1, "w": n // 2 + 1}
@@ -221,15 +225,17 @@ def _aimed(
     return now
 
 
-def _being_altered(keyspace: Keyspace) -> str:
+def _describe_change(keyspace: Keyspace) -> str:
     """Describe the change of a keyspace that is in progress."""
     assert keyspace.other is not None
     old, new = keyspace.numbers, keyspace.other
     if keyspace.stage is TransferStage.HANDING_OVER:
         old, new = new, old
     pairs = zip(ReplicationSettings._fields, old, new, strict=True)
-    told = listed([f"{name} = {was} becomes {now}" for name, was, now in pairs if was != now])
-    return f"keyspace {keyspace.name} is being altered ({told})"
+    differences = listed(
+        [f"{name} = {was} becomes {now}" for name, was, now in pairs if was != now]
+    )
+    return f"keyspace {keyspace.name} is being altered ({differences})"
 
 
 def _drop(topology: Topology, keyspace: Keyspace, epoch: int) -> Topology:
@@ -239,11 +245,11 @@ def _drop(topology: Topology, keyspace: Keyspace, epoch: int) -> Topology:
         )
     kept = tuple(each for each in topology.keyspaces if each is not keyspace)
     gone = DroppedKeyspace(keyspace.stored, keyspace.copies, epoch)
-    rest = with_keyspaces(topology, kept)
-    return replace(rest, dropped=(*topology.dropped, gone)[-DROPPED_MAX:])
+    remaining = with_keyspaces(topology, kept)
+    return replace(remaining, dropped=(*topology.dropped, gone)[-DROPPED_MAX:])
 
 
-def _known(topology: Topology, name: str) -> Keyspace:
+def _require_keyspace(topology: Topology, name: str) -> Keyspace:
     found = topology.keyspace(name)
     if found is None:
         raise UnknownName(f"keyspace {name!r} does not exist")
@@ -254,7 +260,7 @@ def _fields(keyspace: Keyspace) -> dict[str, Any]:
     return {name: getattr(keyspace, name) for name in keyspace.__dataclass_fields__}
 
 
-def _made(name: str, settings: Mapping[str, Any]) -> Keyspace:
+def _new_keyspace(name: str, settings: Mapping[str, Any]) -> Keyspace:
     """Return a new keyspace.
 
     Raises:
@@ -264,7 +270,7 @@ def _made(name: str, settings: Mapping[str, Any]) -> Keyspace:
     return Keyspace(**{**settings, "name": name})
 
 
-def _check_copies(name: str, n: int, nodes: int) -> None:
+def _check_replication_factor(name: str, n: int, nodes: int) -> None:
     if not 1 <= n <= nodes:
         raise InvalidChange(
             f"keyspace {name}: n must be between 1 and the number of nodes ({nodes}), not {n}"

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Member
+from kvnode.core.ring.types import VACANT, Member
 
 
 class MemberStatus(NamedTuple):
@@ -25,7 +25,7 @@ class MemberStatus(NamedTuple):
     """The epoch of the member's current topology."""
     proven: frozenset[int] = frozenset()
     """The partitions on which the member has caught up, among those for which a transfer waits on
-    it (see `to_prove`).
+    it (see `partitions_to_catch_up`).
     """
     bytes: int = 0
     """The number of bytes that the member's data uses on disk."""
@@ -49,7 +49,7 @@ class MemberStatus(NamedTuple):
 class ClusterView:
     """The status and reachability of all members, as one of them sees them."""
 
-    standings: Mapping[int, MemberStatus]
+    statuses: Mapping[int, MemberStatus]
     """The latest status report of each member, including this one, by node number. A member that
     has not reported yet is missing.
     """
@@ -61,31 +61,31 @@ class ClusterView:
     records.
     """
 
-    def is_here(self, number: int) -> bool:
+    def is_reporting(self, number: int) -> bool:
         """Return whether a member is reachable and has reported its status."""
-        return number in self.up and number in self.standings
+        return number in self.up and number in self.statuses
 
-    def reaches_most(self, members: Iterable[Member]) -> bool:
+    def reaches_majority(self, members: Iterable[Member]) -> bool:
         """Return whether a majority of the voters among these members is reachable."""
         voters = [member.number for member in members if member.votes]
         return 2 * sum(number in self.up for number in voters) > len(voters)
 
     def copy_bytes(self, topology: Topology) -> int:
         """Return the average size in bytes of one replica of a partition."""
-        copies = dict.fromkeys(self.standings, 0)
-        for row in topology.owner_numbers:
-            for number in row:
+        copies = dict.fromkeys(self.statuses, 0)
+        for owners in topology.owner_numbers:
+            for number in owners:
                 if number in copies:
                     copies[number] += 1
-        told = sum(each.bytes for number, each in self.standings.items() if copies[number])
-        return told // max(1, sum(copies.values()))
+        status = sum(each.bytes for number, each in self.statuses.items() if copies[number])
+        return status // max(1, sum(copies.values()))
 
     def unproven(self, topology: Topology, partition: int) -> tuple[int, ...]:
         """Return the pending replicas that have not caught up on a partition yet."""
         return tuple(
             number
-            for number in topology.newcomers(partition)
-            if not (self.is_here(number) and self._is_proven(topology, partition, number))
+            for number in topology.pending_replicas(partition)
+            if not (self.is_reporting(number) and self._is_proven(topology, partition, number))
         )
 
     def late(self, topology: Topology, partition: int) -> tuple[int, ...]:
@@ -98,33 +98,33 @@ class ClusterView:
         assert transfer is not None
         behind = {
             number: None
-            for number in transfer.row
-            if number != NOBODY and self._epoch(number) < transfer.since
+            for number in transfer.owners
+            if number != VACANT and self._epoch(number) < transfer.since
         }
         for keyspace in topology.keyspaces:
-            late = tuple(number for number in transfer.row[: keyspace.n] if number in behind)
+            late = tuple(number for number in transfer.owners[: keyspace.n] if number in behind)
             if len(late) >= keyspace.r:
                 return late
         return ()
 
-    def is_empty_handed(self, topology: Topology, number: int) -> bool:
+    def is_drained(self, topology: Topology, number: int) -> bool:
         """Return whether a member owns no partitions and has reported, in the current epoch, that
         it has no data left to hand over.
         """
-        told = self.standings.get(number)
-        is_told = told is not None and told.epoch >= topology.epoch and not told.keeps
-        return is_told and not topology.partitions_of(number)
+        status = self.statuses.get(number)
+        is_drained = status is not None and status.epoch >= topology.epoch and not status.keeps
+        return is_drained and not topology.partitions_of(number)
 
     def _epoch(self, number: int) -> int:
-        told = self.standings.get(number)
-        return told.epoch if told else 0
+        status = self.statuses.get(number)
+        return status.epoch if status else 0
 
     def _is_proven(self, topology: Topology, partition: int, number: int) -> bool:
-        told = self.standings[number]
-        return told.epoch >= topology.term(partition, number) and partition in told.proven
+        status = self.statuses[number]
+        return status.epoch >= topology.term(partition, number) and partition in status.proven
 
 
-def to_prove(topology: Topology, number: int) -> tuple[int, ...]:
+def partitions_to_catch_up(topology: Topology, number: int) -> tuple[int, ...]:
     """Return the partitions on which this member must catch up before their transfers can advance.
 
     While a keyspace's n, r or w is changing, these are all of the member's partitions.
@@ -132,4 +132,6 @@ def to_prove(topology: Topology, number: int) -> tuple[int, ...]:
     if topology.altering:
         return topology.partitions_of(number)
     moving = (transfer.partition for transfer in topology.transfers)
-    return tuple(partition for partition in moving if number in topology.newcomers(partition))
+    return tuple(
+        partition for partition in moving if number in topology.pending_replicas(partition)
+    )

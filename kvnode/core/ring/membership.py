@@ -109,27 +109,27 @@ class Recover(NamedTuple):
 MemberChange = AddNode | RemoveNode | ReplaceNode | SetNode | NameVoter | SteerTransfers | Recover
 
 
-def can_decide(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> bool:
+def can_decide(topology: Topology, lost: Collection[str], store_ids: Mapping[int, int]) -> bool:
     """Return whether a majority of the voters remains and has not lost its Paxos state.
 
     Args:
         topology: The current topology.
         lost: The members that are permanently lost.
-        lives: The store id (data directory identity) that each member has reported. A changed id
-            means that its Paxos state is lost. Members that are not listed count as unchanged.
+        store_ids: The store id (data directory identity) that each member has reported. A changed
+            id means that its Paxos state is lost. Unlisted members count as unchanged.
     """
     left = [each for each in topology.voters if each.id not in lost]
-    able = [each for each in left if lives.get(each.number, each.voter) == each.voter]
+    able = [each for each in left if store_ids.get(each.number, each.voter) == each.voter]
     return 2 * len(able) > len(topology.voters)
 
 
-def check_recovery(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> None:
+def check_recovery(topology: Topology, lost: Collection[str], store_ids: Mapping[int, int]) -> None:
     """Check that a recovery is necessary.
 
     Raises:
         InvalidChange: A majority can still decide changes.
     """
-    if can_decide(topology, lost, lives):
+    if can_decide(topology, lost, store_ids):
         raise InvalidChange(
             "no recovery is needed, because a majority of the members remains: remove the "
             "others with `kvnode remove ID --lost`"
@@ -140,8 +140,16 @@ class MembershipEditor:
     """Builds the member list of the next topology."""
 
     __slots__ = (
-        "_is_recovery", "_members", "_owners_before", "accepts_loss", "is_cancelled",
-        "is_dealt_anew", "is_paused", "lost", "next_number", "successors",
+        "_is_recovery",
+        "_members",
+        "_owners_before",
+        "accepts_loss",
+        "is_cancelled",
+        "is_paused",
+        "lost",
+        "needs_reassignment",
+        "next_number",
+        "successors",
     )  # fmt: skip
 
     def __init__(self, topology: Topology) -> None:
@@ -152,7 +160,7 @@ class MembershipEditor:
         self.next_number = topology.next_number
         self.is_paused = topology.is_paused
         self.is_cancelled = False
-        self.is_dealt_anew = False
+        self.needs_reassignment = False
         """Whether the members' shares have changed, so that partitions must be reassigned."""
         self.accepts_loss = False
         self.lost: dict[int, Member] = {}
@@ -176,8 +184,8 @@ class MembershipEditor:
             case AddNode():
                 self._add(change)
             case RemoveNode(node, lost, accepts_loss):
-                self._remove(self._known(node), lost=lost, accepts_loss=accepts_loss)
-                self.is_dealt_anew = True
+                self._remove(self._require_member(node), lost=lost, accepts_loss=accepts_loss)
+                self.needs_reassignment = True
             case ReplaceNode():
                 self._replace(change)
             case SetNode():
@@ -188,12 +196,12 @@ class MembershipEditor:
             case SteerTransfers(order):
                 self.is_paused = order is TransferAction.PAUSE
                 self.is_cancelled |= order is TransferAction.CANCEL
-                self.is_dealt_anew |= order is TransferAction.RESUME
+                self.needs_reassignment |= order is TransferAction.RESUME
             case Recover(lost):
                 for node in lost:
-                    self._remove(self._known(node), lost=True, accepts_loss=True)
+                    self._remove(self._require_member(node), lost=True, accepts_loss=True)
                 self._is_recovery = True
-                self.is_dealt_anew |= bool(lost)
+                self.needs_reassignment |= bool(lost)
             case _:
                 assert_never(change)
 
@@ -245,7 +253,7 @@ class MembershipEditor:
         known = self._find(change.node)
         if known is None:
             self._join(change)
-            self.is_dealt_anew = True
+            self.needs_reassignment = True
         elif not known.stays:
             raise InvalidChange(f"{known.id} is leaving the cluster: add it again once it has left")
         elif known.address != change.address:
@@ -283,7 +291,7 @@ class MembershipEditor:
             self._alter(member.number, state=state)
 
     def _replace(self, change: ReplaceNode) -> None:
-        old, by = self._known(change.node), self._find(change.by)
+        old, by = self._require_member(change.node), self._find(change.by)
         if by is not None:
             if by.address == change.address and not old.stays:
                 return  # This is a repeated request.
@@ -302,21 +310,21 @@ class MembershipEditor:
         self._remove(old, lost=change.lost, accepts_loss=change.accepts_loss)
         new = AddNode(change.by, change.address, rack, weight, change.voter)
         self.successors[old.number] = self._join(new)
-        self.is_dealt_anew |= (rack, weight) != (old.rack, old.weight)
+        self.needs_reassignment |= (rack, weight) != (old.rack, old.weight)
 
     def _set(self, change: SetNode) -> None:
-        known = self._known(change.node)
-        told = {
+        known = self._require_member(change.node)
+        updates = {
             name: value
             for name, value in change._asdict().items()
             if name != "node" and value is not None and value != getattr(known, name)
         }
-        if "address" in told:
-            self._take_address(told["address"])
+        if "address" in updates:
+            self._take_address(updates["address"])
         # Reassign partitions even if the rack and weight are unchanged, because the rebalancing for
         # an earlier identical change may have been cancelled.
-        self.is_dealt_anew |= change.rack is not None or change.weight is not None
-        self._alter(known.number, **told)
+        self.needs_reassignment |= change.rack is not None or change.weight is not None
+        self._alter(known.number, **updates)
 
     def _take_address(self, address: str) -> None:
         for member in self.members:
@@ -326,7 +334,7 @@ class MembershipEditor:
     def _find(self, node: str) -> Member | None:
         return next((member for member in self.members if member.id == node), None)
 
-    def _known(self, node: str) -> Member:
+    def _require_member(self, node: str) -> Member:
         found = self._find(node)
         if found is None:
             names = ", ".join(member.id for member in self.members)

@@ -22,7 +22,7 @@ from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Keyspace, Member, Row, TransferStage
+from kvnode.core.ring.types import VACANT, Keyspace, Member, PreferenceList, TransferStage
 from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0
@@ -72,17 +72,22 @@ def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Pl
         InvalidChange: The changes are invalid, or a node lacks disk space.
     """
     after = changed(topology, changes, b"") if changes else topology
-    before, ends = _rows(topology, after)
+    before, ends = _lists_before_and_after(topology, after)
     received = Counter(
-        number for was, row in zip(before, ends, strict=True) for number in row if number not in was
+        number
+        for was, owners in zip(before, ends, strict=True)
+        for number in owners
+        if number not in was
     )
-    del received[NOBODY]
+    del received[VACANT]
     one = view.copy_bytes(topology)
-    held, holds = (Counter(number for row in rows for number in row) for rows in (before, ends))
+    held, holds = (
+        Counter(number for owners in lists for number in owners) for lists in (before, ends)
+    )
     members = {member.number: member for member in (*topology.members, *after.members)}
     if not _is_estimate(after):
         for number, copies in received.items():
-            _check_room(members[number], copies * one, view)
+            _check_free_space(members[number], copies * one, view)
     most = max(received.values(), default=0)
     idle_s = max(most * one / TRANSFER_BYTES_PER_S, most * view.copy_s)
     steps_s = _STEPS_S if most else 0.0
@@ -107,7 +112,9 @@ def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Pl
     )
 
 
-def _rows(topology: Topology, after: Topology) -> tuple[list[Row], list[Row]]:
+def _lists_before_and_after(
+    topology: Topology, after: Topology
+) -> tuple[list[PreferenceList], list[PreferenceList]]:
     """Return the preference lists before and after a change, to count the replicas that must move.
 
     The lists are cut to the positions that hold data both before and after, because a new keyspace
@@ -116,11 +123,11 @@ def _rows(topology: Topology, after: Topology) -> tuple[list[Row], list[Row]]:
     """
     if filling := _filling(after):
         numbers = [(each.n, each.other.n) for each in filling if each.other]
-        before = [row[:n] for n, _ in numbers for row in after.owner_numbers]
-        return before, [row[:n] for _, n in numbers for row in after.owner_numbers]
-    rows, width = PreferenceLists(after, after.epoch), min(topology.replicas, after.replicas)
-    ends = [(rows.goals.get(each) or rows.end(each))[:width] for each in range(after.partitions)]
-    return [row[:width] for row in topology.owner_numbers], ends
+        before = [owners[:n] for n, _ in numbers for owners in after.owner_numbers]
+        return before, [owners[:n] for _, n in numbers for owners in after.owner_numbers]
+    lists, width = PreferenceLists(after, after.epoch), min(topology.replicas, after.replicas)
+    ends = [(lists.goals.get(each) or lists.end(each))[:width] for each in range(after.partitions)]
+    return [owners[:width] for owners in topology.owner_numbers], ends
 
 
 def _filling(topology: Topology) -> list[Keyspace]:
@@ -137,18 +144,18 @@ def _is_estimate(after: Topology) -> bool:
 
 
 def _free(view: ClusterView, number: int) -> int:
-    standing = view.standings.get(number)
-    return standing.free_bytes if standing else 0
+    status = view.statuses.get(number)
+    return status.free_bytes if status else 0
 
 
-def _check_room(member: Member, received: int, view: ClusterView) -> None:
+def _check_free_space(member: Member, received: int, view: ClusterView) -> None:
     """Check that a member has disk space for the data that it would receive.
 
     Raises:
         InvalidChange: The member has too little free space.
     """
     free, need = _free(view, member.number), TRANSFER_ROOM * received + view.min_free_bytes
-    if received and member.number in view.standings and free < need:
+    if received and member.number in view.statuses and free < need:
         text = (
             f"{member.id} has too little disk space for the {size(received)} that it would receive"
         )
@@ -167,7 +174,7 @@ def _warnings(
         if after.by_number(member.number) is None
     }
     names = listed([member.id for member in lost.values()])
-    if gone := sum(lost.keys() >= {*row} - {NOBODY} for row in topology.owner_numbers):
+    if gone := sum(lost.keys() >= {*owners} - {VACANT} for owners in topology.owner_numbers):
         yield f"{count(gone, 'partition')} will lose every replica"
     if risky := at_risk(topology, lost):
         yield f"Writes that only {names} held in {count(len(risky), 'partition')} will be lost"
@@ -181,20 +188,20 @@ def _warnings(
                 f"The change of n, r or w of keyspace {keyspace.name} is cancelled: repeat it "
                 "afterwards"
             )
-    yield from _of_altered(after, view)
+    yield from _keyspace_change_warnings(after, view)
     if not received:
         return
     yield from _alone_in_their_racks(after, received)
     if after.is_paused:
         yield "Transfers are paused: nothing moves until `kvnode transfers --resume`"
-    away = [member for member in after.members if member.number not in view.up]
-    for member in away:
+    unreachable = [member for member in after.members if member.number not in view.up]
+    for member in unreachable:
         if received[member.number] and not _filling(after):
             yield f"{member.id} is unreachable: its new partitions will wait until it is back"
-    yield _may_die(after, len(lost) + sum(member.votes for member in away))
+    yield _failure_tolerance(after, len(lost) + sum(member.votes for member in unreachable))
 
 
-def _of_altered(after: Topology, view: ClusterView) -> Iterator[str]:
+def _keyspace_change_warnings(after: Topology, view: ClusterView) -> Iterator[str]:
     """Yield warnings about the keyspaces whose n changes, and the nodes that block them."""
     for keyspace in _filling(after):
         what, fewer = f"keyspace {keyspace.name}", keyspace.n - (keyspace.other or keyspace).n
@@ -225,14 +232,14 @@ def _short_of_owners(after: Topology) -> Iterator[str]:
         if not short:
             continue
         what = " and ".join({"r": "reads", "w": "writes"}[flag] for flag in short)
-        way = "add a node with `kvnode add`"
+        advice = "add a node with `kvnode add`"
         with suppress(InvalidChange):
             settled = replace(after, transfers=(), goals=())
             changed(settled, [AlterKeyspace(keyspace.name, dict.fromkeys(short, left))], b"")
             flags = " ".join(f"--{flag} {left}" for flag in short)
-            way = f"run `kvnode keyspace alter {keyspace.name} {flags}`, or {way}"
+            advice = f"run `kvnode keyspace alter {keyspace.name} {flags}`, or {advice}"
         need = f"{max(short.values())} nodes while {left} {'is' if left == 1 else 'are'} left"
-        yield f"Keyspace {keyspace.name} will refuse {what}, which need {need}: {way}"
+        yield f"Keyspace {keyspace.name} will refuse {what}, which need {need}: {advice}"
 
 
 def _alone_in_their_racks(after: Topology, received: Counter[int]) -> Iterator[str]:
@@ -247,13 +254,13 @@ def _alone_in_their_racks(after: Topology, received: Counter[int]) -> Iterator[s
                 yield f"{member.id} is alone in {rack}, so it gets a replica of every partition"
 
 
-def _may_die(topology: Topology, away: int) -> str:
+def _failure_tolerance(topology: Topology, unreachable: int) -> str:
     """Describe how many further node failures every keyspace tolerates during the move."""
     least = min(topology.keyspaces, key=_spare)
     spare = _spare(least)
     if spare == 0:
         return f"Tolerates no node failure, as before: keyspace {least.name} needs every replica"
-    left = spare - away
+    left = spare - unreachable
     if left < 1:
         return "Tolerates no further node failure during the move"
     return f"Tolerates {count(left, 'node failure')} during the move"

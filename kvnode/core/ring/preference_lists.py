@@ -17,11 +17,20 @@ from dataclasses import replace
 from typing import Any
 
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, OwnerTerm, Row, TargetReplicas, Transfer, TransferStage
+from kvnode.core.ring.types import (
+    VACANT,
+    OwnerTerm,
+    PreferenceList,
+    TargetReplicas,
+    Transfer,
+    TransferStage,
+)
 
 
 class PreferenceLists:
-    """The current, transitional and target preference lists of all partitions."""
+    """A mutable copy of every partition's preference lists: the one that reads use, the other one
+    of a running transfer, and the target of a planned move.
+    """
 
     __slots__ = ("_ns", "_topology", "epoch", "goals", "moving", "read")
 
@@ -32,32 +41,33 @@ class PreferenceLists:
         self._ns = sorted(ns | {each.other.n for each in topology.altering if each.other})
         self.epoch = epoch
         width = topology.replicas
-        self.read = [_wide(row, width) for row in topology.owner_numbers]
+        self.read = [_padded(owners, width) for owners in topology.owner_numbers]
         self.moving = {
-            each.partition: each._replace(row=_wide(each.row, width)) for each in topology.transfers
+            each.partition: each._replace(owners=_padded(each.owners, width))
+            for each in topology.transfers
         }
-        self.goals = {each.partition: _wide(each.row, width) for each in topology.goals}
+        self.goals = {each.partition: _padded(each.owners, width) for each in topology.goals}
 
-    def end(self, partition: int) -> Row:
+    def end(self, partition: int) -> PreferenceList:
         """Return the preference list that a partition will have once its current transfer has
         finished.
         """
         transfer = self.moving.get(partition)
         is_new = transfer is not None and transfer.stage is TransferStage.FILLING
-        return transfer.row if transfer and is_new else self.read[partition]
+        return transfer.owners if transfer and is_new else self.read[partition]
 
-    def fill(self, partition: int, row: Row) -> None:
+    def fill(self, partition: int, owners: PreferenceList) -> None:
         """Start moving a partition to a new preference list."""
-        self.moving[partition] = Transfer(partition, row, TransferStage.FILLING, self.epoch)
+        self.moving[partition] = Transfer(partition, owners, TransferStage.FILLING, self.epoch)
 
     def hand_over(self, partition: int) -> None:
         """Switch a partition's reads to its new preference list, whose replicas have received the
         data.
         """
-        old, self.read[partition] = self.read[partition], self.moving[partition].row
+        old, self.read[partition] = self.read[partition], self.moving[partition].owners
         self.moving[partition] = Transfer(partition, old, TransferStage.HANDING_OVER, self.epoch)
 
-    def is_same(self, one: Row, other: Row) -> bool:
+    def is_same(self, one: PreferenceList, other: PreferenceList) -> bool:
         """Return whether two lists give every keyspace the same owners, in any order."""
         return one == other or all({*one[:n]} == {*other[:n]} for n in self._ns)
 
@@ -68,21 +78,21 @@ class PreferenceLists:
         """
         return len(self._ns) == 1
 
-    def ordered(self, wanted: Sequence[int], held: Row) -> Row:
+    def ordered(self, wanted: Sequence[int], held: PreferenceList) -> PreferenceList:
         """Arrange the wanted owners into a preference list.
 
         If keyspaces have different n, positions matter. The owners in the current list `held` then
         keep their positions, and new owners fill the vacated ones.
         """
         if self.is_free:
-            return _wide(tuple(wanted), len(held))
-        kept = {*wanted} - {NOBODY}
+            return _padded(tuple(wanted), len(held))
+        kept = {*wanted} - {VACANT}
         new = iter([number for number in wanted if number in kept and number not in held])
-        row = tuple(number if number in kept else next(new, NOBODY) for number in held)
+        owners = tuple(number if number in kept else next(new, VACANT) for number in held)
         assert next(new, None) is None, (wanted, held)
-        return row
+        return owners
 
-    def is_as_before(self) -> bool:
+    def is_unchanged(self) -> bool:
         """Return whether no list has changed."""
         same = PreferenceLists(self._topology, self.epoch)
         return (self.read, self.moving, self.goals) == (same.read, same.moving, same.goals)
@@ -102,22 +112,22 @@ class PreferenceLists:
 def terms_after(
     before: Topology,
     known: Iterable[OwnerTerm],
-    read: Sequence[Row],
+    read: Sequence[PreferenceList],
     moving: Mapping[int, Transfer],
     epoch: int,
 ) -> tuple[OwnerTerm, ...]:
-    """Return, for a new topology, the epoch since which each owner has held each partition (its
-    term).
+    """Return the ownership terms of a new topology. A term is the epoch since which a node has
+    replicated a partition without interruption.
 
     `read` and `moving` are the new topology's preference lists and transfers, and `known` are the
     terms so far.
     """
     terms = {(each.partition, each.owner): each.epoch for each in known}
-    for partition, rows in enumerate(zip(before.owner_numbers, read, strict=True)):
+    for partition, lists in enumerate(zip(before.owner_numbers, read, strict=True)):
         was, now = before.transfer(partition), moving.get(partition)
-        if rows[0] == rows[1] and was == now:
+        if lists[0] == lists[1] and was == now:
             continue
-        held, holds = _holders(rows[0], was), _holders(rows[1], now)
+        held, holds = _all_replicas(lists[0], was), _all_replicas(lists[1], now)
         for owner in held:
             if owner not in holds:
                 terms.pop((partition, owner), None)
@@ -125,10 +135,10 @@ def terms_after(
     return tuple(OwnerTerm(*place, began) for place, began in sorted(terms.items()))
 
 
-def _holders(read: Row, transfer: Transfer | None) -> Mapping[int, None]:
-    both = read if transfer is None else read + transfer.row
-    return dict.fromkeys(number for number in both if number != NOBODY)
+def _all_replicas(read: PreferenceList, transfer: Transfer | None) -> Mapping[int, None]:
+    both = read if transfer is None else read + transfer.owners
+    return dict.fromkeys(number for number in both if number != VACANT)
 
 
-def _wide(row: Row, width: int) -> Row:
-    return row if len(row) == width else row + (NOBODY,) * (width - len(row))
+def _padded(owners: PreferenceList, width: int) -> PreferenceList:
+    return owners if len(owners) == width else owners + (VACANT,) * (width - len(owners))

@@ -21,7 +21,14 @@ from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Member, OwnerTerm, Row, Transfer, TransferStage
+from kvnode.core.ring.types import (
+    VACANT,
+    Member,
+    OwnerTerm,
+    PreferenceList,
+    Transfer,
+    TransferStage,
+)
 from kvproto.formatting import listed
 
 Place = tuple[int, int]
@@ -31,7 +38,7 @@ _NAMED_MAX = 5
 """The most partitions that an error message lists by number."""
 
 
-def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
+def with_targets(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
     """Return the topology with the edited members, and with the target preference lists to which
     the partitions must move as a result.
 
@@ -39,19 +46,19 @@ def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topol
         InvalidChange: Too few nodes would remain, or data could be lost.
     """
     membership.check(topology)
-    rows = PreferenceLists(topology, epoch)
+    lists = PreferenceLists(topology, epoch)
     terms = {(each.partition, each.owner): each.epoch for each in topology.terms}
     if membership.is_cancelled:
-        _cancel(rows)
-        membership.on_cancelled(_holders(rows), topology.replicas)
-    if membership.is_dealt_anew or membership.successors:
-        wanted = _wanted(topology, rows, membership)
+        _cancel(lists)
+        membership.on_cancelled(_all_replicas(lists), topology.replicas)
+    if membership.needs_reassignment or membership.successors:
+        wanted = _wanted(topology, lists, membership)
         if membership.lost:
             if not membership.accepts_loss:
                 _check_losses(topology, membership.lost)
-            terms |= _strike(rows, membership.lost, wanted)
-        _aim(rows, wanted)
-    return rows.built(
+            terms |= _replace_lost(lists, membership.lost, wanted)
+        _set_targets(lists, wanted)
+    return lists.built(
         members=membership.members,
         next_number=membership.next_number,
         is_paused=membership.is_paused,
@@ -59,70 +66,72 @@ def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topol
     )
 
 
-def _cancel(rows: PreferenceLists) -> None:
+def _cancel(lists: PreferenceLists) -> None:
     """Cancel all planned moves, and the transfers whose new replicas are still receiving data.
 
     Nodes that have replaced lost members keep their positions.
     """
-    rows.goals.clear()
-    for partition, transfer in [*rows.moving.items()]:
-        if transfer.stage is TransferStage.FILLING and transfer.row != rows.read[partition]:
-            del rows.moving[partition]
+    lists.goals.clear()
+    for partition, transfer in [*lists.moving.items()]:
+        if transfer.stage is TransferStage.FILLING and transfer.owners != lists.read[partition]:
+            del lists.moving[partition]
 
 
-def _holders(rows: PreferenceLists) -> dict[int, None]:
-    moving = (transfer.row for transfer in rows.moving.values())
-    return dict.fromkeys(number for row in (*rows.read, *moving) for number in row)
+def _all_replicas(lists: PreferenceLists) -> dict[int, None]:
+    moving = (transfer.owners for transfer in lists.moving.values())
+    return dict.fromkeys(number for owners in (*lists.read, *moving) for number in owners)
 
 
 def _wanted(
-    topology: Topology, rows: PreferenceLists, membership: MembershipEditor
-) -> Sequence[Row]:
+    topology: Topology, lists: PreferenceLists, membership: MembershipEditor
+) -> Sequence[PreferenceList]:
     """Return the wanted owners of each partition."""
-    heirs = membership.successors
+    replacements = membership.successors
     partitions = range(topology.partitions)
     # Without a reassignment, each replacement node simply takes the replaced node's positions.
-    if not membership.is_dealt_anew:
-        return [_renamed(rows.goals.get(each) or rows.end(each), heirs) for each in partitions]
+    if not membership.needs_reassignment:
+        return [
+            _renamed(lists.goals.get(each) or lists.end(each), replacements) for each in partitions
+        ]
     owning = [member for member in membership.members if member.owns]
     numbers = {member.number for member in owning}
     ends = []
     for partition in partitions:
-        read, end = rows.read[partition], _renamed(rows.end(partition), heirs)
-        is_of_use = all(number in numbers or number in read for number in end)
-        row = end if is_of_use else _renamed(read, heirs)
+        read, end = lists.read[partition], _renamed(lists.end(partition), replacements)
+        is_still_wanted = all(number in numbers or number in read for number in end)
+        owners = end if is_still_wanted else _renamed(read, replacements)
         # Rotate the list before assigning. If several owners are equally overloaded, `assign` takes
         # the replica from the first, and a new node inherits that position. Without the rotation,
         # the new node would be first in most preference lists.
-        turn = 0 if rows.is_free else partition % len(row)
-        ends.append(row[turn:] + row[:turn])
+        turn = 0 if lists.is_free else partition % len(owners)
+        ends.append(owners[turn:] + owners[:turn])
     return assign(ends, owning, partitions=topology.partitions, replicas=topology.replicas)
 
 
-def _renamed(row: Row, heirs: Mapping[int, int]) -> Row:
-    return tuple(heirs.get(number, number) for number in row) if heirs else row
+def _renamed(owners: PreferenceList, replacements: Mapping[int, int]) -> PreferenceList:
+    return tuple(replacements.get(number, number) for number in owners) if replacements else owners
 
 
-def _aim(rows: PreferenceLists, wanted: Sequence[Row]) -> None:
+def _set_targets(lists: PreferenceLists, wanted: Sequence[PreferenceList]) -> None:
     """Set each partition's target preference list to its wanted owners.
 
     Raises:
         InvalidChange: The first position of a list would be vacant.
     """
-    for partition, row in enumerate(wanted):
-        read, end = rows.read[partition], rows.end(partition)
-        if any(number not in row and number not in read for number in end):
+    for partition, owners in enumerate(wanted):
+        read, end = lists.read[partition], lists.end(partition)
+        if any(number not in owners and number not in read for number in end):
             # Cancel the transfer, because it streams to a node that is no longer a wanted owner.
-            del rows.moving[partition]
+            del lists.moving[partition]
             end = read
-        goal = rows.ordered(row, end)
-        if goal[0] == NOBODY:
+        goal = lists.ordered(owners, end)
+        if goal[0] == VACANT:
             text = "too few nodes would remain for the keyspaces with a smaller n than others"
             raise InvalidChange(f"{text}: add a node first")
         if goal == end:
-            rows.goals.pop(partition, None)
+            lists.goals.pop(partition, None)
         else:
-            rows.goals[partition] = goal
+            lists.goals[partition] = goal
 
 
 # --- lost replicas --------------------------------------------------------------------------------
@@ -135,8 +144,8 @@ def at_risk(topology: Topology, lost: Mapping[int, Member]) -> list[int]:
     """
     return [
         partition
-        for partition, row in enumerate(topology.owner_numbers)
-        if any(number in lost for number in row) and _is_at_risk(topology, partition, lost)
+        for partition, owners in enumerate(topology.owner_numbers)
+        if any(number in lost for number in owners) and _is_at_risk(topology, partition, lost)
     ]
 
 
@@ -158,17 +167,17 @@ def _check_losses(topology: Topology, lost: Mapping[int, Member]) -> None:
 
 
 def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) -> bool:
-    row = topology.owner_numbers[partition]
-    unsure = {NOBODY, *lost, *topology.newcomers(partition)}
+    owners = topology.owner_numbers[partition]
+    unsure = {VACANT, *lost, *topology.pending_replicas(partition)}
     return any(
-        any(number in lost for number in row[: keyspace.n])
-        and sum(number in unsure for number in row[: keyspace.n]) >= keyspace.w
+        any(number in lost for number in owners[: keyspace.n])
+        and sum(number in unsure for number in owners[: keyspace.n]) >= keyspace.w
         for keyspace in topology.keyspaces
     )
 
 
-def _strike(
-    rows: PreferenceLists, lost: Mapping[int, Member], wanted: Sequence[Row]
+def _replace_lost(
+    lists: PreferenceLists, lost: Mapping[int, Member], wanted: Sequence[PreferenceList]
 ) -> dict[Place, int]:
     """Replace the lost members in all preference lists immediately.
 
@@ -177,38 +186,40 @@ def _strike(
     partition. It may lack writes that the lost member acknowledged after it had caught up.
     """
     terms: dict[Place, int] = {}
-    for partition, read in enumerate(rows.read):
-        transfer = rows.moving.get(partition)
-        other = transfer.row if transfer else ()
+    for partition, read in enumerate(lists.read):
+        transfer = lists.moving.get(partition)
+        other = transfer.owners if transfer else ()
         if not any(number in lost for number in read + other):
             continue
         # Prefer replacements that are not part of the partition's running transfer, because those
         # would have to start catching up again.
-        heirs = sorted(wanted[partition], key=other.__contains__)
-        rows.read[partition] = now = _healed(read, lost, heirs)
-        new = [number for number in now if number not in (NOBODY, *read)]
-        terms |= {(partition, number): rows.epoch for number in new}
+        replacements = sorted(wanted[partition], key=other.__contains__)
+        lists.read[partition] = now = _with_replacements(read, lost, replacements)
+        new = [number for number in now if number not in (VACANT, *read)]
+        terms |= {(partition, number): lists.epoch for number in new}
         if transfer and transfer.stage is TransferStage.HANDING_OVER:
-            rows.moving[partition] = transfer._replace(row=_healed(other, lost, now))
+            lists.moving[partition] = transfer._replace(owners=_with_replacements(other, lost, now))
         elif now != read:
-            since = transfer.since if transfer and other == read else rows.epoch
-            rows.moving[partition] = Transfer(partition, now, TransferStage.FILLING, since)
+            since = transfer.since if transfer and other == read else lists.epoch
+            lists.moving[partition] = Transfer(partition, now, TransferStage.FILLING, since)
         else:
-            del rows.moving[partition]
+            del lists.moving[partition]
     return terms
 
 
-def _healed(row: Row, lost: Mapping[int, Member], heirs: Iterable[int]) -> Row:
+def _with_replacements(
+    owners: PreferenceList, lost: Mapping[int, Member], replacements: Iterable[int]
+) -> PreferenceList:
     """Return the preference list with the lost members' positions given to the candidates in
-    `heirs`.
+    `replacements`.
     """
-    result = [NOBODY if number in lost else number for number in row]
-    for heir in heirs:
-        if heir not in result and NOBODY in result:
-            result[result.index(NOBODY)] = heir
-    if result[0] == NOBODY:
+    result = [VACANT if number in lost else number for number in owners]
+    for replacement in replacements:
+        if replacement not in result and VACANT in result:
+            result[result.index(VACANT)] = replacement
+    if result[0] == VACANT:
         # The first position must not be vacant, so move the next owner up. That is safe: any data
         # that this owner lacks is on no remaining node either.
-        first = next(at for at, held in enumerate(result) if held != NOBODY)
-        result[0], result[first] = result[first], NOBODY
+        first = next(at for at, held in enumerate(result) if held != VACANT)
+        result[0], result[first] = result[first], VACANT
     return tuple(result)

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Final
 
 from kvnode.core.ring.assignment.ownership import Owners, assign
-from kvnode.core.ring.types import NOBODY, Row
+from kvnode.core.ring.types import VACANT, PreferenceList
 from kvnode.core.ring.types import AppliedChange as AppliedChange
 from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
 from kvnode.core.ring.types import Durability as Durability
@@ -30,7 +30,7 @@ from kvnode.core.ring.types import Resolve as Resolve
 from kvnode.core.ring.types import TargetReplicas as TargetReplicas
 from kvnode.core.ring.types import Transfer as Transfer
 from kvnode.core.ring.types import TransferStage as TransferStage
-from kvnode.core.users.rights import User, everybody
+from kvnode.core.users.rights import User, users_by_name
 
 CLUSTER_ID_BYTES: Final = 16
 PLANNED_EPOCH: Final = 0
@@ -42,7 +42,7 @@ memory per partition in a large cluster. Further fallback nodes would be needed 
 consecutive nodes were unreachable.
 """
 
-MemberRow = tuple[Member, ...]
+MemberList = tuple[Member, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,15 +66,15 @@ class Topology:
     owner_numbers: Owners
     """For each partition, the node numbers of the owners that reads use, in preference order.
 
-    Each list is as long as the largest n. NOBODY marks the position of a lost replica that has no
-    replacement; the method `row` leaves such positions out.
+    Each list is as long as the largest n. VACANT marks the position of a lost replica that has no
+    replacement; the method `current_replicas` leaves such positions out.
     """
     dropped: tuple[DroppedKeyspace, ...] = ()
     """The most recently dropped keyspaces, in order. Their data is removed in the background."""
     made: tuple[AppliedChange, ...] = ()
     """The most recently applied changes, in order."""
     transfers: tuple[Transfer, ...] = ()
-    """The partitions that are moving now, in order."""
+    """The transfers that are in progress, ordered by partition."""
     goals: tuple[TargetReplicas, ...] = ()
     """The target preference lists of the partitions that have yet to move, ordered by partition. If
     a partition is already moving, that transfer finishes first.
@@ -97,8 +97,8 @@ class Topology:
     _by_user: dict[str, User] = field(init=False, repr=False, compare=False)
     _by_keyspace: dict[str, Keyspace] = field(init=False, repr=False, compare=False)
     _by_stored: dict[str, Keyspace] = field(init=False, repr=False, compare=False)
-    _owner_rows: dict[int, tuple[MemberRow, ...]] = field(init=False, repr=False, compare=False)
-    _preferences: dict[int, MemberRow] = field(init=False, repr=False, compare=False)
+    _owner_lists: dict[int, tuple[MemberList, ...]] = field(init=False, repr=False, compare=False)
+    _preferences: dict[int, MemberList] = field(init=False, repr=False, compare=False)
     _moving: dict[int, Transfer] = field(init=False, repr=False, compare=False)
     _terms: dict[tuple[int, int], int] = field(init=False, repr=False, compare=False)
 
@@ -109,17 +109,20 @@ class Topology:
 
         keep("_by_id", {member.id: member for member in self.members})
         keep("_by_number", {member.number: member for member in self.members})
-        keep("_by_user", everybody(self.users))
+        keep("_by_user", users_by_name(self.users))
         keep("_by_keyspace", {keyspace.name: keyspace for keyspace in self.keyspaces})
         keep("_by_stored", {keyspace.stored: keyspace for keyspace in self.keyspaces})
         keep("_preferences", {})
         keep("_moving", {transfer.partition: transfer for transfer in self.transfers})
         keep("_terms", {(partition, owner): epoch for partition, owner, epoch in self.terms})
         self._check()
-        keep("_owner_rows", {n: self._rows(n) for n in sorted({k.n for k in self.keyspaces})})
+        keep(
+            "_owner_lists",
+            {n: self._all_owner_lists(n) for n in sorted({k.n for k in self.keyspaces})},
+        )
 
     @classmethod
-    def at_birth(
+    def initial(
         cls,
         *,
         cluster_id: bytes,
@@ -164,36 +167,36 @@ class Topology:
         """
         return max(keyspace.copies for keyspace in self.keyspaces)
 
-    def owners(self, partition: int, n: int) -> MemberRow:
+    def owners(self, partition: int, n: int) -> MemberList:
         """Return the first `n` owners of a partition, or fewer if there are too few nodes.
 
         The result is cached for every n that a keyspace uses.
         """
-        rows = self._owner_rows.get(n)
-        return self._row(partition, n) if rows is None else rows[partition]
+        lists = self._owner_lists.get(n)
+        return self._owner_list(partition, n) if lists is None else lists[partition]
 
-    def row(self, partition: int, n: int) -> tuple[int, ...]:
+    def current_replicas(self, partition: int, n: int) -> tuple[int, ...]:
         """Return the numbers of the first `n` owners that reads use, or fewer if nodes are
         lacking.
         """
-        row = self.owner_numbers[partition][:n]
-        return row if NOBODY not in row else _present(row)
+        nodes = self.owner_numbers[partition][:n]
+        return nodes if VACANT not in nodes else _present(nodes)
 
     def holders(self, partition: int, n: int) -> tuple[int, ...]:
         """Return the numbers of a partition's current and pending replicas for a keyspace with this
         n.
         """
-        row = self.row(partition, n)
+        nodes = self.current_replicas(partition, n)
         if not self._moving or partition not in self._moving:
-            return row
-        other = _present(self._moving[partition].row[:n])
-        return row + tuple(each for each in other if each not in row)
+            return nodes
+        other = _present(self._moving[partition].owners[:n])
+        return nodes + tuple(each for each in other if each not in nodes)
 
     def transfer(self, partition: int) -> Transfer | None:
         """Return a partition's transfer, or None if it is not moving."""
         return self._moving.get(partition)
 
-    def newcomers(self, partition: int) -> Row:
+    def pending_replicas(self, partition: int) -> PreferenceList:
         """Return a moving partition's pending replicas, which must catch up before its transfer can
         advance to the next stage.
         """
@@ -201,30 +204,32 @@ class Topology:
         if transfer is None:
             return ()
         is_new = transfer.stage is TransferStage.FILLING
-        row = _present(transfer.row if is_new else self.owner_numbers[partition])
-        return tuple(each for each in row if self.term(partition, each) >= transfer.since)
+        nodes = _present(transfer.owners if is_new else self.owner_numbers[partition])
+        return tuple(each for each in nodes if self.term(partition, each) >= transfer.since)
 
-    def predecessor(self, partition: int, newcomer: int) -> int:
+    def predecessor(self, partition: int, pending: int) -> int:
         """Return the owner that a pending replica replaces while it receives a partition, or
-        NOBODY.
+        VACANT.
         """
         transfer, read = self._moving.get(partition), self.owner_numbers[partition]
         if transfer is None or transfer.stage is not TransferStage.FILLING:
-            return NOBODY
-        both = {*read}.intersection(transfer.row) - {NOBODY}
-        come, go = ([each for each in row if each not in both] for row in (transfer.row, read))
-        return go[come.index(newcomer)] if newcomer in come else NOBODY
+            return VACANT
+        both = {*read}.intersection(transfer.owners) - {VACANT}
+        come, go = (
+            [each for each in nodes if each not in both] for nodes in (transfer.owners, read)
+        )
+        return go[come.index(pending)] if pending in come else VACANT
 
     def term(self, partition: int, owner: int) -> int:
         """Return the epoch since which a node has replicated a partition without interruption."""
         return self._terms.get((partition, owner), FIRST_EPOCH)
 
     @property
-    def voters(self) -> MemberRow:
+    def voters(self) -> MemberList:
         """The members that vote on the next topology."""
         return tuple(member for member in self.members if member.votes)
 
-    def preference(self, partition: int) -> MemberRow:
+    def preference(self, partition: int) -> MemberList:
         """Return a partition's preference list: its owners, followed by the fallback nodes.
 
         Fallback nodes are ordered by their appearance in the following partitions of the ring. For
@@ -265,8 +270,8 @@ class Topology:
         moving = self._moving
         return tuple(
             partition
-            for partition, row in enumerate(self.owner_numbers)
-            if number in row or (partition in moving and number in moving[partition].row)
+            for partition, nodes in enumerate(self.owner_numbers)
+            if number in nodes or (partition in moving and number in moving[partition].owners)
         )
 
     def with_members(self, members: Sequence[Member]) -> Topology:
@@ -292,15 +297,15 @@ class Topology:
             ),
         )
 
-    def _row(self, partition: int, n: int) -> MemberRow:
-        return tuple(self._by_number[number] for number in self.row(partition, n))
+    def _owner_list(self, partition: int, n: int) -> MemberList:
+        return tuple(self._by_number[number] for number in self.current_replicas(partition, n))
 
-    def _rows(self, n: int) -> tuple[MemberRow, ...]:
-        return tuple(self._row(partition, n) for partition in range(self.partitions))
+    def _all_owner_lists(self, n: int) -> tuple[MemberList, ...]:
+        return tuple(self._owner_list(partition, n) for partition in range(self.partitions))
 
-    def _walk(self, partition: int) -> MemberRow:
+    def _walk(self, partition: int) -> MemberList:
         ring = self.owner_numbers[partition + 1 :] + self.owner_numbers[:partition]
-        seen = dict.fromkeys(self.row(partition, self.replicas))
+        seen = dict.fromkeys(self.current_replicas(partition, self.replicas))
         # A leaving member is not used as a fallback node, because it would keep receiving hints and
         # could never leave. Members that own no partitions come last.
         staying = {member.number for member in self.members if member.stays}
@@ -322,12 +327,12 @@ class Topology:
         assert len(self.owner_numbers) == self.partitions
         width = len(self.owner_numbers[0])
         assert min(self.replicas, len(self.members)) <= width <= self.replicas
-        others = [*(each.row for each in self.transfers), *(each.row for each in self.goals)]
-        for row in chain(self.owner_numbers, others):
-            present = row if NOBODY not in row else _present(row)
-            assert len(row) == width and len(present) == len({*present}) > 0, row
-            assert row[0] != NOBODY, row
-            assert all(number in self._by_number for number in present), row
+        others = [*(each.owners for each in self.transfers), *(each.owners for each in self.goals)]
+        for nodes in chain(self.owner_numbers, others):
+            present = nodes if VACANT not in nodes else _present(nodes)
+            assert len(nodes) == width and len(present) == len({*present}) > 0, nodes
+            assert nodes[0] != VACANT, nodes
+            assert all(number in self._by_number for number in present), nodes
 
     def _check_members(self) -> None:
         assert len(self._by_id) == len(self._by_number) == len(self.members) > 0
@@ -341,5 +346,5 @@ def _in_order(members: Sequence[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.number))
 
 
-def _present(row: Row) -> Row:
-    return tuple(number for number in row if number != NOBODY)
+def _present(nodes: PreferenceList) -> PreferenceList:
+    return tuple(number for number in nodes if number != VACANT)

@@ -10,9 +10,9 @@ from kvnode.core.keys import stored_name
 
 NodeId = NewType("NodeId", str)
 
-Row = tuple[int, ...]
+PreferenceList = tuple[int, ...]
 """A preference list: the numbers of a partition's owners, in order."""
-NOBODY: Final = 0
+VACANT: Final = 0
 """The placeholder in a preference list for a lost replica that no node is available to replace."""
 
 
@@ -150,19 +150,19 @@ class Keyspace:
         """The n, r and w that reads currently use."""
         return ReplicationSettings(self.n, self.r, self.w)
 
-    def r_for(self, asked: int, before: Keyspace) -> int:
-        """Return the r to use now for a read that chose `asked` under the older settings `before`.
+    def r_for(self, requested: int, before: Keyspace) -> int:
+        """Return the r to use now for a read that chose `requested` under the settings `before`.
 
         A read that used the old default gets the new default. Any other r is capped at the new n.
         """
-        return self.r if asked == before.r else min(asked, self.n)
+        return self.r if requested == before.r else min(requested, self.n)
 
-    def w_for(self, asked: int, before: Keyspace) -> int:
-        """Return the w to use now for a write that chose `asked` under the older settings `before`.
+    def w_for(self, requested: int, before: Keyspace) -> int:
+        """Return the w to use now for a write that chose `requested` under the settings `before`.
 
         A write that used the old default gets the new default. Any other w is capped at the new n.
         """
-        return self.w if asked == before.w else min(asked, self.n)
+        return self.w if requested == before.w else min(requested, self.n)
 
     @property
     def copies(self) -> int:
@@ -197,7 +197,7 @@ class Transfer(NamedTuple):
     """A partition that is moving, and therefore has two preference lists."""
 
     partition: int
-    row: Row
+    owners: PreferenceList
     """The preference list that reads do not use: the new list in the FILLING stage, and the old
     list in the HANDING_OVER stage.
     """
@@ -218,7 +218,7 @@ class TargetReplicas(NamedTuple):
     """The preference list to which a partition has yet to move."""
 
     partition: int
-    row: Row
+    owners: PreferenceList
 
 
 class AppliedChange(NamedTuple):

@@ -207,7 +207,7 @@ class ScanCoordinator:
         page.step_began = self._now
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
         page.parts = [
-            PagePart(partition, span, topology.row(partition, request.keyspace.n))
+            PagePart(partition, span, topology.current_replicas(partition, request.keyspace.n))
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:

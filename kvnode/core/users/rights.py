@@ -78,6 +78,6 @@ ADMINISTRATOR: Final = User(name="admin", rights=(Right(Role.ADMIN),))
 """The built-in administrator, who authenticates with a certificate."""
 
 
-def everybody(users: Sequence[User]) -> dict[str, User]:
+def users_by_name(users: Sequence[User]) -> dict[str, User]:
     """Return all users by name, the administrator included."""
     return {ADMINISTRATOR.name: ADMINISTRATOR} | {user.name: user for user in users}

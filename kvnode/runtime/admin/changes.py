@@ -177,7 +177,7 @@ class ChangeCalls:
         }
         return dataclasses.replace(
             view,
-            standings={**view.standings, **pending},
+            statuses={**view.statuses, **pending},
             up={*view.up, *pending},
             copy_s=self._copy_s(),
         )

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from kvnode.core.node import Node
-from kvnode.core.users.rights import Role, everybody
+from kvnode.core.users.rights import Role, users_by_name
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
@@ -43,7 +43,7 @@ class UserCalls:
         if self._gate is None:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, _NO_TLS)
         answer = kv_pb2.Users()
-        for _, user in sorted(everybody(self._node.topology.users).items()):
+        for _, user in sorted(users_by_name(self._node.topology.users).items()):
             message = encode_user(user)
             message.has_password, message.password = bool(user.password), ""
             answer.users.append(message)

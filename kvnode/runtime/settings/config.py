@@ -166,7 +166,7 @@ def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
         )
         for number, node in enumerate(config.nodes, 1)
     ]
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=cluster_id,
         name=config.name,
         partitions=config.partitions,

@@ -47,6 +47,8 @@ def _second_cluster() -> Sequence[Place]:
     """
 
     def broken(self: Bootstrap) -> bool:
-        return 2 * len(self._unheard) < self._members and (self.has_waited or not self._unheard)
+        return 2 * len(self._unreported) < self._members and (
+            self.has_waited or not self._unreported
+        )
 
     return [(Bootstrap, "is_due", property(broken))]

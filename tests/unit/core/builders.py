@@ -95,7 +95,7 @@ def names(state: Record) -> list[str]:
 
 def topology(count: int = 3, **changes: Any) -> Topology:
     keyspaces = changes.pop("keyspaces", [DEFAULT, PERIODIC, SIBLINGS, NEWEST])
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="test",
         partitions=16,

@@ -275,7 +275,7 @@ def test_lowering_n_removes_the_records_that_the_node_no_longer_replicates() -> 
     def is_owned(name: StorageKey) -> bool:
         partition = store.replica.trees.partition_of(name)
         n = 3 if keyspace_of(name) == "default" else 1
-        return 1 in settled.row(partition, n)
+        return 1 in settled.current_replicas(partition, n)
 
     left = [StorageKey(name) for name in store.names(Family.RECORDS)]
     owned = [name for name in names[:200] if is_owned(name)]
@@ -293,8 +293,10 @@ def test_excess_records_of_a_moving_partition_are_kept_until_the_transfer_ends()
         store.hold(name, record(version("a1", key=name)))
     settled = replace(MADE, keyspaces=(*others, replace(carts, since=9)), epoch=9)
     partition_of = store.replica.trees.partition_of
-    owned = {name for name in names if 1 in MADE.row(partition_of(name), 1)}
-    place = next(each for each in map(partition_of, names) if 1 not in MADE.row(each, 1))
+    owned = {name for name in names if 1 in MADE.current_replicas(partition_of(name), 1)}
+    place = next(
+        each for each in map(partition_of, names) if 1 not in MADE.current_replicas(each, 1)
+    )
     moving = Transfer(place, MADE.owner_numbers[place], TransferStage.FILLING, 9)
     store.replica.follow(replace(settled, transfers=(moving,)))
     store.clean()
@@ -322,7 +324,7 @@ def test_excess_records_are_removed_from_a_partition_that_is_replicated_again() 
         settled = replace(MADE, keyspaces=(mine, fewer), owner_numbers=rows, epoch=epoch)
         store.replica.follow(settled)
         store.clean()
-    first = [MADE.row(store.replica.trees.partition_of(name), 1) for name in names]
+    first = [MADE.current_replicas(store.replica.trees.partition_of(name), 1) for name in names]
     owned = [name for name, row in zip(names, first, strict=True) if 1 in row]
     assert store.names(Family.RECORDS) == sorted(owned)
 
@@ -333,7 +335,7 @@ def test_record_written_after_the_scan_is_reread_and_removed() -> None:
     store = Store(at=replace(MADE, keyspaces=(*others, replace(carts, since=9)), epoch=9))
     members, partition_of = store.replica.topology, store.replica.trees.partition_of
     names = (key(str(each), MADE) for each in range(COUNT))
-    name = next(each for each in names if 1 not in members.row(partition_of(each), 1))
+    name = next(each for each in names if 1 not in members.current_replicas(partition_of(each), 1))
     store.hold(name, record(version("a1", key=name)))
     asked = store.turn(*store.turn())
     store.replica.early += 1
@@ -354,8 +356,8 @@ def test_returning_replica_removes_records_that_it_replicated_only_earlier() -> 
         name = key(str(number), MADE)
         store.hold(name, record(version("a1", key=name)))
     owned = [name for name in map(StorageKey, store.names(Family.RECORDS))
-             if 1 in MADE.row(partition_of(name), 1)]  # fmt: skip
-    place = next(each for each in range(16) if MADE.row(each, 1) != (1,))
+             if 1 in MADE.current_replicas(partition_of(name), 1)]  # fmt: skip
+    place = next(each for each in range(16) if MADE.current_replicas(each, 1) != (1,))
     moving = Transfer(Partition(0), MADE.owner_numbers[0], TransferStage.FILLING, 9)
     back = replace(MADE, terms=(OwnerTerm(place, 1, 9),), epoch=9)
     store.replica.follow(replace(back, transfers=(moving,)))

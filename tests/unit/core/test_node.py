@@ -351,7 +351,7 @@ def test_write_in_flight_is_sent_to_the_pending_replicas_of_a_new_topology() -> 
     born = topology(4)
     life = Life(members=4)
     partition = partition_of_key(KEY, born.partition_bits)
-    row = born.row(partition, 3)
+    row = born.current_replicas(partition, 3)
     fresh = next(node for node in range(1, 5) if node not in row)
     moves = (Transfer(partition, (*row[:2], fresh), TransferStage.FILLING, 2),)
     moved = replace(born, epoch=2, transfers=moves, terms=(OwnerTerm(partition, fresh, 2),))

@@ -36,8 +36,8 @@ class AllocationTable(Generic[K]):
         self._salt = salt
         self.rows: dict[int, dict[K, None]] = {row: {} for row in demand}
         self._options: Mapping[int, Sequence[K]] | None = options
-        self._room: dict[K, int] = dict(quota)
-        self._dealt: list[tuple[int, K]] = []
+        self._capacity: dict[K, int] = dict(quota)
+        self._assigned: list[tuple[int, K]] = []
         self._columns: dict[K, dict[int, bool]] = {}
         """For each column (rack or node): its rows (partitions), and whether each row had it in the
         previous assignment. This index is built only when an augmenting path is needed.
@@ -54,8 +54,8 @@ class AllocationTable(Generic[K]):
         The next `fill` treats the current assignment as the previous one, which it tries to keep.
         """
         for column, count in more.items():
-            self._room[column] += count
-        self._dealt.clear()
+            self._capacity[column] += count
+        self._assigned.clear()
         self._columns.clear()
         self._moved.clear()
         self._dead.clear()
@@ -66,30 +66,30 @@ class AllocationTable(Generic[K]):
         As much of the previous assignment `old` is kept as the quotas allow. A row that already has
         columns keeps them and takes nothing from `old`.
         """
-        room = self._room
+        capacity = self._capacity
         for row, held in self.rows.items():
             if held:
                 continue
             for column in old[row]:
                 held[column] = None
-                room[column] -= 1
+                capacity[column] -= 1
         self._release()
         if self._options is None:
-            self._deal()
+            self._assign_round_robin()
         else:
-            self._deal_among(self._options)
+            self._assign_among(self._options)
         for row, held in self.rows.items():
-            while len(held) < self.demand[row] and self._make_room(row):
+            while len(held) < self.demand[row] and self._assign_by_augmenting(row):
                 pass
 
     def _put(self, row: int, column: K) -> None:
         self.rows[row][column] = None
-        self._room[column] -= 1
-        self._dealt.append((row, column))
+        self._capacity[column] -= 1
+        self._assigned.append((row, column))
 
     def _take(self, row: int, column: K) -> None:
         del self.rows[row][column]
-        self._room[column] += 1
+        self._capacity[column] += 1
 
     def _release(self) -> None:
         """Unassign the replicas that exceed a partition's demand or a rack's or node's quota.
@@ -99,28 +99,30 @@ class AllocationTable(Generic[K]):
         """
         for row, held in self.rows.items():
             while len(held) > self.demand[row]:
-                self._take(row, min(held, key=self._room.__getitem__))
-        over = -sum(room for room in self._room.values() if room < 0)
+                self._take(row, min(held, key=self._capacity.__getitem__))
+        over = -sum(capacity for capacity in self._capacity.values() if capacity < 0)
         gaps = 0
         while over:
             for row, held in self.rows.items():
                 if self.demand[row] - len(held) > gaps:
                     continue
-                fullest = min(held, key=self._room.__getitem__, default=None)
-                if fullest is not None and self._room[fullest] < 0:
+                fullest = min(held, key=self._capacity.__getitem__, default=None)
+                if fullest is not None and self._capacity[fullest] < 0:
                     self._take(row, fullest)
                     over -= 1
                     if not over:
                         return
             gaps += 1
 
-    def _deal(self) -> None:
+    def _assign_round_robin(self) -> None:
         """Assign the missing replicas round-robin, spreading each rack's or node's new replicas
         evenly over the partitions.
         """
-        need = {column: room for column, room in self._room.items() if room > 0}
-        ids = {column: at for at, column in enumerate(self._room, self._salt)}
-        turns = [(_jitter(ids[column], 0) / room, 0, column) for column, room in need.items()]
+        need = {column: capacity for column, capacity in self._capacity.items() if capacity > 0}
+        ids = {column: at for at, column in enumerate(self._capacity, self._salt)}
+        turns = [
+            (_jitter(ids[column], 0) / capacity, 0, column) for column, capacity in need.items()
+        ]
         heapify(turns)
         for row, held in self.rows.items():
             later = []
@@ -136,24 +138,24 @@ class AllocationTable(Generic[K]):
             for turn in later:
                 heappush(turns, turn)
 
-    def _deal_among(self, options: Mapping[int, Sequence[K]]) -> None:
+    def _assign_among(self, options: Mapping[int, Sequence[K]]) -> None:
         for row, held in self.rows.items():
             if len(held) < self.demand[row]:
-                best = max(options[row], key=self._room.__getitem__)
-                if self._room[best] > 0:
+                best = max(options[row], key=self._capacity.__getitem__)
+                if self._capacity[best] > 0:
                     self._put(row, best)
 
-    def _make_room(self, row: int) -> bool:
+    def _assign_by_augmenting(self, row: int) -> bool:
         """Assign one missing replica of the partition `row`, by reassigning replicas of other
         partitions.
 
         Returns whether that was possible.
         """
-        if max(self._room.values()) <= 0:
+        if max(self._capacity.values()) <= 0:
             return False
         if not self._columns:
             self._index()
-        return self._augment(row, sparing=True) or self._augment(row, sparing=False)
+        return self._augment(row, keep_previous=True) or self._augment(row, keep_previous=False)
 
     def _index(self) -> None:
         """Build the index from each column (rack or node) to its rows (partitions).
@@ -161,42 +163,42 @@ class AllocationTable(Generic[K]):
         Rows of the previous assignment come first, then the new ones in the order of their
         assignment.
         """
-        self._columns = {column: {} for column in self._room}
-        dealt = set(self._dealt)
+        self._columns = {column: {} for column in self._capacity}
+        assigned = set(self._assigned)
         for row, held in self.rows.items():
             for column in held:
-                if (row, column) not in dealt:
+                if (row, column) not in assigned:
                     self._columns[column][row] = True
-        for row, column in self._dealt:
+        for row, column in self._assigned:
             self._columns[column][row] = False
 
-    def _augment(self, start: int, *, sparing: bool) -> bool:
+    def _augment(self, start: int, *, keep_previous: bool) -> bool:
         """Find and apply the shortest augmenting path that gives the partition `start` one more
         replica.
 
-        With `sparing`, the path moves no replica of the previous assignment. Returns whether one
-        was found.
+        With `keep_previous`, the path moves no replica of the previous assignment. Returns whether
+        one was found.
         """
         found_in: dict[K, int] = {}
         freed: dict[int, K] = {}
         full: deque[K] = deque()
-        for row in self._reached(start, full, freed, sparing=sparing):
+        for row in self._reached(start, full, freed, keep_previous=keep_previous):
             for column in self._columns if self._options is None else self._options[row]:
                 if column in found_in or column in self._dead or column in self.rows[row]:
                     continue
                 found_in[column] = row
-                if self._room[column] > 0:
+                if self._capacity[column] > 0:
                     self._exchange(start, column, found_in, freed)
                     return True
                 full.append(column)
             if len(found_in) + len(self._dead) == len(self._columns):
                 break  # Every column has been visited.
-        if not sparing:
+        if not keep_previous:
             self._dead.update(found_in)
         return False
 
     def _reached(
-        self, start: int, full: deque[K], freed: dict[int, K], *, sparing: bool
+        self, start: int, full: deque[K], freed: dict[int, K], *, keep_previous: bool
     ) -> Iterator[int]:
         """Yield the rows (partitions) for a breadth-first search: `start`, and then each row that
         could give up one of the `full` columns (racks or nodes at their quota).
@@ -208,7 +210,7 @@ class AllocationTable(Generic[K]):
         while full:
             column = full.popleft()
             for row, was_before in self._columns[column].items():
-                if row not in freed and row != start and not (sparing and was_before):
+                if row not in freed and row != start and not (keep_previous and was_before):
                     freed[row] = column
                     yield row
 
@@ -227,7 +229,7 @@ class AllocationTable(Generic[K]):
 
     def _hold(self, row: int, column: K) -> None:
         self.rows[row][column] = None
-        self._room[column] -= 1
+        self._capacity[column] -= 1
         self._columns[column][row] = (row, column) in self._moved
 
 

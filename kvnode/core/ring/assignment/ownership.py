@@ -78,14 +78,14 @@ def assign(
     assert partitions.bit_count() == 1
     members = sorted(members, key=lambda member: member.number)
     rack_of = {member.number: member.rack for member in members}
-    old = [tuple(n for n in row if n in rack_of) for row in previous] or [()] * partitions
+    old = [tuple(n for n in nodes if n in rack_of) for nodes in previous] or [()] * partitions
     assert len(old) == partitions
     order = mixed_order(partitions, seed=sum(rack_of))
     node_quota = _quotas(members, old, partitions=partitions, replicas=replicas)
     trimmed = _trimmed(old, rack_of, node_quota, order)
-    rack_rows = _deal_to_racks(trimmed, rack_of, node_quota, order)
-    rows = _deal_to_nodes(trimmed, rack_of, node_quota, rack_rows, order)
-    return _in_places(rows, old, rack_of, order)
+    rack_counts = _assign_to_racks(trimmed, rack_of, node_quota, order)
+    lists = _assign_to_nodes(trimmed, rack_of, node_quota, rack_counts, order)
+    return _order_owners(lists, old, rack_of, order)
 
 
 def widen(owners: Owners, members: Sequence[Candidate], *, replicas: int) -> Owners:
@@ -95,19 +95,19 @@ def widen(owners: Owners, members: Sequence[Candidate], *, replicas: int) -> Own
     is in an unused rack if there is one, and has the lowest load for its weight.
     """
     width = min(replicas, len(members))
-    rows = [list(row) for row in owners]
+    lists = [list(nodes) for nodes in owners]
     rack_of = {member.number: member.rack for member in members}
     weight = {member.number: _steps(member.weight) for member in members}
-    load = Counter(chain.from_iterable(rows))
-    order = mixed_order(len(rows), seed=sum(rack_of))
-    for _ in range(len(rows[0]), width):
-        for row in (rows[partition] for partition in order):
-            options = [number for number in sorted(rack_of) if number not in row]
-            options = _other_racks(options, [n for n in row if n in rack_of], rack_of)
+    load = Counter(chain.from_iterable(lists))
+    order = mixed_order(len(lists), seed=sum(rack_of))
+    for _ in range(len(lists[0]), width):
+        for nodes in (lists[partition] for partition in order):
+            options = [number for number in sorted(rack_of) if number not in nodes]
+            options = _other_racks(options, [n for n in nodes if n in rack_of], rack_of)
             chosen = min(options, key=lambda number: Fraction(load[number] + 1) / weight[number])
-            row.append(chosen)
+            nodes.append(chosen)
             load[chosen] += 1
-    return tuple(map(tuple, rows))
+    return tuple(map(tuple, lists))
 
 
 # --- computing each node's share of the partitions ------------------------------------------------
@@ -156,9 +156,9 @@ def _fill(
     low: Mapping[K, int] | None = None,
 ) -> dict[K, Fraction]:
     """Return shares of `total` in proportion to `weights`, each within its bounds."""
-    free, result, rest = dict(weights), dict(weights), Fraction(total)
+    free, result, remaining = dict(weights), dict(weights), Fraction(total)
     while free:
-        scale = rest / sum(free.values())
+        scale = remaining / sum(free.values())
         wanted = {key: weight * scale for key, weight in free.items()}
         above = {key: x - high[key] for key, x in wanted.items() if x > high[key]}
         below = {key: low[key] - x for key, x in wanted.items() if low and x < low[key]}
@@ -169,7 +169,7 @@ def _fill(
         else:
             fixed = {key: wanted[key] + lack for key, lack in below.items()}
         result |= fixed or wanted
-        rest -= sum(fixed.values())
+        remaining -= sum(fixed.values())
         free = {key: weight for key, weight in free.items() if fixed and key not in fixed}
     return result
 
@@ -235,29 +235,32 @@ def _trimmed(
     owned = Counter(chain.from_iterable(old))
     spare = {number: owned[number] - quota for number, quota in node_quota.items()}
     rack_spare = _rack_sums(rack_of, spare)
-    always = _always(_rack_sums(rack_of, node_quota), len(old))
-    rows = [list(row) for row in old]
-    gave = True
-    while gave:
-        gave = False
-        for row in (rows[partition] for partition in order):
-            number = max(row, key=spare.__getitem__, default=None)
+    minimums = _rack_minimums(_rack_sums(rack_of, node_quota), len(old))
+    lists = [list(nodes) for nodes in old]
+    has_removed = True
+    while has_removed:
+        has_removed = False
+        for nodes in (lists[partition] for partition in order):
+            number = max(nodes, key=spare.__getitem__, default=None)
             if number is None or spare[number] <= 0 or rack_spare[rack_of[number]] <= 0:
                 continue
-            if sum(rack_of[other] == rack_of[number] for other in row) > always[rack_of[number]]:
-                row.remove(number)
+            if (
+                sum(rack_of[other] == rack_of[number] for other in nodes)
+                > minimums[rack_of[number]]
+            ):
+                nodes.remove(number)
                 spare[number] -= 1
                 rack_spare[rack_of[number]] -= 1
-                gave = True
-    return rows
+                has_removed = True
+    return lists
 
 
-def _always(rack_quota: Mapping[str, int], partitions: int) -> dict[str, int]:
+def _rack_minimums(rack_quota: Mapping[str, int], partitions: int) -> dict[str, int]:
     """Return, for each rack, the minimum number of replicas that it holds of every partition."""
     return {rack: count // partitions for rack, count in rack_quota.items()}
 
 
-def _deal_to_racks(
+def _assign_to_racks(
     old: Sequence[Sequence[int]],
     rack_of: Mapping[int, str],
     node_quota: Mapping[int, int],
@@ -267,46 +270,48 @@ def _deal_to_racks(
     partitions = len(old)
     quota = _rack_sums(rack_of, node_quota)
     width = sum(quota.values()) // partitions
-    always = _always(quota, partitions)
-    demand = dict.fromkeys(order, width - sum(always.values()))
+    minimums = _rack_minimums(quota, partitions)
+    demand = dict.fromkeys(order, width - sum(minimums.values()))
     table = AllocationTable(demand, {rack: count % partitions for rack, count in quota.items()})
-    counts = [Counter(rack_of[number] for number in row) for row in old]
-    table.fill({p: [rack for rack, had in counts[p].items() if had > always[rack]] for p in order})
-    base = {rack: count for rack, count in always.items() if count}
+    counts = [Counter(rack_of[number] for number in nodes) for nodes in old]
+    table.fill(
+        {p: [rack for rack, had in counts[p].items() if had > minimums[rack]] for p in order}
+    )
+    base = {rack: count for rack, count in minimums.items() if count}
     return [
-        base | {rack: always[rack] + 1 for rack in table.rows[partition]}
+        base | {rack: minimums[rack] + 1 for rack in table.rows[partition]}
         for partition in range(partitions)
     ]
 
 
-def _deal_to_nodes(
+def _assign_to_nodes(
     old: Sequence[Sequence[int]],
     rack_of: Mapping[int, str],
     node_quota: Mapping[int, int],
-    rack_rows: Sequence[Mapping[str, int]],
+    rack_counts: Sequence[Mapping[str, int]],
     order: Sequence[int],
 ) -> list[list[int]]:
     """Return the owners of each partition, in no particular order."""
     demand: dict[str, dict[int, int]] = {rack: {} for rack in rack_of.values()}
     for partition in order:
-        for rack, count in rack_rows[partition].items():
+        for rack, count in rack_counts[partition].items():
             demand[rack][partition] = count
-    rows: list[list[int]] = [[] for _ in old]
+    lists: list[list[int]] = [[] for _ in old]
     for rack, inside in _by_rack(rack_of).items():
         quota = {number: node_quota[number] for number in inside}
         table = AllocationTable(demand[rack], quota, salt=inside[0])
         table.fill({p: [n for n in old[p] if rack_of[n] == rack] for p in demand[rack]})
         for partition, held in table.rows.items():
             assert len(held) == demand[rack][partition]
-            rows[partition].extend(held)
-    return rows
+            lists[partition].extend(held)
+    return lists
 
 
 # --- ordering the owners within each preference list ----------------------------------------------
 
 
-def _in_places(
-    rows: Sequence[Sequence[int]],
+def _order_owners(
+    lists: Sequence[Sequence[int]],
     old: Sequence[tuple[int, ...]],
     rack_of: Mapping[int, str],
     order: Sequence[int],
@@ -316,14 +321,14 @@ def _in_places(
     Each list position (first, second and so on) is spread evenly over the nodes, and nodes keep
     their previous positions where possible.
     """
-    width = len(rows[0])
-    result: list[list[int]] = [[] for _ in rows]
-    left = [list(row) for row in rows]
+    width = len(lists[0])
+    result: list[list[int]] = [[] for _ in lists]
+    left = [list(nodes) for nodes in lists]
     for place in range(width - 1):
         count = Counter(chain.from_iterable(left))
         options = {p: _other_racks(left[p], result[p], rack_of) for p in order}
         before = {p: [n for n in old[p][place : place + 1] if n in options[p]] for p in order}
-        chosen = _one_each(options, count, width - place, before)
+        chosen = _choose_for_position(options, count, width - place, before)
         for p in order:
             # If the rack constraints allow no even choice, keep the node that had this position.
             # Failing that, take the node with the most replicas still to be placed. Trying these in
@@ -332,10 +337,10 @@ def _in_places(
             number = next(iter(held))
             result[p].append(number)
             left[p].remove(number)
-    return tuple((*row, *last) for row, last in zip(result, left, strict=True))
+    return tuple((*nodes, *last) for nodes, last in zip(result, left, strict=True))
 
 
-def _one_each(
+def _choose_for_position(
     options: Mapping[int, Sequence[int]],
     count: Mapping[int, int],
     places: int,

@@ -1,6 +1,6 @@
 """Adjusts the length of the preference lists to the largest n of any keyspace.
 
-Every remaining owner keeps its position, except when `closed_up` removes vacant positions.
+Every remaining owner keeps its position, unless `with_vacancies_last` closes a gap before it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from kvnode.core.ring.assignment.ownership import Owners, widen
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Keyspace, Row
+from kvnode.core.ring.types import VACANT, Keyspace, PreferenceList
 
 
 def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topology:
@@ -22,17 +22,20 @@ def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topolog
     if wanted == length:
         return replace(topology, keyspaces=kept)
     if wanted < length:
-        shorter = tuple(row[:wanted] for row in topology.owner_numbers)
-        return _with_rows(topology, kept, shorter, lambda row, _: row[:wanted])
+        shorter = tuple(nodes[:wanted] for nodes in topology.owner_numbers)
+        return _with_lists(topology, kept, shorter, lambda nodes, _: nodes[:wanted])
     owning = [member for member in topology.members if member.owns]
     owners = widen(topology.owner_numbers, owning, replicas=wanted)
-    heirs = [member.number for member in owning]
-    return _with_rows(
-        topology, kept, owners, lambda row, partition: _longer(row, owners[partition], heirs)
+    candidates = [member.number for member in owning]
+    return _with_lists(
+        topology,
+        kept,
+        owners,
+        lambda nodes, partition: _extended(nodes, owners[partition], candidates),
     )
 
 
-def closed_up(topology: Topology) -> Topology:
+def with_vacancies_last(topology: Topology) -> Topology:
     """Return the topology with vacant positions (lost replicas) moved to the end of each preference
     list, so that lowering n keeps the replicas that exist.
 
@@ -40,33 +43,37 @@ def closed_up(topology: Topology) -> Topology:
     """
     ns = {each.n for each in topology.keyspaces}
 
-    def closed(row: Row) -> Row:
-        last = tuple(sorted(row, key=lambda number: number == NOBODY))
-        return last if all({*last[:n]} - {NOBODY} == {*row[:n]} - {NOBODY} for n in ns) else row
+    def closed(nodes: PreferenceList) -> PreferenceList:
+        last = tuple(sorted(nodes, key=lambda number: number == VACANT))
+        return last if all({*last[:n]} - {VACANT} == {*nodes[:n]} - {VACANT} for n in ns) else nodes
 
     return replace(topology, owner_numbers=tuple(map(closed, topology.owner_numbers)))
 
 
-def _longer(row: Row, read: Row, owning: Sequence[int]) -> Row:
-    """Extend a partition's pending or target preference list `row` to the length of its current
-    list `read`, adding the same owners as in `read` where possible.
+def _extended(
+    nodes: PreferenceList, current: PreferenceList, owning: Sequence[int]
+) -> PreferenceList:
+    """Extend a partition's pending or target preference list `nodes` to the length of its current
+    list `current`, adding the same owners as in `current` where possible.
     """
-    more = dict.fromkeys(each for each in (*read[len(row) :], *owning) if each not in row)
-    return row + tuple(more)[: len(read) - len(row)]
+    more = dict.fromkeys(each for each in (*current[len(nodes) :], *owning) if each not in nodes)
+    return nodes + tuple(more)[: len(current) - len(nodes)]
 
 
-def _with_rows(
+def _with_lists(
     topology: Topology,
     keyspaces: tuple[Keyspace, ...],
     owners: Owners,
-    fitted: Callable[[Row, int], Row],
+    fitted: Callable[[PreferenceList, int], PreferenceList],
 ) -> Topology:
     return replace(
         topology,
         keyspaces=keyspaces,
         owner_numbers=owners,
         transfers=tuple(
-            each._replace(row=fitted(each.row, each.partition)) for each in topology.transfers
+            each._replace(owners=fitted(each.owners, each.partition)) for each in topology.transfers
         ),
-        goals=tuple(each._replace(row=fitted(each.row, each.partition)) for each in topology.goals),
+        goals=tuple(
+            each._replace(owners=fitted(each.owners, each.partition)) for each in topology.goals
+        ),
     )

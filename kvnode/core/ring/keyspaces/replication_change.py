@@ -24,7 +24,7 @@ from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import terms_after
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY, Keyspace, ReplicationSettings, TransferStage
+from kvnode.core.ring.types import VACANT, Keyspace, ReplicationSettings, TransferStage
 
 
 def altered(keyspace: Keyspace, now: ReplicationSettings, epoch: int) -> Keyspace:
@@ -33,7 +33,7 @@ def altered(keyspace: Keyspace, now: ReplicationSettings, epoch: int) -> Keyspac
     The values take effect at once if that is safe. Otherwise they start in the FILLING stage, in
     which the replicas catch up while reads still use the old values.
     """
-    if _are_as_good(keyspace.numbers, now):
+    if _can_switch_at_once(keyspace.numbers, now):
         return replace(keyspace, n=now.n, r=now.r, w=now.w, since=epoch)
     return replace(keyspace, other=now, stage=TransferStage.FILLING, since=epoch)
 
@@ -43,7 +43,7 @@ def cancelled(topology: Topology, epoch: int) -> Topology:
     return with_keyspaces(
         topology,
         (
-            _settled(each, epoch) if each.stage is TransferStage.FILLING else each
+            _completed(each, epoch) if each.stage is TransferStage.FILLING else each
             for each in topology.keyspaces
         ),
     )
@@ -55,7 +55,7 @@ def step(topology: Topology, view: ClusterView) -> Topology | None:
     """
     epoch = topology.epoch + 1
     keyspaces = [
-        each if each.stage is None or _is_held_up(topology, each, view) else _next(each, epoch)
+        each if each.stage is None or _is_blocked(topology, each, view) else _next(each, epoch)
         for each in topology.keyspaces
     ]
     if keyspaces == [*topology.keyspaces]:
@@ -87,14 +87,14 @@ def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]
     if not is_filling:
         old, new = new, old
     if is_filling:
-        first = 0 if _may_lack_too_much(old, new) else old.n
+        first = 0 if _existing_owners_must_catch_up(old, new) else old.n
     else:
         # If n is lowered, wait for all remaining owners, because a replica that is about to be
         # removed may hold the only copy of a write.
         first = 0 if new.n < old.n else new.n
-    for partition, row in enumerate(topology.owner_numbers):
-        for number in row[first : new.n]:
-            if number != NOBODY:
+    for partition, owners in enumerate(topology.owner_numbers):
+        for number in owners[first : new.n]:
+            if number != VACANT:
                 yield partition, number
 
 
@@ -110,11 +110,10 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
     behind = {
         member.number
         for member in topology.members
-        if member.number not in view.standings
-        or view.standings[member.number].epoch < keyspace.since
+        if member.number not in view.statuses or view.statuses[member.number].epoch < keyspace.since
     }
-    for row in topology.owner_numbers if behind else ():
-        if len(found := [number for number in row[:n] if number in behind]) >= r:
+    for owners in topology.owner_numbers if behind else ():
+        if len(found := [number for number in owners[:n] if number in behind]) >= r:
             return tuple(sorted(found))
     return ()
 
@@ -127,12 +126,12 @@ def new_to(topology: Topology, number: int) -> Iterator[tuple[int, int]]:
     """
     for keyspace in topology.altering:
         if keyspace.stage is TransferStage.FILLING and keyspace.copies > keyspace.n:
-            for partition, row in enumerate(topology.owner_numbers):
-                if number in row[keyspace.n : keyspace.copies]:
+            for partition, owners in enumerate(topology.owner_numbers):
+                if number in owners[keyspace.n : keyspace.copies]:
                     yield partition, keyspace.since
 
 
-def _are_as_good(old: ReplicationSettings, new: ReplicationSettings) -> bool:
+def _can_switch_at_once(old: ReplicationSettings, new: ReplicationSettings) -> bool:
     """Return whether the new n, r and w can take effect at once, with some nodes still using the
     old.
 
@@ -147,24 +146,24 @@ def _are_as_good(old: ReplicationSettings, new: ReplicationSettings) -> bool:
 
 def _next(keyspace: Keyspace, epoch: int) -> Keyspace:
     if keyspace.stage is TransferStage.HANDING_OVER:
-        return _settled(keyspace, epoch)
+        return _completed(keyspace, epoch)
     assert keyspace.other is not None
     n, r, w = keyspace.other
     old, stage = keyspace.numbers, TransferStage.HANDING_OVER
     return replace(keyspace, n=n, r=r, w=w, other=old, stage=stage, since=epoch)
 
 
-def _settled(keyspace: Keyspace, epoch: int) -> Keyspace:
+def _completed(keyspace: Keyspace, epoch: int) -> Keyspace:
     return replace(keyspace, other=None, stage=None, since=epoch)
 
 
-def _is_held_up(topology: Topology, keyspace: Keyspace, view: ClusterView) -> bool:
+def _is_blocked(topology: Topology, keyspace: Keyspace, view: ClusterView) -> bool:
     if keyspace.stage is TransferStage.FILLING and topology.is_paused:
         return True
     return bool(late(topology, keyspace, view) or unready(topology, keyspace, view))
 
 
-def _may_lack_too_much(old: ReplicationSettings, new: ReplicationSettings) -> bool:
+def _existing_owners_must_catch_up(old: ReplicationSettings, new: ReplicationSettings) -> bool:
     """Return whether the existing owners must also catch up before a new n, r and w take effect.
 
     Each owner may lack writes that only w owners received, and w copies can be too few for the new
@@ -175,7 +174,7 @@ def _may_lack_too_much(old: ReplicationSettings, new: ReplicationSettings) -> bo
 
 
 def _is_ready(view: ClusterView, keyspace: Keyspace, partition: int, number: int) -> bool:
-    if not view.is_here(number):
+    if not view.is_reporting(number):
         return False
-    told = view.standings[number]
-    return told.epoch >= keyspace.since and partition in told.proven
+    status = view.statuses[number]
+    return status.epoch >= keyspace.since and partition in status.proven

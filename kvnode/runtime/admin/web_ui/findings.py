@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Member
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.types import VACANT
 from kvnode.runtime.admin.web_ui.headroom import FULL
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
@@ -158,7 +158,7 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
 def _under_replicated(cluster: ClusterSnapshot) -> Iterator[Finding]:
     """Report the replicas of lost nodes for which no other node was available."""
     if short := sum(
-        partitions for row, partitions in cluster.overlap.rows.items() if NOBODY in row
+        partitions for row, partitions in cluster.overlap.rows.items() if VACANT in row
     ):
         what = f"Too few nodes to hold all replicas of {count(short, 'partition')}"
         yield Finding(Urgency.SOON, what, "Add a node (`kvnode add`).")

@@ -340,7 +340,7 @@ def _ring(topology: Topology) -> Json:
     return {
         "partitions": topology.partitions,
         "rows": [
-            [indexes[number] for number in topology.row(partition, topology.replicas)]
+            [indexes[number] for number in topology.current_replicas(partition, topology.replicas)]
             for partition in range(0, topology.partitions, step)
         ],
         "moving": sorted({partition // step for partition in _moving(topology)}),

@@ -17,7 +17,7 @@ from tests.support.sides import Side, Sides, three_owners
 
 
 def many_partitions() -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="many",
         partitions=32,

@@ -30,7 +30,7 @@ LEAVING = replace(
     members=(*DRAINED.members[:-1], replace(DRAINED.members[-1], state=MemberState.LEAVING)),
 )
 KEY = encode_key("default", b"k")
-OWNERS = LEAVING.row(partition_of_key(KEY, LEAVING.partition_bits), 3)
+OWNERS = LEAVING.current_replicas(partition_of_key(KEY, LEAVING.partition_bits), 3)
 ENTRIES = [entry(KEY, ms) for ms in range(2 * LOG_HANDOFF_ENTRIES + 10)]
 
 

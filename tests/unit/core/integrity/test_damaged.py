@@ -198,7 +198,7 @@ def test_former_replica_recovers_a_damaged_record_from_the_current_replicas() ->
     sent = rig.turn(lambda: rig.replica.on_read(asked, rig.now))
     topology_now = rig.replica.topology
     partition = partition_of_key(other, topology_now.partition_bits)
-    assert [node for node, _ in sent] == [*topology_now.row(partition, 3)]
+    assert [node for node, _ in sent] == [*topology_now.current_replicas(partition, 3)]
 
 
 @pytest.mark.parametrize("rate", [0, 1 << 20])

@@ -27,8 +27,8 @@ def filling() -> Topology:
 
 def unproven(topology: Topology) -> ClusterView:
     view = seen(topology)
-    told = {number: each._replace(proven=frozenset()) for number, each in view.standings.items()}
-    return replace(view, standings=told)
+    told = {number: each._replace(proven=frozenset()) for number, each in view.statuses.items()}
+    return replace(view, statuses=told)
 
 
 def test_no_blockers_if_nothing_moves_or_every_step_is_due() -> None:
@@ -83,12 +83,12 @@ def test_under_replicated_partitions_are_reported_after_a_cancelled_transfer() -
 def test_lost_replica_that_only_a_new_node_can_replace_is_reported() -> None:
     narrow = Keyspace(name="narrow", n=2, w=2, r=1)
     few = settled(born(3, Keyspace(name="default"), narrow), RemoveNode("n3", lost=True))
-    lacking = sum(len(few.row(each, 2)) == 1 for each in range(few.partitions))
+    lacking = sum(len(few.current_replicas(each, 2)) == 1 for each in range(few.partitions))
     (line,) = waiting(few, seen(few))
     assert line.startswith(f"{lacking} partitions of keyspace narrow with fewer than 2 replicas: ")
     more = settled(few, AddNode("n4", "a:4"))
     assert waiting(more, seen(more)) == ()
-    assert all(len(more.row(each, 2)) == 2 for each in range(more.partitions))
+    assert all(len(more.current_replicas(each, 2)) == 2 for each in range(more.partitions))
 
 
 def test_old_replicas_that_may_not_know_the_new_topology_are_named() -> None:
@@ -101,8 +101,8 @@ def test_old_replicas_that_may_not_know_the_new_topology_are_named() -> None:
 def test_leaving_node_that_may_still_have_data_is_reported() -> None:
     leaving = changed(JOINING, [RemoveNode("n6")], b"")
     view = seen(leaving)
-    keeps = {**view.standings, 6: view.standings[6]._replace(keeps=True)}
-    (line,) = waiting(leaving, replace(view, standings=keeps))
+    keeps = {**view.statuses, 6: view.statuses[6]._replace(keeps=True)}
+    (line,) = waiting(leaving, replace(view, statuses=keeps))
     assert line == "n6 will leave once it has handed its remaining data over"
     (line,) = waiting(leaving, seen(leaving, away=[6]))
     assert line == (

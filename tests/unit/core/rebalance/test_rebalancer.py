@@ -87,4 +87,4 @@ def test_status_of_a_removed_member_is_forgotten() -> None:
     moving.on_status(4, MemberStatus(2))
     members.topology = founded(3)
     moving.on_topology(frozenset(), tick())
-    assert 4 not in moving.view.standings
+    assert 4 not in moving.view.statuses

@@ -53,7 +53,7 @@ def test_empty_cluster_adds_a_node_in_three_epochs() -> None:
     assert (filling.goals, stages(filling)) == ((), {TransferStage.FILLING})
     assert filling.owner_numbers == born().owner_numbers
     assert stages(handed) == {TransferStage.HANDING_OVER}
-    old = {each.partition: each.row for each in handed.transfers}
+    old = {each.partition: each.owners for each in handed.transfers}
     assert all(born().owner_numbers[partition] == row for partition, row in old.items())
     assert not is_moving(settled)
     assert settled.owner_numbers == handed.owner_numbers
@@ -63,13 +63,13 @@ def test_each_partition_advances_independently() -> None:
     filling = step(changed(born(), [SIX], b""))
     view = seen(filling)
     first = min(transfer.partition for transfer in filling.transfers)
-    told = {**view.standings, 6: view.standings[6]._replace(proven=frozenset({first}))}
-    after = step(filling, replace(view, standings=told))
+    told = {**view.statuses, 6: view.statuses[6]._replace(proven=frozenset({first}))}
+    after = step(filling, replace(view, statuses=told))
     handed = [
         each.partition for each in after.transfers if each.stage is TransferStage.HANDING_OVER
     ]
     assert handed == [first]
-    assert due(filling, replace(view, standings={**told, 6: MemberStatus(2)})) is None
+    assert due(filling, replace(view, statuses={**told, 6: MemberStatus(2)})) is None
 
 
 def test_transfer_ends_only_once_no_read_can_use_the_old_replicas() -> None:
@@ -84,7 +84,7 @@ def test_dead_pending_replica_blocks_only_its_own_partitions() -> None:
     after = step(filling, seen(filling, away=[7]))
     waiting = [each for each in after.transfers if each.stage is TransferStage.FILLING]
     assert waiting
-    assert all(7 in each.row for each in waiting)
+    assert all(7 in each.owners for each in waiting)
     assert due(after, seen(after, away=[7])) is not None  # The partitions of n6 are done.
 
 
@@ -96,7 +96,7 @@ def test_replica_that_just_left_a_partition_returns_as_a_pending_replica() -> No
     settled = step(replace(handed, goals=(TargetReplicas(partition, old),)))
     assert gone not in settled.holders(partition, 3)
     again = step(settled)
-    assert again.newcomers(partition) == (gone,)
+    assert again.pending_replicas(partition) == (gone,)
     assert again.term(partition, gone) == again.epoch
 
 
@@ -121,8 +121,8 @@ def test_leaving_node_stays_a_member_until_it_has_no_data() -> None:
     assert member is not None
     assert (member.state, leaving.partitions_of(5)) == (MemberState.LEAVING, ())
     view = seen(leaving)
-    keeps = {**view.standings, 5: view.standings[5]._replace(keeps=True)}
-    assert due(leaving, replace(view, standings=keeps)) is None
+    keeps = {**view.statuses, 5: view.statuses[5]._replace(keeps=True)}
+    assert due(leaving, replace(view, statuses=keeps)) is None
     assert due(leaving, seen(leaving, away=[5])) is None
     assert left.by_number(5) is None
 
@@ -136,7 +136,7 @@ def test_leaving_node_stays_while_it_is_needed_for_a_majority() -> None:
 def test_keyspace_with_a_higher_n_can_be_created_during_rebalancing() -> None:
     filling = step(changed(born(), [SIX], b""))
     wide = changed(filling, [CreateKeyspace("carts", {"n": 5})], b"")
-    assert all(len(transfer.row) == 5 for transfer in wide.transfers)
+    assert all(len(transfer.owners) == 5 for transfer in wide.transfers)
     assert not is_moving(steps(wide)[-1])
 
 

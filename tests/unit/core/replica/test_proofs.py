@@ -10,7 +10,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
-from kvnode.core.ring.types import Row
+from kvnode.core.ring.types import PreferenceList
 from tests.support.sides import three_owners
 
 P, Q = Partition(0), Partition(1)
@@ -197,7 +197,9 @@ def test_partition_that_is_no_longer_replicated_is_no_longer_unproven() -> None:
 D, E = 4, 5
 
 
-def moving(stage: TransferStage, *, read: Row, other: Row, terms: dict[int, int]) -> Topology:
+def moving(
+    stage: TransferStage, *, read: PreferenceList, other: PreferenceList, terms: dict[int, int]
+) -> Topology:
     """Return epoch 5, in which a partition's transfer has been in `stage` since epoch 4."""
     topology = three_owners(nodes=5)
     return replace(

@@ -21,7 +21,7 @@ from kvnode.core.ring.topology import AppliedChange, Keyspace, Member, NodeId, R
 
 
 def born(nodes: int = 5, *keyspaces: Keyspace) -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="test",
         partitions=64,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, partitions_to_catch_up
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from tests.support.movers import born
 
@@ -23,8 +23,8 @@ def moving(stage: TransferStage, *keyspaces: Keyspace) -> Topology:
     )
 
 
-def view(*standings: MemberStatus | None) -> ClusterView:
-    told = {number: each for number, each in enumerate(standings, 1) if each}
+def view(*statuses: MemberStatus | None) -> ClusterView:
+    told = {number: each for number, each in enumerate(statuses, 1) if each}
     return ClusterView(told, [*told])
 
 
@@ -33,7 +33,7 @@ PROVEN = MemberStatus(8, frozenset({0}))
 
 def test_partition_waits_for_each_pending_replica_that_is_down_or_unproven() -> None:
     filling = moving(TransferStage.FILLING)
-    assert filling.newcomers(0) == (5, 4)
+    assert filling.pending_replicas(0) == (5, 4)
     assert view(None, None, None, PROVEN, PROVEN).unproven(filling, 0) == ()
     assert view(None, None, None, PROVEN, MemberStatus(8)).unproven(filling, 0) == (5,)
     assert view(None, None, None, None, PROVEN).unproven(filling, 0) == (4,)
@@ -65,10 +65,10 @@ def test_partition_size_is_estimated_from_disk_usage_per_replica() -> None:
 
 def test_member_reports_only_on_partitions_for_which_it_is_pending() -> None:
     filling = moving(TransferStage.FILLING)
-    assert [to_prove(filling, number) for number in (1, 4, 5)] == [(), (0,), (0,)]
+    assert [partitions_to_catch_up(filling, number) for number in (1, 4, 5)] == [(), (0,), (0,)]
 
 
 def test_leaving_member_may_go_once_it_reports_no_data_in_the_current_epoch() -> None:
     still = replace(born(7, partitions=1), epoch=9, owner_numbers=((4, 6, 7),))
     told = view(MemberStatus(9), MemberStatus(9, keeps=True), MemberStatus(8), MemberStatus(9))
-    assert [number for number in range(1, 6) if told.is_empty_handed(still, number)] == [1]
+    assert [number for number in range(1, 6) if told.is_drained(still, number)] == [1]

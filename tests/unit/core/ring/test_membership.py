@@ -176,7 +176,7 @@ def test_recovery_makes_a_surviving_joining_node_a_full_member() -> None:
     joining = after(born(3), SIX)
     alone = changed(joining, [Recover(("n1", "n2", "n3"))], b"", epoch=1 << 32)
     assert (alone.epoch, states(alone)) == (1 << 32, {"n6": "joined"})
-    assert {alone.row(partition, 3) for partition in range(256)} == {(4,)}
+    assert {alone.current_replicas(partition, 3) for partition in range(256)} == {(4,)}
     assert {term.epoch for term in alone.terms} == {1 << 32}
     with pytest.raises(InvalidChange, match="no node would be left"):
         after(born(3), Recover(("n1", "n2", "n3")))

@@ -33,8 +33,8 @@ SIX = AddNode("n6", "a:6")
 def view(topology: Topology, *, free: int = 100 * GB) -> ClusterView:
     """Return a cluster view that includes a sixth node waiting to join."""
     known = seen(topology, copy_bytes=ONE, free_bytes=100 * GB)
-    standings = {**known.standings, 6: MemberStatus(0, free_bytes=free)}
-    return ClusterView(standings, [*known.up, 6])
+    statuses = {**known.statuses, 6: MemberStatus(0, free_bytes=free)}
+    return ClusterView(statuses, [*known.up, 6])
 
 
 def test_swapping_one_node_for_another_moves_only_the_old_nodes_replicas() -> None:

@@ -19,7 +19,7 @@ from kvnode.core.ring.changes import (
     changed,
 )
 from kvnode.core.ring.membership import MembershipEditor
-from kvnode.core.ring.targets import aimed
+from kvnode.core.ring.targets import with_targets
 from kvnode.core.ring.topology import Keyspace, TargetReplicas, Topology, Transfer, TransferStage
 from tests.support.movers import born, copies, moved, seen, settled
 
@@ -53,7 +53,7 @@ def test_membership_change_moves_few_replicas(
 def test_replacement_takes_the_old_nodes_positions_and_nothing_else_moves() -> None:
     before = born()
     after = settled(before, ReplaceNode("n2", "n6", "a:6"))
-    renamed = [tuple(6 if n == 2 else n for n in row) for row in before.owner_numbers]
+    renamed = [tuple(6 if n == 2 else n for n in owners) for owners in before.owner_numbers]
     assert list(after.owner_numbers) == renamed
 
 
@@ -61,7 +61,7 @@ def test_change_that_affects_no_share_keeps_the_targets() -> None:
     before = changed(born(), [add(6)], b"")
     membership = MembershipEditor(before)
     membership.make(SetNode("n6", address="b:6"))
-    assert aimed(before, membership, 3).goals == before.goals
+    assert with_targets(before, membership, 3).goals == before.goals
 
 
 def test_drained_member_has_no_partitions_but_stays_a_member() -> None:
@@ -72,18 +72,18 @@ def test_new_node_gets_a_fair_share_of_keyspaces_with_a_lower_n() -> None:
     one = Keyspace(name="one", n=1, r=1, w=1)
     after = settled(born(5, Keyspace(name="default"), one), add(6))
     assert copies(after) == [128] * 6
-    first = Counter(row[0] for row in after.owner_numbers)
+    first = Counter(owners[0] for owners in after.owner_numbers)
     assert max(first.values()) <= 1.3 * 256 / 6
 
 
 # ---- transfers in progress -----------------------------------------------------------------------
 
 
-def moving(*, row: tuple[int, ...], stage: TransferStage) -> Topology:
-    """Return a cluster in which partition 0, on nodes 1, 2 and 3, is in a transfer with `row`."""
+def moving(*, owners: tuple[int, ...], stage: TransferStage) -> Topology:
+    """Return a cluster in which partition 0, on nodes 1, 2 and 3, has a transfer."""
     still = born(6, partitions=64)
     rows = ((1, 2, 3), *still.owner_numbers[1:])
-    return replace(still, epoch=8, owner_numbers=rows, transfers=(Transfer(0, row, stage, 8),))
+    return replace(still, epoch=8, owner_numbers=rows, transfers=(Transfer(0, owners, stage, 8),))
 
 
 def test_transfer_continues_if_its_pending_replica_is_still_a_target() -> None:
@@ -96,13 +96,13 @@ def test_transfer_continues_if_its_pending_replica_is_still_a_target() -> None:
     assert all(each in filling.transfers for each in after.transfers)
     # Transfers that n6 would have had to pass on to n7 are cancelled and go to n7 directly.
     others = {each.partition for each in filling.transfers} - {*kept}
-    goals = {goal.partition: goal.row for goal in after.goals}
+    goals = {goal.partition: goal.owners for goal in after.goals}
     assert all(7 in goals[partition] and 6 not in goals[partition] for partition in others)
     assert moved(born(5), settled(after)) <= 1.1 * 220
 
 
 def test_transfer_to_a_node_being_removed_is_cancelled() -> None:
-    filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
+    filling = moving(owners=(1, 2, 6), stage=TransferStage.FILLING)
     after = changed(filling, [RemoveNode("n6")], b"")
     assert after.transfer(0) is None
     assert (0, 6) not in {(term.partition, term.owner) for term in after.terms}
@@ -110,10 +110,10 @@ def test_transfer_to_a_node_being_removed_is_cancelled() -> None:
 
 def test_handover_continues_when_one_of_its_replicas_is_removed() -> None:
     after = changed(
-        moving(row=(1, 2, 6), stage=TransferStage.HANDING_OVER), [RemoveNode("n3")], b""
+        moving(owners=(1, 2, 6), stage=TransferStage.HANDING_OVER), [RemoveNode("n3")], b""
     )
     assert after.transfer(0) == Transfer(0, (1, 2, 6), TransferStage.HANDING_OVER, 8)
-    assert any(goal.partition == 0 and 3 not in goal.row for goal in after.goals)
+    assert any(goal.partition == 0 and 3 not in goal.owners for goal in after.goals)
 
 
 # ---- lost replicas -------------------------------------------------------------------------------
@@ -122,24 +122,24 @@ def test_handover_continues_when_one_of_its_replicas_is_removed() -> None:
 def test_lost_nodes_positions_go_immediately_to_pending_replicas() -> None:
     before = born()
     after = changed(before, [RemoveNode("n2", lost=True)], b"")
-    for partition, row in enumerate(before.owner_numbers):
+    for partition, owners in enumerate(before.owner_numbers):
         now, transfer = after.owner_numbers[partition], after.transfer(partition)
-        if 2 not in row:
-            assert (now, transfer) == (row, None)
+        if 2 not in owners:
+            assert (now, transfer) == (owners, None)
             continue
-        (heir,) = {*now} - {*row}
-        assert now == tuple(heir if n == 2 else n for n in row)
+        (heir,) = {*now} - {*owners}
+        assert now == tuple(heir if n == 2 else n for n in owners)
         assert transfer == Transfer(partition, now, TransferStage.FILLING, 2)
-        assert after.newcomers(partition) == (heir,)
+        assert after.pending_replicas(partition) == (heir,)
 
 
 def test_pending_replica_starts_a_new_term_when_it_replaces_a_lost_one() -> None:
-    filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
+    filling = moving(owners=(1, 2, 6), stage=TransferStage.FILLING)
     filling = replace(filling, goals=(TargetReplicas(0, (1, 2, 6)),))
     after = changed(filling, [ReplaceNode("n3", "n7", "a:7", lost=True)], b"")
     (heir,) = {*after.owner_numbers[0]} - {1, 2}
     assert after.term(0, heir) == after.epoch
-    assert after.newcomers(0) == (heir,)
+    assert after.pending_replicas(0) == (heir,)
 
 
 def test_removing_lost_nodes_that_may_have_held_the_only_copies_needs_accept_loss() -> None:
@@ -161,7 +161,9 @@ def test_removing_lost_nodes_that_may_have_held_the_only_copies_needs_accept_los
 
 def test_positions_stay_empty_until_enough_nodes_are_added() -> None:
     alone = changed(born(), [Recover(("n1", "n2", "n3"))], b"")
-    assert {frozenset(alone.row(partition, 3)) for partition in range(256)} == {frozenset({4, 5})}
-    assert all(row[0] != 0 for row in alone.owner_numbers)
+    assert {frozenset(alone.current_replicas(partition, 3)) for partition in range(256)} == {
+        frozenset({4, 5})
+    }
+    assert all(owners[0] != 0 for owners in alone.owner_numbers)
     grown = settled(alone, AddNode("n6", "a:6"), AddNode("n7", "a:7"))
     assert copies(grown) == [192] * 4

@@ -16,7 +16,7 @@ from kvnode.core.ring.topology import (
     Transfer,
     TransferStage,
 )
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.types import VACANT
 
 
 def member(number: int, *, rack: str = "", weight: float = 1.0) -> Member:
@@ -34,7 +34,7 @@ def members(count: int) -> list[Member]:
 
 
 def topology(count: int = 5, *, partitions: int = 64) -> Topology:
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16,
         name="test",
         partitions=partitions,
@@ -79,7 +79,7 @@ def test_fallbacks_come_in_the_order_of_the_next_partitions_on_the_ring() -> Non
 
 def test_member_without_partitions_is_still_a_fallback() -> None:
     light = [*members(4), member(5, weight=0.001)]
-    born = Topology.at_birth(
+    born = Topology.initial(
         cluster_id=b"c" * 16, name="t", partitions=4, members=light, keyspaces=[Keyspace(name="d")]
     )
     assert born.partitions_of(5) == ()
@@ -103,7 +103,7 @@ def test_leaving_member_is_no_fallback_and_joining_member_has_no_vote() -> None:
 def test_holders_lists_current_then_pending_replicas_without_duplicates() -> None:
     born = replace(topology(), owner_numbers=((1, 2, 3),) * 64)
     moving = replace(born, transfers=(Transfer(7, (4, 2, 1), TransferStage.FILLING, 2),))
-    assert (moving.row(7, 3), moving.holders(7, 3)) == ((1, 2, 3), (1, 2, 3, 4))
+    assert (moving.current_replicas(7, 3), moving.holders(7, 3)) == ((1, 2, 3), (1, 2, 3, 4))
     assert moving.holders(7, 1) == (1, 4)
     assert moving.holders(8, 3) == (1, 2, 3)
     assert 7 in moving.partitions_of(4)
@@ -112,7 +112,7 @@ def test_holders_lists_current_then_pending_replicas_without_duplicates() -> Non
 def test_unreplaced_lost_replica_shortens_the_replica_list() -> None:
     short = replace(topology(), owner_numbers=((1, 0, 3),) * 64)
     assert [m.number for m in short.owners(0, 3)] == [1, 3]
-    assert (short.row(0, 2), short.holders(0, 3)) == ((1,), (1, 3))
+    assert (short.current_replicas(0, 2), short.holders(0, 3)) == ((1,), (1, 3))
     assert [m.number for m in short.preference(0)][:2] == [1, 3]
 
 
@@ -236,7 +236,7 @@ def test_keyspace_with_invalid_settings_fails_an_assertion(broken: dict[str, int
     [
         ((1, 2, 3), (4, 2, 3), TransferStage.FILLING, {4: 1}),
         ((1, 2, 3), (3, 5, 4), TransferStage.FILLING, {5: 1, 4: 2}),
-        ((1, NOBODY, 3), (1, 4, 5), TransferStage.FILLING, {5: 3}),
+        ((1, VACANT, 3), (1, 4, 5), TransferStage.FILLING, {5: 3}),
         ((1, 2, 3), (1, 2, 3), TransferStage.FILLING, {}),
         ((4, 2, 3), (1, 2, 3), TransferStage.HANDING_OVER, {}),
     ],
@@ -246,4 +246,4 @@ def test_each_pending_replica_has_its_own_predecessor_while_streaming(read, fill
         topology(partitions=1), owner_numbers=(read,), transfers=(Transfer(0, filled, stage, 2),)
     )
     found = {number: moving.predecessor(0, number) for number in range(1, 6)}
-    assert found == dict.fromkeys(found, NOBODY) | wanted
+    assert found == dict.fromkeys(found, VACANT) | wanted

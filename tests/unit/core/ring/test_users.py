@@ -8,7 +8,7 @@ from kvnode.core.constants import RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.user_changes import AlterUser, CreateUser, RemoveUser, with_user
-from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, everybody
+from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, users_by_name
 from tests.unit.core.ring.test_changes import born
 
 READ, WRITE, ADMIN = Role.READ, Role.WRITE, Role.ADMIN
@@ -72,7 +72,7 @@ def test_user_recreated_with_the_same_name_is_a_different_user():
 
 
 def test_built_in_admin_exists_and_cannot_be_removed():
-    assert everybody(())["admin"] is ADMINISTRATOR
+    assert users_by_name(())["admin"] is ADMINISTRATOR
     with pytest.raises(InvalidChange, match="cannot be removed"):
         with_user((), RemoveUser("admin"), 2)
     with pytest.raises(InvalidChange, match="already exists"):
@@ -84,7 +84,7 @@ def test_last_administrator_cannot_be_removed_or_demoted():
         with_user((), AlterUser("admin", None, ()), 2)
     users = with_user((), CreateUser("ada", "", (Right(ADMIN),)), 2)
     users = with_user(users, AlterUser("admin", None, ()), 3)
-    assert not everybody(users)["admin"].may(ADMIN)
+    assert not users_by_name(users)["admin"].may(ADMIN)
     with pytest.raises(InvalidChange, match="no user would be left to administer"):
         with_user(users, RemoveUser("ada"), 4)
 

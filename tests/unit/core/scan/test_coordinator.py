@@ -339,7 +339,7 @@ def test_too_many_concurrent_pages_are_refused_with_a_retry_delay() -> None:
 def test_under_client_load_long_scans_are_throttled_but_short_ranges_are_not() -> None:
     cluster = cores()
     key = KEYS[0]
-    owners = cluster.topology.row(partition_of_key(key, 4), 3)
+    owners = cluster.topology.current_replicas(partition_of_key(key, 4), 3)
     asker = owners[0]
 
     def serve() -> None:

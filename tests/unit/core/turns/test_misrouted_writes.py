@@ -27,7 +27,7 @@ def at_place(place: int | None) -> StorageKey:
     """Return a key of `carts` whose partition has node 1 at this position, or not at all."""
     for number in range(1_000):
         key = cart(MADE, b"%d" % number)
-        row = MADE.row(partition_of_key(key, MADE.partition_bits), 3)
+        row = MADE.current_replicas(partition_of_key(key, MADE.partition_bits), 3)
         if (row.index(1) if 1 in row else None) == place:
             return key
     raise AssertionError("no such key")

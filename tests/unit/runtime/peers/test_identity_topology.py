@@ -86,7 +86,7 @@ def test_wait_for_returns_when_the_epoch_is_installed() -> None:
 def renumbered(known: Topology, *, epoch: int) -> Topology:
     """Return a topology in which n3 has a different member number."""
     members = [replace(each, number=each.number + (each.number == 3)) for each in known.members]
-    living = Topology.at_birth(
+    living = Topology.initial(
         cluster_id=known.cluster_id,
         name=known.name,
         partitions=known.partitions,

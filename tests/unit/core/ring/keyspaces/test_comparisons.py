@@ -52,10 +52,10 @@ def test_new_replica_of_a_keyspace_must_compare_with_its_existing_replicas() -> 
     topology = filling(ReplicationSettings(2, 2, 2), one=ONE)
     first, second, third = topology.owner_numbers[P]
     each = Comparisons(second, topology)
-    assert each.is_new_to(P)
+    assert each.is_pending_replica(P)
     assert not heard(each, third)
     assert heard(each, first)
-    assert not each.is_new_to(P)
+    assert not each.is_pending_replica(P)
     assert Comparisons(first, topology).is_done(P), "nobody has what it lacks"
     assert Comparisons(third, topology).is_done(P), "it gets nothing of it"
 

@@ -89,7 +89,7 @@ def test_lowering_n_shortens_preference_lists_only_once_remaining_replicas_are_c
 
 def test_old_settings_are_dropped_once_no_read_can_succeed_with_them() -> None:
     handed = step(alter(born(), n=5))
-    behind = view(handed).standings | {1: MemberStatus(handed.epoch - 1, EVERYWHERE)}
+    behind = view(handed).statuses | {1: MemberStatus(handed.epoch - 1, EVERYWHERE)}
     assert due(handed, ClusterView(behind, range(1, 6))) is not None, "one of three is no r = 2"
     behind |= {2: MemberStatus(handed.epoch - 1, EVERYWHERE)}
     assert due(handed, ClusterView(behind, range(1, 6))) is None

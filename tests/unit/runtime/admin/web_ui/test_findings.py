@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.types import VACANT
 from kvnode.runtime.admin.web_ui.findings import Urgency, findings, headline
 from kvnode.runtime.admin.web_ui.snapshot import DOWN, SILENT, ClusterSnapshot
 from tests.unit.core.builders import DEFAULT, topology
@@ -53,7 +53,7 @@ def test_advice_for_a_remote_node_names_its_machine():
 
 def test_cluster_with_no_node_for_a_lost_replica_is_not_called_healthy():
     two = topology(2, keyspaces=[DEFAULT])
-    known = replace(two, owner_numbers=tuple((*row, NOBODY) for row in two.owner_numbers))
+    known = replace(two, owner_numbers=tuple((*row, VACANT) for row in two.owner_numbers))
     cluster = snapshot(*healthy(2), known=known)
     assert summaries(cluster) == [(SOON, "Too few nodes to hold all replicas of 16 partitions")]
 

@@ -19,7 +19,7 @@ def cluster(count: int, *, racks: int = 1, n: int = 3, r: int = 2) -> Topology:
         for number in range(1, count + 1)
     ]
     keyspace = Keyspace(name="default", n=n, r=r, w=n + 1 - r)
-    return Topology.at_birth(
+    return Topology.initial(
         cluster_id=b"c" * 16, name="c", partitions=64, members=members, keyspaces=[keyspace]
     )
 
