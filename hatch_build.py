@@ -1,6 +1,6 @@
 """Compiles the optional C extension when a wheel is built.
 
-Every function of the extension also exists in Python (kvnode.core.replica.fast_path.encoded), so
+Every function of the extension also exists in Python, so
 a build that cannot compile it prints a warning and continues. With KVNODE_REQUIRE_EXTENSION=1 the
 build fails instead. Tests: tests/unit/test_packaging.py, tests/unit/test_extension.py.
 """

@@ -159,7 +159,7 @@ def test_c_write_path_matches_python_implementation(history: list[Step]) -> None
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
         written = c_put(request._replace(seen=seen), held, Dot(place + 1, number), place + 1)
-        assert written or held or request.operation.is_explicit
+        assert written or held
         if written is not None:
             for before in (held, None, written):
                 for voter in (0, place + 1, 9):
@@ -245,6 +245,6 @@ def test_c_slice_matches_python_implementation(
     if pairs and cut is not None:
         pairs[0] = (pairs[0][0], pairs[0][1][:cut])
     span = keys_of(DEFAULT, prefix=prefix, is_plain=is_plain)
-    found = made.sliced(pairs, span.head, is_plain)
+    found = made.filter_slice(pairs, span.head, is_plain)
     assert found in (None, sliced_py(pairs, span, verifies=False))
     assert found is not None or cut is not None

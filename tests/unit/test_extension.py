@@ -50,11 +50,11 @@ import _fast_record
 
 def decline():
     for _ in range(1000):
-        _fast_record.told(b"k", b"", 8), _fast_record.digest(b"k", b"", 8),
-        _fast_record.sliced(0, b"", 0)
-        _fast_record.taken(b"k", None, b"", 1, 8), _fast_record.sealed(b"", b"k", b"")
-        _fast_record.opened(b"", b"k", b"", 8), _fast_record.is_sound(b"k", b"", 8)
-        _fast_record.renewed(b"k", None, {}, b"", 1, 0, False, b"v", 1, 1, 1, 8)
+        _fast_record.visible_value(b"k", b"", 8), _fast_record.digest(b"k", b"", 8),
+        _fast_record.filter_slice(0, b"", 0)
+        _fast_record.accept_write(b"k", None, b"", 1, 8), _fast_record.sign_context(b"", b"k", b"")
+        _fast_record.open_context(b"", b"k", b"", 8), _fast_record.is_valid(b"k", b"", 8)
+        _fast_record.apply_put(b"k", None, {}, b"", 1, 0, False, b"v", 1, 1, 1, 8)
 
 def references():
     return sys.getrefcount(None), sys.getrefcount(False)
@@ -64,12 +64,13 @@ before = references()
 decline()
 assert references() == before, (before, references())
 
-record, *_ = _fast_record.renewed(b"k", None, {}, bytes(16), 5, 0, False, b"v", 2, 3, 1, 8)
+record, *_ = _fast_record.apply_put(b"k", None, {}, bytes(16), 5, 0, False, b"v", 2, 3, 1, 8)
 vector = (2).to_bytes(8, "little") + (3).to_bytes(8, "little")
-assert _fast_record.told(b"k", record, 8)[:5] == (b"v", 5, 0, False, vector)
-assert _fast_record.opened(b"s", b"k", _fast_record.sealed(b"s", b"k", vector), 8) == {2: 3}
-assert _fast_record.taken(b"k", None, record, 2, 8)[1:4] == (2, 3, 5)
-assert _fast_record.sliced([(bytes(8), record)], b"", False)[0] == [(bytes(8), record)]
+assert _fast_record.visible_value(b"k", record, 8)[:5] == (b"v", 5, 0, False, vector)
+signed = _fast_record.sign_context(b"s", b"k", vector)
+assert _fast_record.open_context(b"s", b"k", signed, 8) == {2: 3}
+assert _fast_record.accept_write(b"k", None, record, 2, 8)[1:4] == (2, 3, 5)
+assert _fast_record.filter_slice([(bytes(8), record)], b"", False)[0] == [(bytes(8), record)]
 """
 
 

@@ -76,7 +76,7 @@ from kvnode.core.writes.operation import Change, Site
 _NOTHING = Encoded(b"")
 _DONE, _WRITE = Status.DONE, WriteKind.WRITE  # Looked up once: access to enum members is slow.
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
-_accept_encoded = compiled("taken")
+_accept_encoded = compiled("accept_write")
 
 
 class AppliedWrite(NamedTuple):

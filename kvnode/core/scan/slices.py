@@ -34,7 +34,7 @@ from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
 
-_compiled = compiled("sliced")
+_compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8
 
 

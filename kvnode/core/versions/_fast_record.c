@@ -1,8 +1,9 @@
 /* C versions of the hottest functions, for records with one version and contexts without single dots.
 
-   The Python implementations are in kvnode.core.replica.fast_path.encoded, kvnode.core.versions.record,
-   kvnode.core.versions.context and kvnode.core.scan.slices. Each function here returns exactly the same
-   result, or None (False for is_sound) to leave the case to Python.
+   The Python definitions are in kvnode.core.writes.put, kvnode.core.replica.replica,
+   kvnode.core.versions.record, kvnode.core.versions.context and kvnode.core.scan.slices. Each function here
+   returns exactly the same result, or None (False for is_valid) to leave the case to Python.
+   _fast_record.pyi documents the arguments.
 
    Only little-endian machines are supported. kvnode.core.versions.layout defines the layout. */
 #define Py_LIMITED_API 0x030B0000
@@ -21,15 +22,16 @@
    tests/unit/test_extension.py checks both. */
 static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 
-enum { HEAD = 6, META = 64, SEALED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
+enum { HEAD = 6, META = 64, CHECKSUMMED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
+enum { TOMBSTONE = 1, EXPLICIT = 2 };  /* the flags of a version */
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
 
 /* ---- MurmurHash3_x64_128 (incremental), truncated to its first 64 bits ---- */
 
 typedef struct { uint64_t h1, h2, size; uint8_t rest[16]; unsigned held; } Hash;
 
-static uint64_t rotated(uint64_t x, int by) { return x << by | x >> (64 - by); }
-static uint64_t mixed(uint64_t k) {
+static uint64_t rotate(uint64_t x, int by) { return x << by | x >> (64 - by); }
+static uint64_t avalanche(uint64_t k) {
     k ^= k >> 33; k *= 0xff51afd7ed558ccdULL; k ^= k >> 33; k *= 0xc4ceb9fe1a85ec53ULL;
     return k ^ k >> 33;
 }
@@ -39,15 +41,15 @@ static const uint64_t C1 = 0x87c37b91114253d5ULL, C2 = 0x4cf5ad432745937fULL;
 
 static void block(Hash *hash, const uint8_t *at) {
     uint64_t k1 = word(at), k2 = word(at + 8);
-    hash->h1 ^= rotated(k1 * C1, 31) * C2;
-    hash->h1 = (rotated(hash->h1, 27) + hash->h2) * 5 + 0x52dce729;
-    hash->h2 ^= rotated(k2 * C2, 33) * C1;
-    hash->h2 = (rotated(hash->h2, 31) + hash->h1) * 5 + 0x38495ab5;
+    hash->h1 ^= rotate(k1 * C1, 31) * C2;
+    hash->h1 = (rotate(hash->h1, 27) + hash->h2) * 5 + 0x52dce729;
+    hash->h2 ^= rotate(k2 * C2, 33) * C1;
+    hash->h2 = (rotate(hash->h2, 31) + hash->h1) * 5 + 0x38495ab5;
 }
 
-static Hash begun(uint32_t seed) { Hash hash = {seed, seed, 0, {0}, 0}; return hash; }
+static Hash hash_start(uint32_t seed) { Hash hash = {seed, seed, 0, {0}, 0}; return hash; }
 
-static void add(Hash *hash, const uint8_t *data, size_t size) {
+static void hash_add(Hash *hash, const uint8_t *data, size_t size) {
     hash->size += size;
     if (hash->held) {
         size_t more = 16 - hash->held < size ? 16 - hash->held : size;
@@ -62,16 +64,16 @@ static void add(Hash *hash, const uint8_t *data, size_t size) {
     hash->held = (unsigned)size;
 }
 
-static uint64_t ended(Hash *hash) {
+static uint64_t hash_finish(Hash *hash) {
     if (hash->held) {
         memset(hash->rest + hash->held, 0, 16 - hash->held);
         uint64_t k1 = word(hash->rest), k2 = word(hash->rest + 8);
-        if (hash->held > 8) hash->h2 ^= rotated(k2 * C2, 33) * C1;
-        hash->h1 ^= rotated(k1 * C1, 31) * C2;
+        if (hash->held > 8) hash->h2 ^= rotate(k2 * C2, 33) * C1;
+        hash->h1 ^= rotate(k1 * C1, 31) * C2;
     }
     hash->h1 ^= hash->size; hash->h2 ^= hash->size;
     hash->h1 += hash->h2; hash->h2 += hash->h1;
-    uint64_t h1 = mixed(hash->h1), h2 = mixed(hash->h2);
+    uint64_t h1 = avalanche(hash->h1), h2 = avalanche(hash->h2);
     return h1 + h2;
 }
 
@@ -83,27 +85,27 @@ typedef struct {
     size_t entries, end, payload, votes, extra;
     uint64_t actor, counter, timestamp, expires;
     uint8_t flags;
-} Lone;
+} Single;
 
-static uint64_t sum_of(uint32_t seed, const Bytes *parts, int count) {
-    Hash hash = begun(seed);
-    for (int each = 0; each < count; each++) add(&hash, parts[each].at, parts[each].size);
-    return ended(&hash);
+static uint64_t hash_of(uint32_t seed, const Bytes *parts, int count) {
+    Hash hash = hash_start(seed);
+    for (int each = 0; each < count; each++) hash_add(&hash, parts[each].at, parts[each].size);
+    return hash_finish(&hash);
 }
 
 /* Release the GIL to hash or copy a value of this size. That is safe because bytes are immutable. */
 enum { LARGE = 1 << 16 };
-static PyThreadState *let_run(size_t size) { return size < LARGE ? NULL : PyEval_SaveThread(); }
-static void run_on(PyThreadState *own) { if (own) PyEval_RestoreThread(own); }
+static PyThreadState *release_gil(size_t size) { return size < LARGE ? NULL : PyEval_SaveThread(); }
+static void acquire_gil(PyThreadState *own) { if (own) PyEval_RestoreThread(own); }
 
-static PyObject *copied(const uint8_t *at, size_t size) {
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
-    if (!made) return NULL;
-    char *to = PyBytes_AsString(made);
-    PyThreadState *own = let_run(size);
+static PyObject *copy_bytes(const uint8_t *at, size_t size) {
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
+    if (!result) return NULL;
+    char *to = PyBytes_AsString(result);
+    PyThreadState *own = release_gil(size);
     memcpy(to, at, size);
-    run_on(own);
-    return made;
+    acquire_gil(own);
+    return result;
 }
 
 static int bytes_of(PyObject *object, Bytes *found) {
@@ -114,254 +116,270 @@ static int bytes_of(PyObject *object, Bytes *found) {
 }
 
 /* Parse and verify a record with one ordinary version and no single dots. Return 0 for any other. */
-static int read_lone(Bytes key, Bytes all, size_t most, Lone *lone) {
+static int parse_single(Bytes key, Bytes all, size_t limit, Single *single) {
     const uint8_t *data = all.at;
     if (all.size < HEAD || data[0] != 1 || data[1] != 1 || data[4] || data[5]) return 0;
     size_t entries = data[2] | (size_t)data[3] << 8, at = HEAD + 16 * entries, end = at + META;
-    if (entries > most || all.size < end + VOTE_HEAD) return 0;
+    if (entries > limit || all.size < end + VOTE_HEAD) return 0;
     uint32_t length; uint16_t extra, votes;
     memcpy(&length, data + at + 48, 4); memcpy(&extra, data + at + 54, 2);
     memcpy(&votes, data + end + 8, 2);
     size_t payload = end + VOTE_HEAD + (size_t)VOTE * votes;
     if (data[at + 53] || votes > VOTES || all.size != payload + extra + length) return 0;
     Bytes head[] = {key, {data, end}, {data + end + VOTE_HEAD, payload - end - VOTE_HEAD}};
-    Bytes version[] = {key, {data + at, SEALED}, {data + payload, all.size - payload}};
-    if (sum_of(SEED, head, 3) != word(data + end)) return 0;
-    PyThreadState *own = let_run(all.size);
-    uint64_t sealed = sum_of(SEED, version, 3);
-    run_on(own);
-    if (sealed != word(data + at + SEALED)) return 0;
-    *lone = (Lone){all, entries, end, payload, votes, extra, word(data + at), word(data + at + 8),
+    Bytes version[] = {key, {data + at, CHECKSUMMED}, {data + payload, all.size - payload}};
+    if (hash_of(SEED, head, 3) != word(data + end)) return 0;
+    PyThreadState *own = release_gil(all.size);
+    uint64_t checksum = hash_of(SEED, version, 3);
+    acquire_gil(own);
+    if (checksum != word(data + at + CHECKSUMMED)) return 0;
+    *single = (Single){all, entries, end, payload, votes, extra, word(data + at), word(data + at + 8),
                    word(data + at + 16), word(data + at + 40), data[at + 52]};
     return 1;
 }
 
-static int is_lasting(const Lone *lone) { return !lone->expires && !(lone->flags & 1); }
+static int is_permanent(const Single *single) { return !single->expires && !(single->flags & TOMBSTONE); }
 
 /* Return a context's counter for an actor. `near` is the index at which the actor is expected. */
-static uint64_t latest(const Lone *lone, uint64_t life, size_t near) {
-    const uint8_t *pairs = lone->all.at + HEAD;
-    if (near < lone->entries && word(pairs + 16 * near) == life) return word(pairs + 16 * near + 8);
-    for (size_t each = 0; each < lone->entries; each++)
-        if (word(pairs + 16 * each) == life) return word(pairs + 16 * each + 8);
+static uint64_t counter_of(const Single *single, uint64_t actor, size_t near) {
+    const uint8_t *pairs = single->all.at + HEAD;
+    if (near < single->entries && word(pairs + 16 * near) == actor) return word(pairs + 16 * near + 8);
+    for (size_t each = 0; each < single->entries; each++)
+        if (word(pairs + 16 * each) == actor) return word(pairs + 16 * each + 8);
     return 0;
 }
 
 /* Whether a context lists each actor once, in ascending order, as nodes write it. */
-static int is_ordered(const Lone *lone) {
-    const uint8_t *pairs = lone->all.at + HEAD;
-    for (size_t each = 1; each < lone->entries; each++)
+static int is_ordered(const Single *single) {
+    const uint8_t *pairs = single->all.at + HEAD;
+    for (size_t each = 1; each < single->entries; each++)
         if (word(pairs + 16 * (each - 1)) >= word(pairs + 16 * each)) return 0;
     return 1;
 }
 
-static int has_seen(const Lone *sent, const Lone *held) {
+static int has_seen(const Single *sent, const Single *held) {
     const uint8_t *pairs = held->all.at + HEAD;
     if (!sent->counter || !is_ordered(sent) || !is_ordered(held)) return 0;
     for (size_t each = 0; each < held->entries; each++) {
-        uint64_t life = word(pairs + 16 * each), counter = word(pairs + 16 * each + 8);
-        if (life == sent->actor && counter >= sent->counter) return 0;
-        if (latest(sent, life, each) < counter) return 0;
+        uint64_t actor = word(pairs + 16 * each), counter = word(pairs + 16 * each + 8);
+        if (actor == sent->actor && counter >= sent->counter) return 0;
+        if (counter_of(sent, actor, each) < counter) return 0;
     }
     return 1;
 }
 
-static PyObject *taken(PyObject *module, PyObject *const *args, Py_ssize_t count) {
-    Bytes key, held_bytes, sent_bytes;
-    Lone held, sent;
+static PyObject *accept_write(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    Bytes key, stored_bytes, sent_bytes;
+    Single held, sent;
     (void)module;
-    if (count != 5) { PyErr_SetString(PyExc_TypeError, "taken() takes 5 arguments"); return NULL; }
+    if (count != 5) { PyErr_SetString(PyExc_TypeError, "accept_write() takes 5 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[2], &sent_bytes)) return NULL;
-    uint32_t owner = (uint32_t)PyLong_AsUnsignedLong(args[3]);
-    size_t most = PyLong_AsSize_t(args[4]);
+    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[3]);
+    size_t limit = PyLong_AsSize_t(args[4]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, sent_bytes, most, &sent)) return none();
+    if (!parse_single(key, sent_bytes, limit, &sent)) return none();
     uint64_t before = 0;
-    int lasts = is_lasting(&sent);
+    int permanent = is_permanent(&sent);
     if (args[1] != Py_None) {
-        if (!bytes_of(args[1], &held_bytes)) return NULL;
-        if (!read_lone(key, held_bytes, most, &held) || !has_seen(&sent, &held)) return none();
+        if (!bytes_of(args[1], &stored_bytes)) return NULL;
+        if (!parse_single(key, stored_bytes, limit, &held) || !has_seen(&sent, &held)) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
-        before = sum_of(TREE_SEED, parts, 2);
-        lasts = lasts && is_lasting(&held);
+        before = hash_of(TREE_SEED, parts, 2);
+        permanent = permanent && is_permanent(&held);
     }
     const uint8_t *votes = sent.all.at + sent.end + VOTE_HEAD;
     size_t place = 0;
     int is_insertable = sent.votes < VOTES;
     for (uint32_t at = 0, each, last = 0; is_insertable && at < sent.votes; at++, last = each) {
         memcpy(&each, votes + VOTE * at, 4);
-        is_insertable = each != owner && each >= last;
-        place += each < owner;
+        is_insertable = each != voter && each >= last;
+        place += each < voter;
     }
     if (!is_insertable) return none();
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(sent.all.size + VOTE));
-    if (!made) return NULL;
-    uint8_t *to = (uint8_t *)PyBytes_AsString(made), *cast = to + sent.end + VOTE_HEAD;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(sent.all.size + VOTE));
+    if (!result) return NULL;
+    uint8_t *to = (uint8_t *)PyBytes_AsString(result), *new_votes = to + sent.end + VOTE_HEAD;
     uint16_t many = (uint16_t)(sent.votes + 1);
     memcpy(to, sent.all.at, sent.end);
-    memcpy(cast, votes, VOTE * place);
-    memcpy(cast + VOTE * place, &owner, 4); cast[VOTE * place + 4] = 0;
-    PyThreadState *own = let_run(sent.all.size);
-    memcpy(cast + VOTE * (place + 1), votes + VOTE * place, sent.all.size - sent.end - VOTE_HEAD - VOTE * place);
-    run_on(own);
-    Bytes head[] = {key, {to, sent.end}, {cast, (size_t)VOTE * many}};
-    uint64_t sum = sum_of(SEED, head, 3);
+    memcpy(new_votes, votes, VOTE * place);
+    memcpy(new_votes + VOTE * place, &voter, 4); new_votes[VOTE * place + 4] = 0;
+    PyThreadState *own = release_gil(sent.all.size);
+    memcpy(new_votes + VOTE * (place + 1), votes + VOTE * place, sent.all.size - sent.end - VOTE_HEAD - VOTE * place);
+    acquire_gil(own);
+    Bytes head[] = {key, {to, sent.end}, {new_votes, (size_t)VOTE * many}};
+    uint64_t sum = hash_of(SEED, head, 3);
     memcpy(to + sent.end, &sum, 8); memcpy(to + sent.end + 8, &many, 2);
-    Bytes core[] = {{to, sent.end}, key};
-    return Py_BuildValue("(NKKKKKi)", made, sent.actor, sent.counter, sent.timestamp, before,
-                         sum_of(TREE_SEED, core, 2), lasts);
+    Bytes metadata[] = {{to, sent.end}, key};
+    return Py_BuildValue("(NKKKKKi)", result, sent.actor, sent.counter, sent.timestamp, before,
+                         hash_of(TREE_SEED, metadata, 2), permanent);
 }
 
 /* ---- a client's write ---- */
 
-enum { ID = 16, CLIENT = 8, CLIENTS_MAX = 4, TAG = 2, MEMORY_MAX = 2 + ID * CLIENTS_MAX };
-typedef struct { uint64_t life, counter; } Entry;
+enum { ID = 16, CLIENT = 8, KEPT = 4, LISTED_MAX = 2 * KEPT, TAG = 2, LIST_BYTES = 2 + ID * LISTED_MAX };
+typedef struct { uint64_t actor, counter; } Entry;
+typedef struct { const uint8_t *ids[LISTED_MAX + 1]; size_t count; } WriteIds;
 
-/* Encode the list of plain puts that a plain put replaces (kvnode.core.versions.duplicates).
-   Return its length, or -1 if the put is outdated or needs the general path. */
-static int remembered(const uint8_t *id, const Lone *held, uint8_t *memory) {
-    const uint8_t *old = held->all.at + held->end - META + 24;
-    const uint8_t *extra = held->all.at + held->payload;
-    size_t size = held->extra, count = 0;
-    if (held->flags & 2 || (size && (extra[0] != TAG || size != 2 + (size_t)ID * extra[1])))
-        return -1;
-    int is_same = !memcmp(id, old, CLIENT);
-    if (is_same && memcmp(id, old, ID) <= 0) return -1;
-    if (!is_same) memcpy(memory + 2, old, ID), count = 1;
-    for (size_t at = 2; at < size; at += ID) {
-        if (!memcmp(extra + at, id, CLIENT)) {
-            if (memcmp(id, extra + at, ID) <= 0) return -1;
-        } else if (memcmp(extra + at, old, CLIENT) && count < CLIENTS_MAX) {
-            memcpy(memory + 2 + ID * count++, extra + at, ID);
+/* Add a write id to a list. Of two ids that agree in their first `prefix` bytes, keep the greater. */
+static void add_write_id(WriteIds *list, const uint8_t *id, size_t prefix) {
+    for (size_t each = 0; each < list->count; each++)
+        if (!memcmp(list->ids[each], id, prefix)) {
+            if (memcmp(list->ids[each], id, ID) < 0) list->ids[each] = id;
+            return;
+        }
+    list->ids[list->count++] = id;
+}
+
+/* Encode the writes that a put replaces, as kvnode.core.versions.duplicates.encode_replaced does.
+   Return the length, or -1 if the put is a retry or the stored extension has another format. */
+static int encode_replaced(const uint8_t *id, int is_explicit, const Single *old, uint8_t *out) {
+    const uint8_t *old_id = old->all.at + old->end - META + 24, *listed = old->all.at + old->payload;
+    size_t total = old->extra / ID, count = 0;
+    if (old->extra && (old->extra % ID != 2 || listed[0] != TAG || listed[1] > total)) return -1;
+    if (total > LISTED_MAX || !memcmp(id, old_id, ID)) return -1;
+    WriteIds plain = {.count = 0}, explicit = {.count = 0};
+    for (size_t each = 0; each <= total; each++) {
+        const uint8_t *other = each ? listed + 2 + ID * (each - 1) : old_id;
+        if (each ? each > listed[1] : old->flags & EXPLICIT) {
+            if (is_explicit && !memcmp(id, other, ID)) return -1;
+            add_write_id(&explicit, other, ID);
+        } else if (is_explicit || memcmp(id, other, CLIENT)) {
+            add_write_id(&plain, other, CLIENT);
+        } else if (memcmp(id, other, ID) <= 0) {
+            return -1;  /* A later plain put of the same client has replaced this one. */
         }
     }
-    if (!count) return 0;
-    memory[0] = TAG; memory[1] = (uint8_t)count;
-    return (int)(2 + ID * count);
+    for (size_t each = 0; each < plain.count && each < KEPT; each++)
+        memcpy(out + 2 + ID * count++, plain.ids[each], ID);
+    out[0] = TAG; out[1] = (uint8_t)count;
+    for (size_t each = 0; each < explicit.count && each < KEPT; each++)
+        memcpy(out + 2 + ID * count++, explicit.ids[each], ID);
+    return count ? (int)(2 + ID * count) : 0;
 }
 
 /* Extend a context to cover an actor's counter, keeping it sorted. Return the number of entries. */
-static size_t covered(Entry *entries, size_t count, uint64_t life, uint64_t counter) {
+static size_t cover(Entry *entries, size_t count, uint64_t actor, uint64_t counter) {
     size_t at = count;
-    while (at && entries[at - 1].life > life) at--;
-    if (at && entries[at - 1].life == life) {
+    while (at && entries[at - 1].actor > actor) at--;
+    if (at && entries[at - 1].actor == actor) {
         if (entries[at - 1].counter < counter) entries[at - 1].counter = counter;
         return count;
     }
     memmove(entries + at + 1, entries + at, (count - at) * sizeof(Entry));
-    entries[at] = (Entry){life, counter};
+    entries[at] = (Entry){actor, counter};
     return count + 1;
 }
 
-static PyObject *renewed(PyObject *module, PyObject *const *args, Py_ssize_t count) {
-    /* key, held, seen, write id, timestamp, expiry, is a delete, value, actor, counter, owner, most */
-    Bytes key, held_bytes, id, value;
-    Lone held;
+static PyObject *apply_put(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+    Bytes key, stored_bytes, id, value;
+    Single held = {.actor = 0};
     (void)module;
-    if (count != 12) { PyErr_SetString(PyExc_TypeError, "renewed() takes 12 arguments"); return NULL; }
+    if (count != 12) { PyErr_SetString(PyExc_TypeError, "apply_put() takes 12 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[3], &id) || !bytes_of(args[7], &value)) return NULL;
     uint64_t timestamp = PyLong_AsUnsignedLongLong(args[4]), expires = PyLong_AsUnsignedLongLong(args[5]);
-    uint8_t flags = PyObject_IsTrue(args[6]) == 1;
+    uint8_t flags = PyLong_AsUnsignedLong(args[6]) & (TOMBSTONE | EXPLICIT);
     uint64_t actor = PyLong_AsUnsignedLongLong(args[8]), counter = PyLong_AsUnsignedLongLong(args[9]);
-    uint32_t owner = (uint32_t)PyLong_AsUnsignedLong(args[10]);
-    size_t most = PyLong_AsSize_t(args[11]), entries = 0;
+    uint32_t voter = (uint32_t)PyLong_AsUnsignedLong(args[10]);
+    size_t limit = PyLong_AsSize_t(args[11]), entries = 0;
     if (PyErr_Occurred()) return NULL;
     Entry vector[ENTRIES + 1];
-    uint8_t memory[MEMORY_MAX];
-    int extra = 0, lasts = !flags && !expires;
+    uint8_t replaced[LIST_BYTES];
+    int extra = 0, permanent = !(flags & TOMBSTONE) && !expires, is_replaced = 1;
     uint64_t before = 0;
-    if (most > ENTRIES || id.size != ID || !PyDict_Check(args[2])) return none();
-    if ((size_t)PyDict_Size(args[2]) > most) return none();
+    if (limit > ENTRIES || id.size != ID || !PyDict_Check(args[2])) return none();
+    if ((size_t)PyDict_Size(args[2]) > limit) return none();
     if (args[1] != Py_None) {
-        if (!bytes_of(args[1], &held_bytes)) return NULL;
-        if (!read_lone(key, held_bytes, most, &held) || held.timestamp >= timestamp) return none();
-        if ((extra = remembered(id.at, &held, memory)) < 0) return none();
+        if (!bytes_of(args[1], &stored_bytes)) return NULL;
+        if (!parse_single(key, stored_bytes, limit, &held)) return none();
+        if ((extra = encode_replaced(id.at, flags & EXPLICIT, &held, replaced)) < 0) return none();
+        is_replaced = !(flags & EXPLICIT) && held.timestamp < timestamp;
         entries = held.entries;
         memcpy(vector, held.all.at + HEAD, 16 * entries);
         if (!is_ordered(&held)) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
-        before = sum_of(TREE_SEED, parts, 2);
-        lasts = lasts && is_lasting(&held);
+        before = hash_of(TREE_SEED, parts, 2);
+        permanent = permanent && is_permanent(&held);
     }
-    PyObject *life, *latest_of;
-    for (Py_ssize_t place = 0; PyDict_Next(args[2], &place, &life, &latest_of);) {
-        if (entries == most) return none();
-        uint64_t seen = PyLong_AsUnsignedLongLong(latest_of);
-        if (seen) entries = covered(vector, entries, PyLong_AsUnsignedLongLong(life), seen);
+    PyObject *name, *number;
+    for (Py_ssize_t place = 0; PyDict_Next(args[2], &place, &name, &number);) {
+        if (entries == limit) return none();
+        Entry seen = {PyLong_AsUnsignedLongLong(name), PyLong_AsUnsignedLongLong(number)};
+        if (seen.counter) entries = cover(vector, entries, seen.actor, seen.counter);
+        is_replaced = is_replaced || (seen.actor == held.actor && seen.counter >= held.counter);
     }
-    entries = covered(vector, entries, actor, counter);
+    entries = cover(vector, entries, actor, counter);
     if (PyErr_Occurred()) return NULL;
-    if (entries > most) return none();
+    if (entries > limit || !is_replaced) return none();
     size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + VOTE;
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
-    if (!made) return NULL;
-    uint8_t *to = (uint8_t *)PyBytes_AsString(made);
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
+    if (!result) return NULL;
+    uint8_t *to = (uint8_t *)PyBytes_AsString(result);
     uint32_t length = (uint32_t)value.size; uint16_t more = (uint16_t)extra, one = 1;
     const uint8_t head[HEAD] = {1, 1, (uint8_t)entries, (uint8_t)(entries >> 8), 0, 0};
     memcpy(to, head, HEAD); memcpy(to + HEAD, vector, 16 * entries);
     memcpy(to + at, &actor, 8); memcpy(to + at + 8, &counter, 8); memcpy(to + at + 16, &timestamp, 8);
     memcpy(to + at + 24, id.at, ID); memcpy(to + at + 40, &expires, 8); memcpy(to + at + 48, &length, 4);
     to[at + 52] = flags; to[at + 53] = 0; memcpy(to + at + 54, &more, 2);
-    Bytes version[] = {key, {to + at, SEALED}, {to + payload, (size_t)extra + value.size}};
-    PyThreadState *own = let_run(value.size);
-    memcpy(to + payload, memory, (size_t)extra); memcpy(to + payload + extra, value.at, value.size);
-    uint64_t sum = sum_of(SEED, version, 3);
-    run_on(own);
-    memcpy(to + at + SEALED, &sum, 8);
-    memcpy(to + end + VOTE_HEAD, &owner, 4); to[end + VOTE_HEAD + 4] = 0;
+    Bytes version[] = {key, {to + at, CHECKSUMMED}, {to + payload, (size_t)extra + value.size}};
+    PyThreadState *own = release_gil(value.size);
+    memcpy(to + payload, replaced, (size_t)extra); memcpy(to + payload + extra, value.at, value.size);
+    uint64_t sum = hash_of(SEED, version, 3);
+    acquire_gil(own);
+    memcpy(to + at + CHECKSUMMED, &sum, 8);
+    memcpy(to + end + VOTE_HEAD, &voter, 4); to[end + VOTE_HEAD + 4] = 0;
     Bytes voted[] = {key, {to, end}, {to + end + VOTE_HEAD, VOTE}};
-    sum = sum_of(SEED, voted, 3);
+    sum = hash_of(SEED, voted, 3);
     memcpy(to + end, &sum, 8); memcpy(to + end + 8, &one, 2);
-    Bytes core[] = {{to, end}, key};
-    return Py_BuildValue("(NKKKKKi)", made, actor, counter, timestamp, before, sum_of(TREE_SEED, core, 2), lasts);
+    Bytes metadata[] = {{to, end}, key};
+    return Py_BuildValue("(NKKKKKi)", result, actor, counter, timestamp, before, hash_of(TREE_SEED, metadata, 2), permanent);
 }
 
-static PyObject *is_sound(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+static PyObject *is_valid(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes key, data;
-    Lone lone;
+    Single single;
     (void)module;
-    if (count != 3) { PyErr_SetString(PyExc_TypeError, "is_sound() takes 3 arguments"); return NULL; }
+    if (count != 3) { PyErr_SetString(PyExc_TypeError, "is_valid() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
-    size_t most = PyLong_AsSize_t(args[2]);
+    size_t limit = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    return PyBool_FromLong(read_lone(key, data, most, &lone));
+    return PyBool_FromLong(parse_single(key, data, limit, &single));
 }
 
 /* ---- reads ---- */
 
-static PyObject *told(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+static PyObject *visible_value(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes key, data;
-    Lone lone;
+    Single single;
     (void)module;
-    if (count != 3) { PyErr_SetString(PyExc_TypeError, "told() takes 3 arguments"); return NULL; }
+    if (count != 3) { PyErr_SetString(PyExc_TypeError, "visible_value() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
-    size_t most = PyLong_AsSize_t(args[2]);
+    size_t limit = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, data, most, &lone)) return none();
-    size_t value = lone.payload + lone.extra;
-    Bytes core[] = {{data.at, lone.end}};
-    PyObject *found = copied(data.at + value, data.size - value);
+    if (!parse_single(key, data, limit, &single)) return none();
+    size_t value = single.payload + single.extra;
+    Bytes metadata[] = {{data.at, single.end}};
+    PyObject *found = copy_bytes(data.at + value, data.size - value);
     if (!found) return NULL;
-    PyObject *vector = copied(data.at + HEAD, 16 * lone.entries);
+    PyObject *vector = copy_bytes(data.at + HEAD, 16 * single.entries);
     if (!vector) { Py_DecRef(found); return NULL; }
-    return Py_BuildValue("(NKKNNK)", found, lone.timestamp, lone.expires,
-                         PyBool_FromLong(lone.flags & 1), vector, sum_of(DIGEST_SEED, core, 1));
+    return Py_BuildValue("(NKKNNK)", found, single.timestamp, single.expires,
+                         PyBool_FromLong(single.flags & TOMBSTONE), vector, hash_of(DIGEST_SEED, metadata, 1));
 }
 
 static PyObject *digest(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes key, data;
-    Lone lone;
+    Single single;
     (void)module;
     if (count != 3) { PyErr_SetString(PyExc_TypeError, "digest() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
-    size_t most = PyLong_AsSize_t(args[2]);
+    size_t limit = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, data, most, &lone)) return none();
-    Bytes core[] = {{data.at, lone.end}};
-    return PyLong_FromUnsignedLongLong(sum_of(DIGEST_SEED, core, 1));
+    if (!parse_single(key, data, limit, &single)) return none();
+    Bytes metadata[] = {{data.at, single.end}};
+    return PyLong_FromUnsignedLongLong(hash_of(DIGEST_SEED, metadata, 1));
 }
 
-/* ---- contexts, sealed by a keyed BLAKE2b (RFC 7693) of 16 bytes ---- */
+/* ---- contexts, signed with a keyed BLAKE2b (RFC 7693) of 16 bytes ---- */
 
 enum { MAC = 16, CONTEXT_HEAD = 3, BLOCK = 128 };
 typedef struct { uint64_t h[8], size; uint8_t rest[BLOCK]; size_t held; } Blake;
@@ -376,9 +394,9 @@ static const uint8_t SIGMA[10][16] = {
     {12, 5, 1, 15, 14, 13, 4, 10, 0, 7, 6, 3, 9, 2, 8, 11}, {13, 11, 7, 14, 12, 1, 3, 9, 5, 0, 15, 4, 8, 6, 2, 10},
     {6, 15, 14, 9, 11, 3, 0, 8, 12, 2, 13, 7, 1, 4, 10, 5}, {10, 2, 8, 4, 7, 6, 1, 5, 15, 11, 9, 14, 3, 12, 13, 0}};
 
-static void stirred(uint64_t *v, int a, int b, int c, int d, uint64_t x, uint64_t y) {
-    v[a] += v[b] + x; v[d] = rotated(v[d] ^ v[a], 32); v[c] += v[d]; v[b] = rotated(v[b] ^ v[c], 40);
-    v[a] += v[b] + y; v[d] = rotated(v[d] ^ v[a], 48); v[c] += v[d]; v[b] = rotated(v[b] ^ v[c], 1);
+static void blake_mix(uint64_t *v, int a, int b, int c, int d, uint64_t x, uint64_t y) {
+    v[a] += v[b] + x; v[d] = rotate(v[d] ^ v[a], 32); v[c] += v[d]; v[b] = rotate(v[b] ^ v[c], 40);
+    v[a] += v[b] + y; v[d] = rotate(v[d] ^ v[a], 48); v[c] += v[d]; v[b] = rotate(v[b] ^ v[c], 1);
 }
 
 static void compress(Blake *blake, const uint8_t *at, int is_last) {
@@ -389,15 +407,15 @@ static void compress(Blake *blake, const uint8_t *at, int is_last) {
     for (int round = 0; round < 12; round++) {
         const uint8_t *s = SIGMA[round % 10];
         for (int each = 0; each < 4; each++)
-            stirred(v, each, each + 4, each + 8, each + 12, m[s[2 * each]], m[s[2 * each + 1]]);
+            blake_mix(v, each, each + 4, each + 8, each + 12, m[s[2 * each]], m[s[2 * each + 1]]);
         for (int each = 0; each < 4; each++)
-            stirred(v, each, (each + 1) % 4 + 4, (each + 2) % 4 + 8, (each + 3) % 4 + 12, m[s[2 * each + 8]],
+            blake_mix(v, each, (each + 1) % 4 + 4, (each + 2) % 4 + 8, (each + 3) % 4 + 12, m[s[2 * each + 8]],
                     m[s[2 * each + 9]]);
     }
     for (int each = 0; each < 8; each++) blake->h[each] ^= v[each] ^ v[each + 8];
 }
 
-static void take(Blake *blake, const uint8_t *data, size_t size) {
+static void blake_add(Blake *blake, const uint8_t *data, size_t size) {
     while (size) {
         if (blake->held == BLOCK) {  /* wait for more input, because the last block is marked */
             blake->size += BLOCK;
@@ -416,54 +434,56 @@ static void mac_of(Bytes secret, Bytes key, Bytes body, uint8_t *mac) {
     memcpy(blake.h, IV, 64);
     blake.h[0] ^= 0x01010000 ^ (uint64_t)secret.size << 8 ^ MAC;
     memcpy(blake.rest, secret.at, secret.size);
-    take(&blake, (const uint8_t *)&length, 4); take(&blake, key.at, key.size); take(&blake, body.at, body.size);
+    blake_add(&blake, (const uint8_t *)&length, 4);
+    blake_add(&blake, key.at, key.size);
+    blake_add(&blake, body.at, body.size);
     memset(blake.rest + blake.held, 0, BLOCK - blake.held);
     blake.size += blake.held;
     compress(&blake, blake.rest, 1);
     memcpy(mac, blake.h, MAC);
 }
 
-static PyObject *sealed(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+static PyObject *sign_context(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes secret, key, vector;
     (void)module;
-    if (count != 3) { PyErr_SetString(PyExc_TypeError, "sealed() takes 3 arguments"); return NULL; }
+    if (count != 3) { PyErr_SetString(PyExc_TypeError, "sign_context() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[0], &secret) || !bytes_of(args[1], &key) || !bytes_of(args[2], &vector)) return NULL;
     if (!secret.size || secret.size > 64) return none();
     size_t size = CONTEXT_HEAD + vector.size;
-    PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(size + MAC));
-    if (!made) return NULL;
-    uint8_t *to = (uint8_t *)PyBytes_AsString(made);
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(size + MAC));
+    if (!result) return NULL;
+    uint8_t *to = (uint8_t *)PyBytes_AsString(result);
     to[0] = 1; to[1] = to[2] = 0;
     memcpy(to + CONTEXT_HEAD, vector.at, vector.size);
     mac_of(secret, key, (Bytes){to, size}, to + size);
-    return made;
+    return result;
 }
 
-static PyObject *opened(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+static PyObject *open_context(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes secret, key, data;
     (void)module;
-    if (count != 4) { PyErr_SetString(PyExc_TypeError, "opened() takes 4 arguments"); return NULL; }
+    if (count != 4) { PyErr_SetString(PyExc_TypeError, "open_context() takes 4 arguments"); return NULL; }
     if (!bytes_of(args[0], &secret) || !bytes_of(args[1], &key) || !bytes_of(args[2], &data)) return NULL;
-    size_t most = PyLong_AsSize_t(args[3]);
+    size_t limit = PyLong_AsSize_t(args[3]);
     if (PyErr_Occurred()) return NULL;
     if (!secret.size || secret.size > 64 || data.size < CONTEXT_HEAD + MAC) return none();
     size_t pairs = data.size - CONTEXT_HEAD - MAC;
-    if (data.at[0] != 1 || data.at[1] || data.at[2] || pairs % 16 || pairs / 16 > most) return none();
+    if (data.at[0] != 1 || data.at[1] || data.at[2] || pairs % 16 || pairs / 16 > limit) return none();
     uint8_t mac[MAC], differs = 0;
     mac_of(secret, key, (Bytes){data.at, data.size - MAC}, mac);
     for (int each = 0; each < MAC; each++) differs |= mac[each] ^ data.at[data.size - MAC + each];
     if (differs) return none();
-    PyObject *made = PyDict_New();
-    for (size_t at = CONTEXT_HEAD; made && at < data.size - MAC; at += 16) {
-        PyObject *life = PyLong_FromUnsignedLongLong(word(data.at + at));
-        PyObject *latest_of = PyLong_FromUnsignedLongLong(word(data.at + at + 8));
-        if (!life || !latest_of || PyDict_SetItem(made, life, latest_of) < 0) {
-            Py_DecRef(made);
-            made = NULL;
+    PyObject *result = PyDict_New();
+    for (size_t at = CONTEXT_HEAD; result && at < data.size - MAC; at += 16) {
+        PyObject *actor = PyLong_FromUnsignedLongLong(word(data.at + at));
+        PyObject *number = PyLong_FromUnsignedLongLong(word(data.at + at + 8));
+        if (!actor || !number || PyDict_SetItem(result, actor, number) < 0) {
+            Py_DecRef(result);
+            result = NULL;
         }
-        Py_DecRef(life); Py_DecRef(latest_of);
+        Py_DecRef(actor); Py_DecRef(number);
     }
-    return made;
+    return result;
 }
 
 /* ---- slices of the store, for scans (kvnode.core.scan.slices) ---- */
@@ -472,7 +492,7 @@ enum { TOKEN = 8, UNDECIDED = 1 };
 static const char HIDDEN[] = "\0\xffkvnode.part\0\xff";  /* as in kvnode.core.keys */
 
 /* Return whether a scan includes a key, or -1 if the bytes are not a storage key. */
-static int is_meant(Bytes key, Bytes head, int is_plain) {
+static int is_in_scan(Bytes key, Bytes head, int is_plain) {
     if (key.size < TOKEN + head.size || memcmp(key.at + TOKEN, head.at, head.size)) return 0;
     if (!is_plain) return 1;
     const uint8_t *end = key.at + key.size, *at = memchr(key.at + TOKEN, 0, key.size - TOKEN);
@@ -485,14 +505,14 @@ static int is_meant(Bytes key, Bytes head, int is_plain) {
 }
 
 static int append(PyObject *list, uint64_t number) {
-    PyObject *made = PyLong_FromUnsignedLongLong(number);
-    int is_done = made && !PyList_Append(list, made);
-    Py_DecRef(made);
+    PyObject *result = PyLong_FromUnsignedLongLong(number);
+    int is_done = result && !PyList_Append(list, result);
+    Py_DecRef(result);
     return is_done;
 }
 
 /* Append a record's fingerprint and expiry. Return 0 if the record is truncated, or on an error. */
-static int add_state(PyObject *states, PyObject *lasts, Bytes key, Bytes data) {
+static int add_state(PyObject *states, PyObject *expiries, Bytes key, Bytes data) {
     const uint8_t *from = data.at;
     if (data.size < HEAD) return 0;
     size_t end = HEAD + 16 * (from[2] + from[4] + ((size_t)(from[3] + from[5]) << 8)) + (size_t)META * from[1];
@@ -500,43 +520,43 @@ static int add_state(PyObject *states, PyObject *lasts, Bytes key, Bytes data) {
     uint64_t until = UNDECIDED;
     if (from[1] == 1 && !from[end - 11]) {
         uint64_t expires = word(from + end - 24);
-        until = from[end - 12] & 1 ? 0 : expires ? expires : UINT64_MAX;
+        until = from[end - 12] & TOMBSTONE ? 0 : expires ? expires : UINT64_MAX;
     }
-    Bytes core[] = {{from, end}, key};
-    return append(states, sum_of(TREE_SEED, core, 2)) && append(lasts, until);
+    Bytes metadata[] = {{from, end}, key};
+    return append(states, hash_of(TREE_SEED, metadata, 2)) && append(expiries, until);
 }
 
-static PyObject *sliced(PyObject *module, PyObject *const *args, Py_ssize_t count) {
+static PyObject *filter_slice(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes head, key, data;
     (void)module;
-    if (count != 3) { PyErr_SetString(PyExc_TypeError, "sliced() takes 3 arguments"); return NULL; }
+    if (count != 3) { PyErr_SetString(PyExc_TypeError, "filter_slice() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[1], &head)) return NULL;
     if (!PyList_Check(args[0])) return none();
     int is_plain = PyObject_IsTrue(args[2]) == 1;
-    PyObject *rows = PyList_New(0), *states = PyList_New(0), *lasts = PyList_New(0), *made = NULL;
-    int is_told = rows && states && lasts;
-    for (Py_ssize_t each = 0; is_told && each < PyList_Size(args[0]); each++) {
+    PyObject *rows = PyList_New(0), *states = PyList_New(0), *expiries = PyList_New(0), *result = NULL;
+    int is_ok = rows && states && expiries;
+    for (Py_ssize_t each = 0; is_ok && each < PyList_Size(args[0]); each++) {
         PyObject *pair = PyList_GetItem(args[0], each), *name = PyTuple_GetItem(pair, 0);
         PyObject *record = name ? PyTuple_GetItem(pair, 1) : NULL;
-        is_told = record && bytes_of(name, &key) && bytes_of(record, &data);
-        int which = is_told ? is_meant(key, head, is_plain) : 0;
-        if (which) is_told = which > 0 && add_state(states, lasts, key, data) && !PyList_Append(rows, pair);
+        is_ok = record && bytes_of(name, &key) && bytes_of(record, &data);
+        int which = is_ok ? is_in_scan(key, head, is_plain) : 0;
+        if (which) is_ok = which > 0 && add_state(states, expiries, key, data) && !PyList_Append(rows, pair);
     }
-    if (is_told) made = Py_BuildValue("(ONN)", rows, PyList_AsTuple(states), PyList_AsTuple(lasts));
-    Py_DecRef(rows); Py_DecRef(states); Py_DecRef(lasts);
-    if (made || PyErr_Occurred()) return made;
+    if (is_ok) result = Py_BuildValue("(ONN)", rows, PyList_AsTuple(states), PyList_AsTuple(expiries));
+    Py_DecRef(rows); Py_DecRef(states); Py_DecRef(expiries);
+    if (result || PyErr_Occurred()) return result;
     return none();
 }
 
 static PyMethodDef methods[] = {
-    {"sliced", (PyCFunction)(void (*)(void))sliced, METH_FASTCALL, "Filter rows for a scan."},
-    {"told", (PyCFunction)(void (*)(void))told, METH_FASTCALL, "Extract a record's value."},
+    {"filter_slice", (PyCFunction)(void (*)(void))filter_slice, METH_FASTCALL, "Filter rows for a scan."},
+    {"visible_value", (PyCFunction)(void (*)(void))visible_value, METH_FASTCALL, "Extract a record's value."},
     {"digest", (PyCFunction)(void (*)(void))digest, METH_FASTCALL, "Hash a record's state."},
-    {"sealed", (PyCFunction)(void (*)(void))sealed, METH_FASTCALL, "Encode and sign a context."},
-    {"opened", (PyCFunction)(void (*)(void))opened, METH_FASTCALL, "Verify and decode a context."},
-    {"is_sound", (PyCFunction)(void (*)(void))is_sound, METH_FASTCALL, "Verify a record's checksums."},
-    {"taken", (PyCFunction)(void (*)(void))taken, METH_FASTCALL, "Apply a write at a replica."},
-    {"renewed", (PyCFunction)(void (*)(void))renewed, METH_FASTCALL, "Apply a write at its coordinator."},
+    {"sign_context", (PyCFunction)(void (*)(void))sign_context, METH_FASTCALL, "Encode and sign a context."},
+    {"open_context", (PyCFunction)(void (*)(void))open_context, METH_FASTCALL, "Verify and decode a context."},
+    {"is_valid", (PyCFunction)(void (*)(void))is_valid, METH_FASTCALL, "Verify a record's checksums."},
+    {"accept_write", (PyCFunction)(void (*)(void))accept_write, METH_FASTCALL, "Apply a write at a replica."},
+    {"apply_put", (PyCFunction)(void (*)(void))apply_put, METH_FASTCALL, "Apply a write at its coordinator."},
     {NULL, NULL, 0, NULL}};
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_fast_record", NULL, -1, methods, NULL, NULL, NULL, NULL};
 PyMODINIT_FUNC PyInit__fast_record(void) { return PyModule_Create(&module); }

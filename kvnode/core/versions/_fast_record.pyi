@@ -1,49 +1,60 @@
-"""_fast_record.c, where there was a compiler."""
+"""The functions of _fast_record.c. Each returns None for a case that Python must handle.
+
+`limit` is always the maximum number of entries in a causal context.
+"""
 
 from collections.abc import Mapping, Sequence
 
 from kvnode.core.keys import StorageKey
 
-_Kept = tuple[bytes, int, int, int, int, int, int]
-"""The fields of a Kept; the dot as two numbers."""
+_Change = tuple[bytes, int, int, int, int, int, int]
+"""See kvnode.core.versions.record.EncodedChange."""
 
-def is_sound(key: bytes, data: bytes, most: int, /) -> bool:
-    """Whether this is a sound record of one version; False also for others."""
+def is_valid(key: bytes, data: bytes, limit: int, /) -> bool:
+    """Return whether this is a record with one ordinary version and correct checksums."""
 
-def told(key: bytes, data: bytes, most: int, /) -> tuple[bytes, int, int, bool, bytes, int] | None:
-    """What readers are told of a record: the fields of a Told."""
+def visible_value(
+    key: bytes, data: bytes, limit: int, /
+) -> tuple[bytes, int, int, bool, bytes, int] | None:
+    """Verify a record, and return the fields of its VisibleValue."""
 
-def digest(key: bytes, data: bytes, most: int, /) -> int | None:
-    """That of a Told alone."""
+def digest(key: bytes, data: bytes, limit: int, /) -> int | None:
+    """Verify a record, and return its digest."""
 
-def sealed(cluster_key: bytes, key: bytes, vector: bytes, /) -> bytes | None:
-    """A context without single dots, as clients hold it."""
+def sign_context(cluster_key: bytes, key: bytes, vector: bytes, /) -> bytes | None:
+    """Return the signed context for an encoded version vector."""
 
-def opened(cluster_key: bytes, key: bytes, data: bytes, most: int, /) -> dict[int, int] | None:
-    """The vector of such a context; None also of one that is forged."""
+def open_context(
+    cluster_key: bytes, key: bytes, data: bytes, limit: int, /
+) -> dict[int, int] | None:
+    """Return the version vector of a signed context, or None if its signature is wrong."""
 
-def taken(key: bytes, held: bytes | None, sent: bytes, owner: int, most: int, /) -> _Kept | None:
-    """What an owner stores of a write; `most`: entries of a context."""
+def accept_write(
+    key: bytes, stored: bytes | None, sent: bytes, voter: int, limit: int, /
+) -> _Change | None:
+    """Return what a replica stores for a write that supersedes its record."""
 
-def renewed(
+def apply_put(
     key: bytes,
-    held: bytes | None,
+    stored: bytes | None,
     seen: Mapping[int, int],
     write_id: bytes,
     timestamp: int,
     expires_ms: int,
-    is_delete: bool,
+    flags: int,
     value: bytes,
     actor: int,
     counter: int,
-    owner: int,
-    most: int,
+    voter: int,
+    limit: int,
     /,
-) -> _Kept | None:
-    """What a plain put leaves at its coordinator."""
+) -> _Change | None:
+    """Return what the coordinator stores for a put or delete that supersedes its record.
 
-def sliced(
+    `flags` are those of the new version (kvnode.core.versions.layout).
+    """
+
+def filter_slice(
     pairs: Sequence[tuple[bytes, bytes]], head: bytes, is_plain: bool, /
 ) -> tuple[list[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]] | None:
-    """What a listing is about of a slice of the store, with states and until when there are
-    values; None also if any record is cut short."""
+    """Return the entries that a scan includes, with their fingerprints and expiries."""

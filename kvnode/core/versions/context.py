@@ -30,7 +30,7 @@ _HEAD = struct.Struct("<BH")
 _PAIR = struct.Struct("<QQ")
 _NO_DOTS = _HEAD.pack(FORMAT, 0)
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
-_sign, _open = compiled("sealed"), compiled("opened")
+_sign, _open = compiled("sign_context"), compiled("open_context")
 
 
 class ForgedContext(Exception):

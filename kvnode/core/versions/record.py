@@ -96,8 +96,8 @@ def compiled(name: str) -> Any:
     return getattr(_fast_record, name, lambda *_: None)
 
 
-_is_valid = compiled("is_sound")
-_visible_value = compiled("told")
+_is_valid = compiled("is_valid")
+_visible_value = compiled("visible_value")
 _verified_digest = compiled("digest")
 
 

@@ -25,6 +25,7 @@ from kvnode.core.versions.duplicates import (
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, find_write, join
 from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.layout import EXPLICIT, TOMBSTONE
 from kvnode.core.versions.merge import newest_rival, put, replaced_at_put
 from kvnode.core.versions.record import EncodedChange, compiled, make_version
 from kvnode.core.versions.types.counter import COUNTER, CounterBase
@@ -32,7 +33,7 @@ from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import known_count, merged_count, with_count
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
 
-_put_encoded = compiled("renewed")
+_put_encoded = compiled("apply_put")
 
 
 class _Overwrite(Operation):
@@ -80,13 +81,13 @@ class _Overwrite(Operation):
     def apply_encoded(
         write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
     ) -> EncodedChange | None:
-        operation = write.operation
-        if operation.is_explicit or write.seen.dots:
+        if write.seen.dots:
             return None
+        operation = write.operation
+        flags = (type(operation) is Delete) * TOMBSTONE | operation.is_explicit * EXPLICIT
         change: EncodedChange | None = _put_encoded(
             write.key, stored, write.seen.vector, write.write_id, write.timestamp,
-            operation.expires_ms, type(operation) is Delete, operation.value, *dot, voter,
-            CONTEXT_ENTRIES_MAX,
+            operation.expires_ms, flags, operation.value, *dot, voter, CONTEXT_ENTRIES_MAX,
         )  # fmt: skip
         return change
 

@@ -27,8 +27,8 @@ from tests.soak.fuzz.inputs import fields, joined
 from tests.support.c_writes import c_accept, c_put
 from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
 
-_PUT = struct.Struct("<16sQQ?QQI")
-"""Write id, timestamp, expiry, whether it deletes, actor, counter and owner; then context pairs."""
+_PUT = struct.Struct("<16sQQBQQI")
+"""Write id, timestamp, expiry, flags, actor, counter and owner; then context pairs."""
 _PAIR = struct.Struct("<QQ")
 
 
@@ -87,14 +87,14 @@ def _check_reading(key, data):
     if (digest := records.verified_digest(key, data)) is not None:
         assert digest == records.digest_of(data)
     for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
-        found = records.compiled("sliced")([(key, data)], head, is_plain)
+        found = records.compiled("filter_slice")([(key, data)], head, is_plain)
         if found is not None and is_storage_key(key):
             span = KeyRange(b"", b"", head, is_plain)
             assert found == sliced_py([(key, data)], span, verifies=False)
 
 
 def _check_writing(key, held, sent, request):
-    id_, timestamp, expires, deletes, actor, counter, owner = _PUT.unpack_from(
+    id_, timestamp, expires, flags, actor, counter, owner = _PUT.unpack_from(
         request.ljust(_PUT.size, b"\0")
     )
     # C must survive any input, and must agree with Python on the records that nodes can create.
@@ -104,8 +104,8 @@ def _check_writing(key, held, sent, request):
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
     seen = dict(_PAIR.iter_unpack(pairs[: len(pairs) - len(pairs) % _PAIR.size]))
     write = put(
-        value=sent[:40], expires_ms=expires, is_delete=deletes, key=key, seen=Context(seen),
-        write_id=id_, timestamp=timestamp,
+        value=sent[:40], expires_ms=expires, is_delete=bool(flags & 1), is_explicit=bool(flags & 2),
+        key=key, seen=Context(seen), write_id=id_, timestamp=timestamp,
     )  # fmt: skip
     write.operation.apply_encoded(write, held, Dot(actor, counter), owner)
     if held and not _is_canonical(key, held):

@@ -76,7 +76,15 @@ def test_c_declines_a_put_that_leaves_a_sibling_or_is_a_retry() -> None:
         assert c_put(write, stored, Dot(1, 1), 1) is None
 
 
-@pytest.mark.parametrize("write", [put(ms=6), put(ms=6, is_delete=True)])
+@pytest.mark.parametrize(
+    "write",
+    [
+        put(ms=6),
+        put(ms=6, is_delete=True),
+        put(ms=1, seen=context("b1")),
+        put(is_explicit=True, seen=context("b1")),
+    ],
+)
 def test_c_applies_a_put_that_replaces_the_stored_version(write) -> None:
     stored = encode(KEY, record(version("b1", ms=5)))
     state = decode(KEY, c_put(write, stored, Dot(1, 1), 1))
@@ -101,3 +109,19 @@ def test_late_write_and_full_disk_are_left_to_python() -> None:
     assert late.change.record.votes == ()
     owner.replica.refuses = Status.REFUSED_FULL
     assert owner.replica.coordinate(put("next", ms=1, is_delete=True), NOW).change is not None
+
+
+def test_c_lists_the_replaced_writes_of_many_clients_as_python_does(rng) -> None:
+    stored, applied = None, 0
+    for counter in range(1, 2_000):
+        client, number = b"client-%d" % rng.randrange(7), counter // 3 + rng.randrange(4)
+        write = put(
+            ms=counter - rng.randrange(3),
+            write_id=client + number.to_bytes(8),
+            is_explicit=rng.random() < 0.5,
+            is_delete=rng.random() < 0.1,
+            seen=decode(KEY, stored).context if stored and rng.random() < 0.7 else context(),
+        )
+        if (written := c_put(write, stored, Dot(1 + counter % 3, counter), 1)) is not None:
+            stored, applied = written, applied + 1
+    assert 1_000 < applied < 1_900
