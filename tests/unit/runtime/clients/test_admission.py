@@ -50,7 +50,7 @@ class Bench:
         self.gate.enter(ME, ClientOps(ME, ops, []), size=100)
 
     def large(self, *ids: int, beside: tuple[int, ...] = ()) -> None:
-        puts = [put()._replace(id=i, value=bytes(LARGE), deadline_us=TIMELY) for i in ids] + [
+        puts = [put(id=i, value=bytes(LARGE), deadline_us=TIMELY) for i in ids] + [
             put()._replace(id=i, deadline_us=TIMELY) for i in beside
         ]
         self.gate.enter(ME, ClientOps(ME, [], puts), size=LARGE * len(ids))

@@ -245,13 +245,11 @@ async def full_disk(node: Node) -> AsyncIterator[str]:
 @asynccontextmanager
 async def wrong_clock(node: Node) -> AsyncIterator[str]:
     """Make the node consider its clock wrong."""
-    core, pump = node.server.node, node.server._pump
-    for is_off in (True, False):
-        core._skews.is_off = is_off
-        pump.wake()
-        await until(lambda is_off=is_off: core.coordinator.clock_is_off == is_off)
-        if is_off:
-            yield "clock differs"
+    coordinator = node.server.node.coordinator
+    skews = node.server.node._skews
+    skews.is_off = coordinator.clock_is_off = True
+    yield "clock differs"
+    skews.is_off = coordinator.clock_is_off = False
 
 
 @pytest.mark.parametrize("trouble", [full_disk, wrong_clock])
