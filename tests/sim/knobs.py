@@ -106,7 +106,7 @@ These are the timeouts whose defaults exceed a run, so that they would hardly ev
 reads and writes during conflict resolution.
 """
 
-_MODULES = ("kvnode.core.", "tests.support.spaces", "tests.sim.")
+_MODULES = ("kvnode.core.", "kvnode.runtime.pump", "tests.support.spaces", "tests.sim.")
 
 
 def check(knobs: Mapping[str, float]) -> None:
