@@ -39,4 +39,4 @@ def test_hedge_delay_stays_within_its_bounds(
         usual = hedging.usual_us(node)
         assert usual is not None
         assert usual > 0 or latency_us == 0
-    assert 5_000 <= hedging.patience_us(owners) <= 1_000 * limits.widen_after_ms
+    assert 5_000 <= hedging.hedge_delay_us(owners) <= 1_000 * limits.widen_after_ms

@@ -131,11 +131,19 @@ class LoopThread:
                 self._wake_writer.send(b"\0")
             except OSError:
                 # Unless the loop has ended, the socket is full, so the loop will wake anyway.
-                self._require_loop()
+                self._refuse_if_left(action)
             # Set this last: if the caller is interrupted earlier, other threads must still wake the
             # loop.
             self._due = drained + 1
         if self._has_ended:
+            self._refuse_if_left(action)
+
+    def _refuse_if_left(self, action: Callable[[], object]) -> None:
+        """Raise if the loop has ended without taking an action.
+
+        If it has taken the action, a request may have been sent, whose caller needs the result.
+        """
+        if self._has_ended and action in self._submitted:
             raise RuntimeError(CLOSED)
 
     def run_and_wait(

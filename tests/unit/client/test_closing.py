@@ -17,6 +17,7 @@ import pytest
 
 import kvclient
 from kvclient._transport import loop_thread
+from kvclient._transport.loop_thread import LoopThread
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 from tests.support.scale import soak_bound
@@ -333,3 +334,22 @@ def test_an_interrupt_while_connecting_to_an_unresponsive_host_exits_cleanly() -
             program.send_signal(signal.SIGINT)
             assert program.communicate(timeout=30) == ("interrupted\n", "")
             asking.close()
+
+
+def test_post_succeeds_if_the_loop_ran_the_action_and_ended_before_post_returned() -> None:
+    thread, ran = LoopThread(), []
+    writer = thread._wake_writer
+
+    class Preempted:
+        """Suspends the caller after the wake-up, until the loop has run the action and ended."""
+
+        def send(self, data: bytes) -> None:
+            thread._wake_writer = writer
+            writer.send(data)
+            thread.stop()
+
+    thread._wake_writer = Preempted()
+    thread.post(lambda: ran.append(1))
+    assert ran == [1]
+    with pytest.raises(RuntimeError, match="closed"):
+        thread.post(lambda: ran.append(2))
