@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.forkserver import forking
-from tests.support.nodes import LIVING, PATIENT, Nodes
+from tests.support.nodes import LIVING, NO_SUSPICION, Nodes
 
 Cluster = Callable[..., Nodes]
 
@@ -83,7 +83,7 @@ def survivors(_survivors: Nodes) -> Nodes:
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     """Provide three nodes shared by a module. Tests must leave them healthy."""
-    nodes = Nodes(tmp_path_factory.mktemp("trio") / "cluster", 3, settings=PATIENT)
+    nodes = Nodes(tmp_path_factory.mktemp("trio") / "cluster", 3, settings=NO_SUSPICION)
     try:
         nodes.start()
         nodes.wait_linked()

@@ -43,7 +43,7 @@ def test_a_kill_under_load_loses_nothing_that_was_acknowledged(cluster: Cluster)
             victim = chance.choice(nodes.ids)
             writers.wait_for(chance.randint(1, 200))
             nodes.kill(victim)
-            with writers.resting():
+            with writers.paused():
                 check_new(nodes, victim, writers, checked[victim])
                 nodes.start(victim)
                 nodes.wait_linked()

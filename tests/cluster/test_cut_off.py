@@ -19,10 +19,10 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.shapes import groups_of
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import until
 from tests.support.scale import lasting, scaled, soak_bound
-from tests.support.trials import changes, most_in_a_minute, suffer
+from tests.support.trials import changes, most_in_a_minute, run_trial
 from tests.support.wire import Refusal, call
 
 pytestmark = pytest.mark.slow
@@ -216,13 +216,13 @@ def test_one_way_cut_is_detected_at_both_ends_without_flapping_or_failed_request
     cut = Fault(at_s=0.5, kind="cut", nodes=("n1", "n2"), for_s=seconds - 1.0)
     with Cluster(5, settings=KEYSPACES) as cluster:
         began = time.time()
-        trial = suffer(cluster, load, [cut])
+        trial = run_trial(cluster, load, [cut])
         found = {
             name: [change for change in changes(cluster.log(name)) if change[0] >= began]
             for name in cluster.ids
         }
     most = {name: most_in_a_minute(one) for name, one in found.items()}
-    tell("one-way cut", **trial.figures(), most_changes_a_minute=max(most.values()))
+    report_measurements("one-way cut", **trial.figures(), most_changes_a_minute=max(most.values()))
     assert "n2" in {peer for _, peer in found["n1"]}
     assert "n1" in {peer for _, peer in found["n2"]}
     soak_bound(f"changes of state in a minute ({found})", max(most.values()), at_most=3)

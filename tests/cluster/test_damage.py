@@ -24,7 +24,7 @@ from kvproto import kv_pb2
 from tests.support import seeds, syncfault
 from tests.support.journaled import journal_of, program, trouble_of
 from tests.support.load import Writers, acked_by, missing_on
-from tests.support.nodes import PATIENT, Nodes, until
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 from tests.support.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, small_disk
@@ -180,7 +180,7 @@ def takes_part(nodes: Nodes, name: str) -> bool:
 def test_full_disk_rejects_only_puts_on_that_node_and_recovers_when_freed(
     cluster: Cluster,
 ) -> None:
-    nodes = cluster(start=False, settings=PATIENT)
+    nodes = cluster(start=False, settings=NO_SUSPICION)
     with small_disk(nodes.node("n3").folder, 16):
         try:
             nodes.start()
@@ -198,7 +198,7 @@ def check_full_disk(nodes: Nodes, ballast: Path) -> None:
         until(lambda: not takes_part(nodes, "n3"), what="refusing for room")
         assert set(put_at(nodes, "n3").acked_by) == {"n1", "n2"}, "it knows who has room"
         writers.wait_for(200)
-        with writers.resting():
+        with writers.paused():
             check_what_goes_on(nodes)
             nodes.kill("n1", "n2")
             until(lambda: not nodes.peers_up("n3"), what="noticing that n3 is alone")

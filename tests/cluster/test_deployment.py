@@ -27,7 +27,7 @@ import yaml
 
 import kvclient
 from kvclient.testing.ports import HTTP_PORT_OFFSET
-from tests.support.nodes import PATIENT, environment, finished, free_base, until
+from tests.support.nodes import NO_SUSPICION, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 
@@ -127,7 +127,7 @@ def deployment(tmp_path_factory):
     for port, node in enumerate(nodes, free_base(len(nodes))):
         ports[node["id"]] = port
         text = text.replace(node["address"], f"127.0.0.1:{port}")
-    (home / "cluster.toml").write_text(text + PATIENT)
+    (home / "cluster.toml").write_text(text + NO_SUSPICION)
     run_script(block("deployment.md", "Kubernetes", "sh"), home)
     objects = [*yaml.safe_load_all((home / "created/objects.yaml").read_text())]
     made = Deployment(home, objects, ports)

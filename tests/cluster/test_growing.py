@@ -19,11 +19,11 @@ from kvnode.core.keys import StorageKey, decode_key, partition_of_key
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import until
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.trials import suffer
+from tests.support.trials import run_trial
 
 pytestmark = pytest.mark.slow
 
@@ -80,8 +80,8 @@ def test_topology_changes_during_faults_fail_no_operation_and_lose_no_data() -> 
         timeout_s=20.0,
     )
     with Cluster(scaled(4, soak=5), settings=KEYSPACES, newcomers=NEWCOMERS) as cluster:
-        trial = suffer(cluster, load, faults_of(cluster.ids, seed, seconds))
-        tell("changes", **trial.figures())
+        trial = run_trial(cluster, load, faults_of(cluster.ids, seed, seconds))
+        report_measurements("changes", **trial.figures())
         trial.check()
         until(lambda: not misplaced(cluster), within_s=60, what="the end of former copies")
         assert [*cluster.running] == [*cluster.ids]

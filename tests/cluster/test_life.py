@@ -92,7 +92,7 @@ def test_a_node_stopped_under_load_loses_nothing_and_fails_nothing(
         until(lambda: len(acked_by(name, writers.acked)) > 100, what=f"acknowledgements by {name}")
         pid = nodes.pid(name)
         nodes.stop(name)
-        with writers.resting():
+        with writers.paused():
             promised = acked_by(name, writers.acked)
             assert missing_on(nodes.store(name), promised) == []
             assert len(promised) > 100

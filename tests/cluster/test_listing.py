@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvproto import kv_pb2
-from tests.support.nodes import PATIENT, Nodes, until
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ def pages(nodes: Nodes, name: str, **fields: object) -> Iterator[kv_pb2.ListResp
 
 
 def test_paged_scan_through_any_node_returns_each_key_once(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(settings=PATIENT)
+    nodes = cluster(settings=NO_SUSPICION)
     with nodes.client() as db:
         db.put_many((f"key:{number}", str(number).encode()) for number in range(3_000))
         db.delete("key:7")

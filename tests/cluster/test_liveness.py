@@ -19,7 +19,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
-from tests.support.nodes import PATIENT, environment, until
+from tests.support.nodes import NO_SUSPICION, environment, until
 from tests.support.scale import scaled, soak_bound
 
 pytestmark = pytest.mark.slow
@@ -199,7 +199,7 @@ def test_one_way_cut_changes_a_peers_state_at_most_three_times(kit: Cluster) -> 
 
 def test_peers_route_around_a_stopping_node_before_it_exits() -> None:
     # With the default timeouts, a busy machine adds suspicions of its own to the log.
-    with kit_of(PATIENT) as kit:
+    with kit_of(NO_SUSPICION) as kit:
         with requesting(kit, "n1", "n2"):
             stopped = time.time()
             kit.kill("n3", signal=signal.SIGTERM)

@@ -10,7 +10,7 @@ from opentelemetry import trace as api
 
 from kvproto import kv_pb2
 from tests.support.collector import attributes, collecting
-from tests.support.nodes import PATIENT, Nodes
+from tests.support.nodes import NO_SUSPICION, Nodes
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ def exported(tmp_path_factory):
             patch.setenv(name, value)
         patch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.name=shop-store")
         patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")  # Export only at shutdown.
-        nodes = Nodes(tmp_path_factory.mktemp("traced") / "cluster", 2, settings=PATIENT)
+        nodes = Nodes(tmp_path_factory.mktemp("traced") / "cluster", 2, settings=NO_SUSPICION)
         try:
             nodes.start()
             nodes.wait_linked()

@@ -19,14 +19,14 @@ import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import PATIENT, environment, finished, free_base, until
+from tests.support.nodes import NO_SUSPICION, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 CONFIRMED = re.compile(r"kvnode (add|set|replace|remove|recover|keyspace (alter|drop)) ")
-LIMITS = PATIENT + "exchange_interval_ms = 500\nexchange_grace_ms = 100\n"
+LIMITS = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 100\n"
 DATA = {f"user:{number}": b"user %d" % number for number in range(1, 51)}
 
 

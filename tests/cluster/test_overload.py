@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 import pytest
 
 import kvclient
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import Nodes, until
 from tests.support.pressure import Flood, Pressure, Tally, pin, resident_mib
 from tests.support.scale import is_soak, scaled, soak_bound
@@ -174,7 +174,7 @@ def test_hot_key_at_most_doubles_the_p99_latency_of_other_keys(survivors: Nodes)
     alone, beside = asyncio.run(run())
     assert (len(alone), len(beside)) == (count, count // 10)
     p99_ms = [1_000 * sorted(took)[int(0.99 * len(took))] for took in (alone, beside)]
-    tell("hot key", **{"p99 ms": p99_ms[0], "beside it": p99_ms[1]})
+    report_measurements("hot key", **{"p99 ms": p99_ms[0], "beside it": p99_ms[1]})
     soak_bound("p99 beside a hot key, in ms", p99_ms[1], at_most=2 * p99_ms[0])
 
 

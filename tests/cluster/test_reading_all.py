@@ -29,7 +29,7 @@ from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.segments import keys_of
 from tests.support import tripwire
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import environment, until
 from tests.support.pressure import Pressure, Tally, worked_s
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
@@ -120,7 +120,7 @@ def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
         if key.startswith(PREFIX):
             number = int(key.removeprefix(PREFIX))
             returned[number] = min(returned[number] + 1, 2)
-    tell(
+    report_measurements(
         what,
         keys=count,
         took_s=round(took_s, 1),

@@ -19,12 +19,12 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from kvproto.token import partition_of, token
-from tests.support.figures import tell
 from tests.support.load import missing_on
+from tests.support.measurements import report_measurements
 from tests.support.nodes import until
 from tests.support.pressure import Pressure, Tally
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
-from tests.support.trials import suffer
+from tests.support.trials import run_trial
 from tests.support.wire import call
 
 pytestmark = pytest.mark.slow
@@ -65,7 +65,7 @@ def test_all_hints_are_delivered_under_load_within_the_rate_limit() -> None:
         cluster.kill("n5")
         missing = missing_on(cluster.node("n5").folder / "store", writes)
     p99 = [1_000 * tally.percentile("ok", 0.99) for tally in (before, during)]
-    tell(
+    report_measurements(
         "hints",
         pending=pending,
         delivered=delivered,
@@ -188,9 +188,9 @@ def test_replicas_converge_after_an_outage_of_one_node(has_hints: bool) -> None:
     )
     absence = Fault(at_s=1.0, kind="kill", nodes=("n5",), for_s=seconds)
     with Cluster(5, settings=settings, links=False) as cluster:
-        trial = suffer(cluster, load, [absence])
+        trial = run_trial(cluster, load, [absence])
         delivered, kept = hints(cluster, "delivered"), hints(cluster, "pending")
-    tell(
+    report_measurements(
         "absence " + ("with hints" if has_hints else "without hints"),
         **trial.figures(),
         delivered=delivered,

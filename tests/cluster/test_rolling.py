@@ -13,10 +13,10 @@ import pytest
 from kvclient.testing import Cluster
 from kvclient.testing.schedule import by_chance
 from kvclient.testing.workloads import KEYSPACES, Load
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
-from tests.support.trials import suffer
+from tests.support.trials import run_trial
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +57,7 @@ def test_rolling_faults_fail_no_operation_and_lose_no_data(kind: str) -> None:
             every_s=10 if is_soak() else 2.5,
             for_s=5 if is_soak() else 1.2,
         )
-        trial = suffer(cluster, load, faults)
-    tell(f"rolling {kind}", **trial.figures())
+        trial = run_trial(cluster, load, faults)
+    report_measurements(f"rolling {kind}", **trial.figures())
     trial.check()
     soak_bound("slowest operation, in ms", trial.outcome.verdict.worst_ms, at_most=_WORST_MS)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.disks import on_small_disks, used_mib
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import Nodes, until
 from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
@@ -74,7 +74,7 @@ def test_expired_keys_are_removed_as_fast_as_new_ones_are_written(cluster: Clust
         nodes.wait_linked()
         asyncio.run(load.run(nodes.seeds, lasting(14, soak_s=600), look))
         kept_s = _TTL_S + _SKEW_S + 3 * _INTERVAL_S + _DEAD_S
-        tell(
+        report_measurements(
             "session store",
             puts=len(load.took_ms),
             failed=len(load.failed),

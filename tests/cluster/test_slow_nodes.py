@@ -14,11 +14,11 @@ from kvclient.testing import Cluster
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 from tests.support.nodes import until
 from tests.support.pressure import Pressure, Tally
 from tests.support.scale import is_soak, scaled, soak_bound
-from tests.support.trials import percentile, suffer
+from tests.support.trials import percentile, run_trial
 from tests.support.wire import hlc
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def test_no_request_waits_for_a_single_slow_disk() -> None:
         healthy, slow = asyncio.run(around(cluster, lambda: slow_down(cluster, delay_ms)))
     p99 = [1_000 * tally.percentile("ok", 0.99) for tally in (healthy, slow)]
     waited = [took for took in slow.took_s["ok"] if took >= delay_ms / 2_000]
-    tell(
+    report_measurements(
         "slow disk",
         operations=f"{slow.total:,}",
         healthy_p99_ms=round(p99[0], 1),
@@ -80,14 +80,14 @@ def test_strict_quorum_operations_stay_fresh_and_fast_while_a_node_is_paused() -
     )
     faults = [Fault(at_s=at, kind="pause", nodes=("n1",), for_s=for_s) for at, for_s in pauses]
     with Cluster(5, settings=KEYSPACES) as cluster:
-        trial = suffer(cluster, load, faults)
-    halts = trial.suffered_ms()
+        trial = run_trial(cluster, load, faults)
+    halts = trial.fault_periods_ms()
     begun_ms = halts[0][0]
     # Skip the first half of the time before the pause, in which clients and stores warm up.
     healthy_p99_ms = percentile(trial.took_ms(begun_ms / 2, begun_ms), 0.99)
     halted = [trial.took_ms(*halt) for halt in halts]
     p99_ms = [percentile(took, 0.99) for took in halted]
-    tell(
+    report_measurements(
         "halted node",
         **trial.figures(),
         healthy_p99_ms=round(healthy_p99_ms, 1),

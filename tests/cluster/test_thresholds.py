@@ -11,8 +11,8 @@ import pytest
 
 from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.range_cursor import FEW
-from tests.support import figures
-from tests.support.outages import PATIENT, Recovery, rig_for
+from tests.support import measurements
+from tests.support.outages import NO_SUSPICION, Recovery, rig_for
 from tests.support.scale import scaled
 
 ENTRIES = scaled(5_000, soak=200_000)
@@ -31,11 +31,11 @@ def test_a_restarted_node_catches_up_on_a_large_collection(
     tmp_path: Path, recovery: Recovery
 ) -> None:
     assert ENTRIES > FEW * PAGE
-    with rig_for(tmp_path, recovery, limits=PATIENT) as rig:
+    with rig_for(tmp_path, recovery, limits=NO_SUSPICION) as rig:
         rig.put(entries(range(ENTRIES)), collection=b"room")
         with rig.outage():
             rig.put(entries(range(ENTRIES, ENTRIES + MISSED)), collection=b"room")
-        figures.tell(
+        measurements.report_measurements(
             f"{ENTRIES:,} entries, {recovery.value}",
             converged_after=f"{rig.converged_after_s:.1f} s",
         )

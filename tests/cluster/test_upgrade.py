@@ -22,7 +22,7 @@ import kvnode
 from kvnode.cli.cluster.local import LocalCluster
 from kvproto import kv_pb2
 from tests.support import upgrade_client
-from tests.support.nodes import PATIENT, Nodes, finished, until
+from tests.support.nodes import NO_SUSPICION, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.upgrade_client import KEYS
 
@@ -345,7 +345,7 @@ def large(released: Released) -> Iterator[tuple[Nodes, kvclient.Client, dict[byt
     An exchange between two old nodes while the collection is written could crash them without any
     upgrade. So periodic exchanges are turned off, and `repair` takes the place of the first one.
     """
-    nodes = released("0.2.0", settings=PATIENT + "exchange_interval_ms = 86400000\n")
+    nodes = released("0.2.0", settings=NO_SUSPICION + "exchange_interval_ms = 86400000\n")
     run_today(nodes, "repair")
     entries = {b"%06d" % number: b"v" for number in range(5_000)}
     with nodes.client(timeout=60) as db:

@@ -39,7 +39,7 @@ from tests.sim.disk import Disk
 from tests.support.memory_engine import MemoryEngine
 from tests.support.powercut import cut_power
 from tests.support.spaces import answer_scan
-from tests.support.stores import copy_live, flip_bit, newest, put, put_ahead
+from tests.support.stores import copy_live, flip_bit, newest, put, put_staged
 
 
 class Machine(ABC):
@@ -224,7 +224,7 @@ def test_scan_stops_at_the_byte_limit_and_is_not_taken_for_the_end(engine: Engin
 
 
 def test_the_byte_bound_of_a_scan_counts_keys_and_staged_values(engine: Engine) -> None:
-    put_ahead(engine, b"a", bytes(SCAN_BYTES - 2))  # With its key, one byte below the limit.
+    put_staged(engine, b"a", bytes(SCAN_BYTES - 2))  # With its key, one byte below the limit.
     put(engine, (b"b", b""), (b"c", b""))
     assert _slice(engine) == [b"a", b"b"]
 
@@ -236,8 +236,8 @@ def test_value_above_the_scan_byte_limit_is_returned_alone(engine: Engine) -> No
 
 def test_batch_stores_its_own_values_regardless_of_what_was_staged(engine: Engine) -> None:
     large, other = os.urandom(200_000), os.urandom(200_000)
-    put_ahead(engine, b"a", b"1" + large)
-    put_ahead(engine, b"b", b"1" + large)
+    put_staged(engine, b"a", b"1" + large)
+    put_staged(engine, b"b", b"1" + large)
     for _ in engine.stage(Family.RECORDS, b"b", other):
         pass  # This staged value is never written.
     for _, _ in zip(range(2), engine.stage(Family.RECORDS, b"c", other), strict=False):
@@ -253,7 +253,7 @@ def test_range_delete_removes_staged_records_but_not_a_put_in_its_batch(machine:
     engine = machine.engine
     large = os.urandom(200_000)
     for name in (b"a", b"b"):
-        put_ahead(engine, name, b"1" + large)
+        put_staged(engine, name, b"1" + large)
     for _ in engine.stage(Family.RECORDS, b"c", large):
         pass
     batch = WriteBatch()

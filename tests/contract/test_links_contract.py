@@ -48,7 +48,7 @@ from kvnode.runtime.lifecycle import server
 from kvnode.runtime.peers.codec import BadFrame
 from kvproto.messages import MESSAGE_BYTES_MAX
 from tests.sim import cluster as simulator
-from tests.support.nodes import PATIENT
+from tests.support.nodes import NO_SUSPICION
 from tests.support.peer_frames import check_sendable
 from tests.unit.core.builders import KEY
 from tests.unit.runtime.lifecycle.test_server import Cluster
@@ -128,7 +128,7 @@ class RealNetwork(Network):
         super().__init__()
         self._runner = asyncio.Runner()
         self._stack = AsyncExitStack()
-        self._servers = self._runner.run(self._start(Cluster(directory, 3, PATIENT)))
+        self._servers = self._runner.run(self._start(Cluster(directory, 3, NO_SUSPICION)))
         for number, node in self._servers.items():
             node._pump.submit = self.intercept(number, node._pump.submit)
         self.wait(self._is_linked)

@@ -1,7 +1,7 @@
 """Makes client calls, and decides which errors are acceptable.
 
 While a keyspace has its quorums, a call may fail only for a while, as it can on a busy machine. It
-is repeated, and the run fails if it still fails after `PATIENCE_S`. While a keyspace lacks a
+is repeated, and the run fails if it still fails after `RETRY_TIMEOUT_S`. While a keyspace lacks a
 quorum, a call is made once with a short timeout and may fail. In both cases the model is given
 every attempt that may have had an effect, and none that was reported as not applied.
 """
@@ -19,7 +19,7 @@ from tests.model.reference.failure import Failure
 from tests.model.reference.model import Attempt, Model, Place
 from tests.model.reference.versions import Interval
 
-PATIENCE_S = 60.0
+RETRY_TIMEOUT_S = 60.0
 _HOPELESS_TIMEOUT_S = 0.4
 _RETRY_PAUSE_S = 0.2
 _TRANSIENT = (kvclient.Unavailable, kvclient.Uncertain, kvclient.Timeout, kvclient.Overloaded)
@@ -49,13 +49,13 @@ class Caller:
         model: Model,
         check_health: Callable[[], None],
         notes: Counter[str],
-        patience_s: float = PATIENCE_S,
+        retry_timeout_s: float = RETRY_TIMEOUT_S,
     ) -> None:
         self._clients = clients
         self._model = model
         self._check_health = check_health
         self._notes = notes
-        self._patience_s = patience_s
+        self._retry_timeout_s = retry_timeout_s
 
     def read(self, client: str, place: Place, call: Call) -> tuple[Any, Attempt]:
         """Return the result of a read and its circumstances. Raises: NoQuorum, Failure."""
@@ -69,7 +69,7 @@ class Caller:
 
     def insist(self, what: str, call: Callable[[], Any]) -> Any:
         """Repeat a call until it raises no transient error. Raises: Failure."""
-        deadline = time.monotonic() + self._patience_s
+        deadline = time.monotonic() + self._retry_timeout_s
         while True:
             try:
                 return call()
@@ -78,7 +78,7 @@ class Caller:
                     raise
                 self._check_health()
                 if time.monotonic() > deadline:
-                    details = f"{what} still fails after {self._patience_s:.0f} s: {error!r}"
+                    details = f"{what} still fails after {self._retry_timeout_s:.0f} s: {error!r}"
                     raise Failure("no service", details) from error
                 self._notes[f"repeated after {type(error).__name__}"] += 1
                 time.sleep(_RETRY_PAUSE_S)

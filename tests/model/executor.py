@@ -68,7 +68,7 @@ def execute(
 
 
 def _run(step: Step, world: World) -> None:
-    world.look_for_hints()
+    world.check_for_hints()
     with suppress(NoQuorum):
         step.run(world)
     step.update_layout(world.layout)

@@ -24,7 +24,8 @@ def read_export(path: Path, unstated: Interval | None) -> Contents:
     csv.field_size_limit(_CELL_MAX)
     with path.open(encoding="utf-8-sig", newline="\n") as file:
         if path.suffix in _SEPARATORS:
-            # No key or value of the steps begins with an apostrophe that needs no guard.
+            # No generated key or value starts with an apostrophe, so a leading one was added by the
+            # export.
             lines = [
                 {name: cell.removeprefix("'") for name, cell in line.items()}
                 for line in csv.DictReader(file, delimiter=_SEPARATORS[path.suffix])

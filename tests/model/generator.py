@@ -14,7 +14,7 @@ from tests.model.reference.layout import Layout
 from tests.model.steps.base import DRAWS, USER_DRAWS, Draw, Step
 
 _TRIES = 12
-"""A draw that is impossible is tried this often in its round, each time a few steps later."""
+"""How often a round retries drawing a step that is impossible, each time a few steps later."""
 
 
 def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False) -> list[Step]:

@@ -1,4 +1,4 @@
-"""Detects failures that no result shows: a node that exits, an alarm, or a traceback."""
+"""Detects failures that clients do not see: a node that exits, or logs an error or a traceback."""
 
 from __future__ import annotations
 

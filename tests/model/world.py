@@ -121,8 +121,10 @@ class World:
                 raise Failure("no progress", f"waited {WAIT_S:.0f} s until {what}: {found}")
             time.sleep(min(0.02 + waited_s / 10, 0.3))
 
-    def look_for_hints(self) -> None:
-        """Mark the model as not calm if a fallback took a write, as it may on a busy machine."""
+    def check_for_hints(self) -> None:
+        """Allow stale reads in the model if a fallback node has accepted a write, as it may on a
+        busy machine.
+        """
         now = time.time()
         if self.model.is_calm and any(map(self.layout.may_use_fallbacks, self.layout.keyspaces)):
             ledgers = self.caller.insist("listing hints", lambda: self.admin.hints()).values()

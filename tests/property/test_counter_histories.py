@@ -52,7 +52,7 @@ class Answer(NamedTuple):
     is_done: bool
     is_strict: bool = False
     """Whether a quorum of replicas took part, without fallbacks."""
-    is_beside: bool = False
+    missed_counter: bool = False
     """Whether this was a put whose coordinator did not know of the counter."""
 
 
@@ -61,7 +61,7 @@ class World:
     rng: Random
     records: list[Record] = field(default_factory=lambda: [EMPTY] * len(NODES))
     sides: list[int] = field(default_factory=lambda: [0] * len(NODES))
-    lives: list[int] = field(default_factory=lambda: [n + 1 for n in NODES])
+    actors: list[int] = field(default_factory=lambda: [n + 1 for n in NODES])
     counters: list[int] = field(default_factory=lambda: [0] * len(NODES))
     late: list[Any] = field(default_factory=list)
     """Messages that were sent and may be delivered again."""
@@ -78,15 +78,17 @@ class World:
         return self.sides[here] == self.sides[there]
 
     def coordinate(self, node: int, request: ClientWrite) -> Answer:
-        mine, was_asked = self.records[node], True
+        mine, had_quorum = self.records[node], True
         if request.operation.should_read(request, mine, WALL_MS):
             near = [owner for owner in OWNERS if self.reaches(node, owner) and owner != self.lost]
-            was_asked = len(near) >= R
-            heard = [self.records[owner] for owner in self.rng.sample(near, R if was_asked else 0)]
+            had_quorum = len(near) >= R
+            responses = [
+                self.records[owner] for owner in self.rng.sample(near, R if had_quorum else 0)
+            ]
             known = EMPTY
-            for record in heard:
+            for record in responses:
                 known = sync(known, record)
-            request = request._replace(remote=RemoteRecord(known, was_asked))
+            request = request._replace(remote=RemoteRecord(known, had_quorum))
         record, version = self.write(node, mine, request)
         self.records[node] = record
         acked, meets = {node} if node in OWNERS else set(), type_of(record) is COUNTER
@@ -107,12 +109,12 @@ class World:
             for other in OWNERS:  # The coordinator now learns of the counter.
                 if other in acked:
                     self.records[node] = sync(self.records[node], self.records[other])
-            return Answer(len(acked) >= W, is_strict=False, is_beside=True)
-        return Answer(len(acked) >= W, is_strict and was_asked)
+            return Answer(len(acked) >= W, is_strict=False, missed_counter=True)
+        return Answer(len(acked) >= W, is_strict and had_quorum)
 
     def write(self, node: int, mine: Record, request: ClientWrite) -> tuple[Record, Any]:
         self.counters[node] += 1
-        dot = Dot(self.lives[node], self.counters[node])
+        dot = Dot(self.actors[node], self.counters[node])
         site = Site(dot, WALL_MS, 1 << 64, holds_all=node in OWNERS)
         return request.operation.apply(request, mine, site)[:2]
 
@@ -133,7 +135,7 @@ class World:
             is_strict &= answer.is_strict
             if answer.is_done and self.rng.random() < 0.8:  # Otherwise the response is lost.
                 return answer._replace(
-                    is_strict=is_strict, is_beside=answer.is_beside and not tries
+                    is_strict=is_strict, missed_counter=answer.missed_counter and not tries
                 )
         return Answer(is_done=False)
 
@@ -162,17 +164,17 @@ class World:
             )
         answer = self.attempt(request)
         # Retry with a timestamp above the counter's.
-        if answer.is_beside and not request.operation.is_explicit:
+        if answer.missed_counter and not request.operation.is_explicit:
             self.puts[again := b"r" + name[1:]] = mine
-            stamp = self.request(again, request.operation).timestamp
-            answer = self.attempt(request._replace(write_id=again, timestamp=stamp))
+            timestamp = self.request(again, request.operation).timestamp
+            answer = self.attempt(request._replace(write_id=again, timestamp=timestamp))
         self.time += 1
         mine.over, mine.is_strict = self.time if answer.is_done else 10**9, answer.is_strict
 
     def request(self, name: bytes, operation: Operation) -> ClientWrite:
         self.time += 1
-        stamp = (WALL_MS << 16) + self.time
-        return ClientWrite(1, KEY, DEFAULT, W, Instant(0), NOTHING_SEEN, name, stamp, operation)
+        timestamp = (WALL_MS << 16) + self.time
+        return ClientWrite(1, KEY, DEFAULT, W, Instant(0), NOTHING_SEEN, name, timestamp, operation)
 
     def deliver_late(self) -> None:
         if not self.late:
@@ -198,7 +200,7 @@ class World:
             self.hand_all_over()
             self.lost = self.rng.choice(OWNERS)
             self.records[self.lost] = EMPTY
-            self.lives[self.lost] += 10
+            self.actors[self.lost] += 10
             self.counters[self.lost] = 0
 
     def settle(self) -> None:
@@ -228,7 +230,7 @@ class World:
 
     # ---- invariants ------------------------------------------------------------------------------
 
-    def judge(self) -> None:
+    def check_invariants(self) -> None:
         self.heal()
         record = self.records[0]
         check(record)
@@ -259,7 +261,7 @@ def play(seed: int) -> None:
     for _ in range(world.rng.randint(5, 60)):
         if len(world.increments) < 28:
             world.rng.choice(STEPS)(world)
-    world.judge()
+    world.check_invariants()
 
 
 @pytest.mark.slow

@@ -57,15 +57,15 @@ def first_epoch() -> Topology:
     return replace(born, partitions=1, owner_numbers=born.owner_numbers[:1])
 
 
-def following(now: Topology, chance: Random) -> Topology:
+def following(now: Topology, rng: Random) -> Topology:
     """Return the next topology, which starts, advances or cancels a transfer."""
     epoch, [row] = now.epoch + 1, now.owner_numbers
     transfer = now.transfer(0)
     if transfer is None:
-        fresh = chance.sample([n for n in NODES if n not in row], chance.choice((1, 1, 2, 3)))
-        new = tuple(chance.sample([*chance.sample(row, 3 - len(fresh)), *fresh], 3))
+        fresh = rng.sample([n for n in NODES if n not in row], rng.choice((1, 1, 2, 3)))
+        new = tuple(rng.sample([*rng.sample(row, 3 - len(fresh)), *fresh], 3))
         moves = [Transfer(0, new, TransferStage.FILLING, epoch)]
-    elif transfer.stage is TransferStage.HANDING_OVER or chance.random() < 0.3:
+    elif transfer.stage is TransferStage.HANDING_OVER or rng.random() < 0.3:
         moves = []
     else:
         row, moves = transfer.owners, [Transfer(0, row, TransferStage.HANDING_OVER, epoch)]
@@ -87,7 +87,7 @@ class Frame:
 
 
 @dataclass
-class Life:
+class ModelNode:
     """One node: a coordinator, a replica and its hints, with an in-memory store."""
 
     number: int
@@ -104,10 +104,10 @@ class Life:
         clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(self.number, self.number, self.topology, clock, NodeClock())
         self.hints = Hints(bytes_max=1 << 24)
-        self.stand_in = Fallback(self.replica, self.hints)
+        self.fallback = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
             self.replica,
-            self.stand_in,
+            self.fallback,
             Limits(),
             cluster_key=CLUSTER_KEY,
             first_id=1_000_000 * self.number,
@@ -154,7 +154,7 @@ class Life:
 
     def _take(self, message: PeerMessage, sender: int, now: Instant, out: Outbox) -> None:
         if isinstance(message, ReplicaWrite):
-            taker = self.stand_in if message.stand_in_for else self.replica
+            taker = self.fallback if message.stand_in_for else self.replica
             out.send(sender, taker.on_write(message, now), durable=True)
         elif isinstance(message, ClientWrite):
             self.forwards[sender, message.id] = message
@@ -175,137 +175,137 @@ _HINT = b"hint"
 
 class World:
     def __init__(self, seed: int, *, is_rough: bool) -> None:
-        self.chance, self.is_rough, self.now = Random(seed), is_rough, at(0)
+        self.rng, self.is_rough, self.now = Random(seed), is_rough, at(0)
         self.epochs = [first_epoch()]
-        self.lives = {number: Life(number, self.epochs[0]) for number in NODES}
+        self.members = {number: ModelNode(number, self.epochs[0]) for number in NODES}
         self.frames: list[Frame] = []
         self.puts: dict[int, ClientWrite] = {}
         self.found: Counter[str] = Counter()
-        self.judged: set[bytes] = set()
+        self.checked: set[bytes] = set()
         self.is_calm = False
-        for one in self.lives.values():
+        for one in self.members.values():
             for other in NODES:
                 if other != one.number:
                     one.desk.on_peer_up(other)
 
     def turn(
         self,
-        life: Life,
+        member: ModelNode,
         messages: Iterable[PeerMessage] = (),
         sender: int = 0,
         puts: Iterable[ClientWrite] = (),
     ) -> None:
-        out = life.turn(self.now, messages, sender, puts)
+        out = member.turn(self.now, messages, sender, puts)
         if out.held_peers:
-            life.held.append((life.replica.turn, out.held_peers))
-        self.carry_out(life, out)
+            member.held.append((member.replica.turn, out.held_peers))
+        self.dispatch(member, out)
 
-    def carry_out(self, life: Life, out: Outbox) -> None:
-        self.send(life, out.peers)
+    def dispatch(self, member: ModelNode, out: Outbox) -> None:
+        self.send(member, out.peers)
         for target, messages in out.peers.items():
             for each in messages:
                 if isinstance(each, PutResult):
-                    self.judge(life, life.forwards[target, each.id], each)
+                    self.check_result(member, member.forwards[target, each.id], each)
         for result in out.clients.get(SESSION, []):
             assert isinstance(result, PutResult | Failure)
             self.found[result.outcome.name if isinstance(result, Failure) else "ok"] += 1
             assert self.is_rough or isinstance(result, PutResult), result
             if isinstance(result, PutResult):
-                self.judge(life, self.puts[result.id], result)
+                self.check_result(member, self.puts[result.id], result)
 
-    def send(self, life: Life, boxes: dict[int, list[PeerMessage]]) -> None:
+    def send(self, member: ModelNode, boxes: dict[int, list[PeerMessage]]) -> None:
         for target, messages in boxes.items():
-            if target == life.number:
-                life.own += messages
+            if target == member.number:
+                member.own += messages
             else:
-                self.frames.append(Frame(life.number, target, life.topology.epoch, messages))
+                self.frames.append(Frame(member.number, target, member.topology.epoch, messages))
 
-    def install(self, life: Life, epoch: int) -> None:
-        if epoch > life.topology.epoch:
-            life.follow(self.epochs[epoch - 1])
-            self.turn(life)
+    def install(self, member: ModelNode, epoch: int) -> None:
+        if epoch > member.topology.epoch:
+            member.follow(self.epochs[epoch - 1])
+            self.turn(member)
 
     def deliver(self, frame: Frame) -> None:
-        life = self.lives[frame.target]
-        self.install(life, frame.epoch)
-        asks = [
+        member = self.members[frame.target]
+        self.install(member, frame.epoch)
+        requests = [
             m for m in frame.messages if isinstance(m, ReplicaWrite | ReplicaRead | ClientWrite)
         ]
-        if frame.epoch < life.topology.epoch and asks:
-            self.send(life, {frame.source: [refusal(each) for each in asks]})
-            frame.messages = [each for each in frame.messages if each not in asks]
-        self.turn(life, frame.messages, frame.source)
+        if frame.epoch < member.topology.epoch and requests:
+            self.send(member, {frame.source: [refusal(each) for each in requests]})
+            frame.messages = [each for each in frame.messages if each not in requests]
+        self.turn(member, frame.messages, frame.source)
 
     def begin(self) -> None:
         number = len(self.puts) + 1
-        key, life = encode_key("default", b"%d" % number), self.lives[self.chance.choice(NODES)]
-        space, w = self.chance.choice(SPACES), self.chance.choice((1, 2, 2, 2, 3))
+        key, member = encode_key("default", b"%d" % number), self.members[self.rng.choice(NODES)]
+        space, w = self.rng.choice(SPACES), self.rng.choice((1, 2, 2, 2, 3))
         self.puts[number] = request = put(
             f"w{number}", id=number, key=key, keyspace=space, w=w, deadline_us=at(60_000_000)
         )
-        self.turn(life, puts=[request])
+        self.turn(member, puts=[request])
 
-    def judge(self, life: Life, request: ClientWrite, result: PutResult) -> None:
+    def check_result(self, member: ModelNode, request: ClientWrite, result: PutResult) -> None:
         """Check a result as it leaves its coordinator, whose topology is the newest involved."""
-        if request.write_id in self.judged:
+        if request.write_id in self.checked:
             return
-        self.judged.add(request.write_id)
-        now = life.topology
+        self.checked.add(request.write_id)
+        now = member.topology
         self.found["ok while it moves"] += bool(now.transfers)
         for row in (now.current_replicas(0, 3), *(each.owners for each in now.transfers)):
             filled = [
                 slot
                 for slot in row
-                if any(each.holds(request.key, slot, now.epoch) for each in self.lives.values())
+                if any(each.holds(request.key, slot, now.epoch) for each in self.members.values())
             ]
             assert len(filled) >= request.w, (result, row, filled, now)
 
     def step(self) -> None:
         self.now = Instant(self.now + STEP_US)
-        kind, life = self.chance.random(), self.lives[self.chance.choice(NODES)]
+        kind, member = self.rng.random(), self.members[self.rng.choice(NODES)]
         if kind < 0.5 and self.frames:
-            frame = self.frames.pop(self.chance.randrange(len(self.frames)))
-            if not (self.is_rough and self.chance.random() < 0.03):
+            frame = self.frames.pop(self.rng.randrange(len(self.frames)))
+            if not (self.is_rough and self.rng.random() < 0.03):
                 self.deliver(frame)
-        elif kind < 0.65 and life.own:
-            messages, life.own = life.own, []
-            self.turn(life, messages, life.number)
-        elif kind < 0.88 and life.held:
-            number, boxes = life.held.pop(0)
-            life.replica.on_synced(number)
-            self.send(life, boxes)
+        elif kind < 0.65 and member.own:
+            messages, member.own = member.own, []
+            self.turn(member, messages, member.number)
+        elif kind < 0.88 and member.held:
+            number, boxes = member.held.pop(0)
+            member.replica.on_synced(number)
+            self.send(member, boxes)
         elif self.is_calm:
             return
         elif kind < 0.91:
             self.begin()
         elif kind < 0.94:
-            if len(self.epochs) == life.topology.epoch:
-                self.epochs.append(following(life.topology, self.chance))
-            self.install(life, len(self.epochs))
+            if len(self.epochs) == member.topology.epoch:
+                self.epochs.append(following(member.topology, self.rng))
+            self.install(member, len(self.epochs))
         elif kind < 0.98 and self.is_rough:
-            self.shake(life)
+            self.shake(member)
 
-    def shake(self, life: Life) -> None:
+    def shake(self, member: ModelNode) -> None:
         """Take a link down or up, or make a node suspect."""
-        desk, other = life.desk, self.chance.choice([n for n in NODES if n != life.number])
+        desk, other = member.desk, self.rng.choice([n for n in NODES if n != member.number])
         desk.begin(out := Outbox(), self.now, WALL_MS)
         ups = [desk.on_peer_up] * 4
-        self.chance.choice((desk.on_peer_down, desk.on_peer_silent, *ups))(other)
-        self.carry_out(life, out)
+        self.rng.choice((desk.on_peer_down, desk.on_peer_silent, *ups))(other)
+        self.dispatch(member, out)
 
     def play(self, steps: int) -> None:
         for _ in range(steps):
             self.step()
         self.is_calm = True
-        while self.frames or any(life.own or life.held for life in self.lives.values()):
+        while self.frames or any(member.own or member.held for member in self.members.values()):
             self.step()
 
 
-def refusal(ask: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
+def refusal(request: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
     """Return the refusal that a node with a newer epoch sends."""
-    if isinstance(ask, ClientWrite):
-        return Failure(ask.id, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "older", 0, ())
-    return ReplicaWriteReply(ask.id, Status.REFUSED_EPOCH, Encoded(b""))
+    if isinstance(request, ClientWrite):
+        return Failure(request.id, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "older", 0, ())
+    return ReplicaWriteReply(request.id, Status.REFUSED_EPOCH, Encoded(b""))
 
 
 @pytest.mark.slow

@@ -64,53 +64,53 @@ class Lagging:
     """One random history of clients with lagging clocks."""
 
     def __init__(self, seed: int, *, n: int, restamps: bool, spreads: bool) -> None:
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._n, self._w = n, n // 2 + 1
         self._restamps, self._spreads = restamps, spreads
         self._owners = Owners(n)
-        self._lags = [self._chance.randrange(LAG_MAX) for _ in range(3)]
+        self._lags = [self._rng.randrange(LAG_MAX) for _ in range(3)]
         self._puts: list[Plain] = []
-        self._under_way: list[Message] = []
+        self._in_flight: list[Message] = []
         self._ids = itertools.count()
         self._now = 0
 
-    def first_loss(self, *, heard_least: int) -> str | None:
+    def first_loss(self, *, min_responses: int) -> str | None:
         """Run the history, and describe the first loss that a read of enough replicas sees."""
         for self._now in range(1, STEPS):
             self._step()
-            if told := self._loss(heard_least):
-                return told
+            if found := self._loss(min_responses):
+                return found
         return None
 
     def _step(self) -> None:
-        chance = self._chance.random()
-        if chance < 0.15 and len(self._puts) < PUTS_MAX:
-            stamp = 100 + self._now - self._chance.choice(self._lags)
+        rng = self._rng.random()
+        if rng < 0.15 and len(self._puts) < PUTS_MAX:
+            stamp = 100 + self._now - self._rng.choice(self._lags)
             put = Plain(len(self._puts), stamp, self._new_id(), self._now)
             self._puts.append(put)
             self._attempt(put)
-        elif chance < 0.25:
-            at, source = self._chance.sample(range(self._n), 2)
+        elif rng < 0.25:
+            at, source = self._rng.sample(range(self._n), 2)
             self._owners.merge(at, self._owners.records[source])
-        elif self._under_way:
-            message = self._under_way.pop(self._chance.randrange(len(self._under_way)))
-            if self._chance.random() < 0.75:
+        elif self._in_flight:
+            message = self._in_flight.pop(self._rng.randrange(len(self._in_flight)))
+            if self._rng.random() < 0.75:
                 self._arrive(message)
 
     def _attempt(self, put: Plain) -> None:
-        at = self._chance.randrange(self._n)
+        at = self._rng.randrange(self._n)
         put.sent = self._owners.write(
             at, value=put.value, stamp=put.stamp, write_id=put.write_id, seen=put.seen
         )
         put.states = {at: put.sent.record}
         others = (owner for owner in range(self._n) if owner != at)
-        self._under_way += [Message(put, put.sent, owner) for owner in others]
+        self._in_flight += [Message(put, put.sent, owner) for owner in others]
 
     def _arrive(self, message: Message) -> None:
         put, sent = message.put, message.sent
         if message.state is None:
             state = self._owners.deliver(sent, message.owner)
-            self._under_way.append(Message(put, sent, message.owner, state))
+            self._in_flight.append(Message(put, sent, message.owner, state))
             return
         self._owners.merge(sent.coordinator, message.state)
         if put.acked is None and sent is put.sent:
@@ -131,16 +131,16 @@ class Lagging:
                 self._owners.merge(owner, self._owners.records[sent.coordinator])
         put.acked = self._now
 
-    def _loss(self, heard_least: int) -> str | None:
+    def _loss(self, min_responses: int) -> str | None:
         acked = [put for put in self._puts if put.acked is not None]
         lost = {q.value: p for q in acked for p in acked if q.acked < p.began}  # type: ignore[operator]
         if not lost:
             return None
-        for count in range(heard_least, self._n + 1):
-            for heard in itertools.combinations(range(self._n), count):
-                winner = self._owners.answer(heard).winner
+        for count in range(min_responses, self._n + 1):
+            for responders in itertools.combinations(range(self._n), count):
+                winner = self._owners.answer(responders).winner
                 if winner is not None and winner.value in lost:
-                    return f"{lost[winner.value].value!r} lost to {winner.value!r} at {heard}"
+                    return f"{lost[winner.value].value!r} lost to {winner.value!r} at {responders}"
         return None
 
     def _new_id(self) -> bytes:
@@ -148,21 +148,21 @@ class Lagging:
 
 
 def losses(
-    rng: random.Random, *, n: int, restamps: bool, heard_least: int, spreads: bool, count: int
+    rng: random.Random, *, n: int, restamps: bool, min_responses: int, spreads: bool, count: int
 ) -> dict[int, str]:
     """Return the seeds of histories with a loss, and what was lost."""
     seeds = [rng.getrandbits(64) for _ in range(count)]
-    told = {
+    found = {
         seed: Lagging(seed, n=n, restamps=restamps, spreads=spreads).first_loss(
-            heard_least=heard_least
+            min_responses=min_responses
         )
         for seed in seeds
     }
-    return {seed: loss for seed, loss in told.items() if loss is not None}
+    return {seed: loss for seed, loss in found.items() if loss is not None}
 
 
 def test_put_from_a_lagging_clock_can_be_lost_without_restamping(rng: random.Random) -> None:
-    lost = losses(rng, n=3, restamps=False, heard_least=2, spreads=False, count=100)
+    lost = losses(rng, n=3, restamps=False, min_responses=2, spreads=False, count=100)
     assert len(lost) > 5
 
 
@@ -172,7 +172,7 @@ def test_with_restamping_no_put_loses_to_a_write_acknowledged_before_it_began(
 ) -> None:
     assert (
         losses(
-            rng, n=3, restamps=True, heard_least=2, spreads=False, count=scaled(700, soak=20_000)
+            rng, n=3, restamps=True, min_responses=2, spreads=False, count=scaled(700, soak=20_000)
         )
         == {}
     )
@@ -181,7 +181,7 @@ def test_with_restamping_no_put_loses_to_a_write_acknowledged_before_it_began(
 def test_with_five_replicas_restamping_suffices_for_reads_of_all_five(rng: random.Random) -> None:
     assert (
         losses(
-            rng, n=5, restamps=True, heard_least=5, spreads=False, count=scaled(300, soak=10_000)
+            rng, n=5, restamps=True, min_responses=5, spreads=False, count=scaled(300, soak=10_000)
         )
         == {}
     )
@@ -192,7 +192,9 @@ def test_with_five_replicas_reads_of_three_are_safe_if_contexts_spread_before_su
     rng: random.Random,
 ) -> None:
     assert (
-        losses(rng, n=5, restamps=True, heard_least=3, spreads=True, count=scaled(200, soak=10_000))
+        losses(
+            rng, n=5, restamps=True, min_responses=3, spreads=True, count=scaled(200, soak=10_000)
+        )
         == {}
     )
 

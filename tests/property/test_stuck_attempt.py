@@ -111,10 +111,10 @@ def test_stuck_attempt_never_supersedes_a_later_write(is_explicit: bool) -> None
 
 def assert_second_is_read(owners: Owners, steps: list[Step]) -> None:
     for size in range(R, N + 1):
-        for heard in itertools.combinations(range(N), size):
-            winner = owners.answer(heard).winner
-            assert winner is not None, (steps, heard)
-            assert winner.value == b"second", (steps, heard)
+        for responders in itertools.combinations(range(N), size):
+            winner = owners.answer(responders).winner
+            assert winner is not None, (steps, responders)
+            assert winner.value == b"second", (steps, responders)
 
 
 def test_a_coordinator_that_knows_an_earlier_attempt_makes_no_second_version_of_it() -> None:

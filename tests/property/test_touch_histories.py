@@ -119,11 +119,11 @@ class World:
                 frame = ReplicaWrite(3, KEY, data, at(SECOND_US), WriteKind.REPAIR, 0)  # type: ignore[arg-type]
                 self.deliver(frame, there)
 
-    def told(self) -> list[tuple[set[bytes], bytes | None]]:
+    def results(self) -> list[tuple[set[bytes], bytes | None]]:
         """Return each replica's write ids, and the winner of a read of that replica alone."""
-        return [self.told_by(owner) for owner in OWNERS]
+        return [self.result_of(owner) for owner in OWNERS]
 
-    def told_by(self, owner: int) -> tuple[set[bytes], bytes | None]:
+    def result_of(self, owner: int) -> tuple[set[bytes], bytes | None]:
         held = self.held(owner)
         check(held)
         winner = decide(
@@ -179,7 +179,9 @@ def play(seed: int, *, retries: bool) -> tuple[World, World]:
                 world.write(step, owner, request)
             world.seen[step] = world.held(owner).context
         if not retries:
-            assert worlds[0].told() == worlds[1].told(), f"seed {seed}, after step {step}: {kind}"
+            assert worlds[0].results() == worlds[1].results(), (
+                f"seed {seed}, after step {step}: {kind}"
+            )
     for world in worlds:
         for _ in range(2):
             for pair in ((1, 2), (2, 3), (1, 3)):
@@ -198,7 +200,7 @@ def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
         touched, plain = play(seed, retries=False)
         held = [touched.held(owner) for owner in OWNERS]
         assert held[0][:2] == held[1][:2] == held[2][:2], f"seed {seed}: owners differ"
-        assert touched.told() == plain.told(), f"seed {seed}"
+        assert touched.results() == plain.results(), f"seed {seed}"
         for each in held[0].versions:
             own = SOON_MS + int(each.value) if each.value else 0
             _, expiry = touched.latest.get(each.write_id, (0, own))

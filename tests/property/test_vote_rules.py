@@ -11,8 +11,9 @@ rules are:
   frames.
 - facts: kvnode's rule. Each replica counts for the newest surviving version that it voted for.
 
-Conflicts are not settled here (see test_settling_laws.py). If a fallback coordinates a write, the
-replicas may first learn of it by handoff. The result may then legitimately change under every rule.
+Conflicts are not settled here (see test_settling_properties.py). If a fallback coordinates a write,
+the replicas may first learn of it by handoff. The result may then legitimately change under every
+rule.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from kvnode.core.versions.dvvset import (
 )
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.resolve import Confidence, Decision, decide
-from tests.property.test_version_laws import OWNERS, histories
+from tests.property.test_version_properties import OWNERS, histories
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled
 
 HISTORIES = scaled(1_500, soak=100_000)
 CLIENTS = 3
-STAND_IN = OWNERS
-UNHEARD = 9
+FALLBACK = OWNERS
+MISSING_REPLICA = 9
 Rule = Callable[[Owners, Record], bytes | None]
 """Chooses the winning value, given the replicas and their merged record."""
 
@@ -62,8 +63,10 @@ def by_newest(owners: Owners, merged: Record) -> bytes | None:
 
 
 def by_facts(owners: Owners, merged: Record) -> bytes | None:
-    heard = decide(merged, owners=owners.numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY)
-    return None if heard.winner is None else heard.winner.value
+    complete = decide(
+        merged, owners=owners.numbers, unanswered=0, now_ms=0, resolve=Resolve.MAJORITY
+    )
+    return None if complete.winner is None else complete.winner.value
 
 
 RULES: dict[str, Rule] = {"copies": by_copies, "newest": by_newest, "facts": by_facts}
@@ -72,9 +75,9 @@ RULES: dict[str, Rule] = {"copies": by_copies, "newest": by_newest, "facts": by_
 class History:
     """One random history, which tracks the rules whose result changes without a new write."""
 
-    def __init__(self, seed: int, *, stand_in_share: float) -> None:
-        self._chance = random.Random(seed)
-        self._stand_in_share = stand_in_share
+    def __init__(self, seed: int, *, fallback_share: float) -> None:
+        self._rng = random.Random(seed)
+        self._fallback_share = fallback_share
         self._owners = Owners(OWNERS, stand_ins=1)
         self._late: list[tuple[int, Sent]] = []
         self._seen = [NOTHING_SEEN] * CLIENTS
@@ -82,28 +85,28 @@ class History:
 
     def play(self) -> set[str]:
         """Run the history, and return the rules whose result changed."""
-        for _ in range(self._chance.randint(3, 6)):
-            self._write(self._chance.randrange(CLIENTS))
-            if self._chance.random() < 0.3:
-                self._mend_a_bit()
-        told, known = [self._answers()], self._known()
+        for _ in range(self._rng.randint(3, 6)):
+            self._write(self._rng.randrange(CLIENTS))
+            if self._rng.random() < 0.3:
+                self._repair_one_step()
+        results, known = [self._answers()], self._known()
         while self._late or not self._is_equal():
-            self._mend_a_bit()
+            self._repair_one_step()
             if known != (known := self._known()):
-                told.append(self._answers())
-        return {rule for rule in RULES if len({answers[rule] for answers in told}) > 1}
+                results.append(self._answers())
+        return {rule for rule in RULES if len({answers[rule] for answers in results}) > 1}
 
     def _write(self, client: int) -> None:
         """Optionally read one replica, then write through a replica or a fallback."""
-        chance, owners = self._chance, self._owners
-        if chance.random() < 0.3:
-            read = owners.records[chance.randrange(OWNERS)].context
+        rng, owners = self._rng, self._owners
+        if rng.random() < 0.3:
+            read = owners.records[rng.randrange(OWNERS)].context
             self._seen[client] = join(self._seen[client], read)
         self._writes += 1
         sent = owners.write(
-            STAND_IN if chance.random() < self._stand_in_share else chance.randrange(OWNERS),
+            FALLBACK if rng.random() < self._fallback_share else rng.randrange(OWNERS),
             value=b"v%d" % self._writes,
-            stamp=100 + self._writes + chance.randint(-3, 3),
+            stamp=100 + self._writes + rng.randint(-3, 3),
             write_id=b"%016d" % self._writes,
             seen=self._seen[client],
             is_explicit=True,
@@ -116,20 +119,20 @@ class History:
 
     def _send(self, sent: Sent, owner: int) -> None:
         """Deliver a write in time, or late or as a hint (which casts no vote), or never."""
-        fate = self._chance.random()
-        if fate < 0.5:
+        draw = self._rng.random()
+        if draw < 0.5:
             self._owners.deliver(sent, owner)
-        elif fate < 0.8 or sent.coordinator == STAND_IN:
+        elif draw < 0.8 or sent.coordinator == FALLBACK:
             self._late.append((owner, sent))
 
-    def _mend_a_bit(self) -> None:
-        chance = self._chance
-        if self._late and chance.random() < 0.5:
-            owner, sent = self._late.pop(chance.randrange(len(self._late)))
+    def _repair_one_step(self) -> None:
+        rng = self._rng
+        if self._late and rng.random() < 0.5:
+            owner, sent = self._late.pop(rng.randrange(len(self._late)))
             self._owners.merge(owner, sent.record)
             self._owners.note(owner, sent.version)
         else:
-            a, b = chance.sample(range(OWNERS), 2)
+            a, b = rng.sample(range(OWNERS), 2)
             self._owners.merge(a, self._owners.records[b])
 
     def _is_equal(self) -> bool:
@@ -145,12 +148,12 @@ class History:
         return {name: rule(self._owners, merged) for name, rule in RULES.items()}
 
 
-def shares(rng: random.Random, *, stand_in_share: float) -> dict[str, float]:
+def shares(rng: random.Random, *, fallback_share: float) -> dict[str, float]:
     """Print and return the fraction of histories in which each rule's result changed."""
     changed = Counter(
         rule
         for _ in range(HISTORIES)
-        for rule in History(rng.getrandbits(64), stand_in_share=stand_in_share).play()
+        for rule in History(rng.getrandbits(64), fallback_share=fallback_share).play()
     )
     share = {rule: changed[rule] / HISTORIES for rule in RULES}
     print({rule: f"{100 * part:.2f} %" for rule, part in share.items()})
@@ -161,7 +164,7 @@ def shares(rng: random.Random, *, stand_in_share: float) -> dict[str, float]:
 def test_only_kvnodes_rule_never_changes_a_full_read_without_a_new_write(
     rng: random.Random,
 ) -> None:
-    share = shares(rng, stand_in_share=0)
+    share = shares(rng, fallback_share=0)
     assert share["facts"] == 0, share
     assert share["copies"] > 0.03, share
     assert share["newest"] > 0.02, share
@@ -171,7 +174,7 @@ def test_only_kvnodes_rule_never_changes_a_full_read_without_a_new_write(
 def test_with_fallback_coordinators_kvnodes_rule_changes_results_least_often(
     rng: random.Random,
 ) -> None:
-    share = shares(rng, stand_in_share=0.1)
+    share = shares(rng, fallback_share=0.1)
     assert share["facts"] < 0.03, share
     assert share["copies"] > 2 * share["facts"], share
     assert share["newest"] > 2 * share["facts"], share
@@ -213,12 +216,12 @@ def test_missing_replica_cannot_overturn_a_result_that_is_not_provisional(owners
     decision = _decided(merged, unanswered=1)
     if decision.confidence is not Confidence.PROVISIONAL:
         for version in merged.versions:
-            heard = with_vote(merged, Vote(UNHEARD, version.dot))
-            assert _decided(heard).winner == decision.winner
+            complete = with_vote(merged, Vote(MISSING_REPLICA, version.dot))
+            assert _decided(complete).winner == decision.winner
 
 
 def _decided(record: Record, *, unanswered: int = 0) -> Decision:
-    owners = (*range(OWNERS), UNHEARD)
+    owners = (*range(OWNERS), MISSING_REPLICA)
     return decide(record, owners=owners, unanswered=unanswered, now_ms=0, resolve=Resolve.MAJORITY)
 
 

@@ -15,7 +15,7 @@ from tests.sim import mutants
 from tests.sim.bugs import MUTANTS
 from tests.sim.mutants import SEEDS, Hunt, hunt, hunt_all, sample
 from tests.sim.planted import Mutant, Place, everywhere, noted, planted
-from tests.support import figures
+from tests.support import measurements
 from tests.support.seeds import run_seed
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/testing.md"
@@ -52,7 +52,9 @@ def hunts(names: tuple[str, ...]) -> dict[str, Hunt]:
 @pytest.mark.parametrize("name", chosen())
 def test_the_mutant_is_found(name: str) -> None:
     found = hunts(tuple(MUTANTS) if os.environ.get(ALL) else (name,))[name]
-    figures.tell(f"mutant: {name}", seeds=found.seeds, breaks=found.invariant or "nothing")
+    measurements.report_measurements(
+        f"mutant: {name}", seeds=found.seeds, breaks=found.invariant or "nothing"
+    )
     assert found.unsound == ()
     assert found.seed is not None
     assert not found.invariant.startswith("raised-"), "what is planted does not fit the code"

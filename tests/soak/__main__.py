@@ -5,8 +5,8 @@ fuzzers, or random simulator plans on all CPUs. Each run gets a fresh seed, whic
 order of the tests. KVNODE_SEED gives the first seed instead. A job that fails prints its output and
 its seed, and the exit status is 1.
 
-The tests' measurements (tests/support/figures.py) are printed even if the tests fail. The output
-ends with a table of all runs.
+The tests' measurements (tests/support/measurements.py) are printed even if the tests fail. The
+output ends with a table of all runs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.soak import branches
-from tests.support import figures, seeds
+from tests.support import measurements, seeds
 from tests.support.scale import SHARE, VARIABLE
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -132,7 +132,7 @@ def run(job: Job, seed: int) -> Result:
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         told, data = Path(folder) / "figures", Path(folder) / "branches"
-        given = {VARIABLE: "1", "KVNODE_SEED": str(seed), figures.VARIABLE: str(told)}
+        given = {VARIABLE: "1", "KVNODE_SEED": str(seed), measurements.VARIABLE: str(told)}
         done = subprocess.run(
             _command(job, data, seed),
             cwd=ROOT,

@@ -21,7 +21,9 @@ needs_c = pytest.mark.skipif(not HAS_EXTENSION, reason="the C extension is not b
 
 
 def c_put(write, stored, dot, voter):
-    """Return the record that C computes for a client's write, or None if it declines."""
+    """Return the record that the C extension computes for a client's write, or None if it leaves
+    that write to Python.
+    """
     found = write.operation.apply_encoded(write, stored, dot, voter)
     if found is None:
         return None
@@ -33,7 +35,9 @@ def c_put(write, stored, dot, voter):
 
 
 def c_accept(key, stored, sent, voter):
-    """Return the record that C computes for a coordinator's write, or None if it declines."""
+    """Return the record that the C extension computes for a replicated write, or None if it leaves
+    that write to Python.
+    """
     found = replica._accept_encoded(key, stored, sent, voter, CONTEXT_ENTRIES_MAX)
     if found is None:
         return None

@@ -42,10 +42,10 @@ class FakeEngine(ABC):
 
     @abstractmethod
     def flush(self) -> Position:
-        """Make everything written before the call durable; see the port."""
+        """Make everything written before the call durable. See kvnode.storage.port."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
+        """Return what is stored under each key. See kvnode.storage.port."""
         self._require_readable()
         return self.spaces.multi_get(family, keys)
 
@@ -59,7 +59,7 @@ class FakeEngine(ABC):
         is_reverse: bool = False,
         keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
-        """Return a slice of `family`; see the port."""
+        """Return a slice of `family`. See kvnode.storage.port."""
         self._require_readable()
         pairs, error = self.spaces.scan(
             family, start, end, limit, is_reverse=is_reverse, keyspace=keyspace
@@ -75,7 +75,7 @@ class FakeEngine(ABC):
         return []
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Call `on_read` for each key that can be read; see the port."""
+        """Call `on_read` for each key that can be read. See kvnode.storage.port."""
         check_warm(family, keys)
         if on_read is None or not self._is_readable:
             return
@@ -84,7 +84,9 @@ class FakeEngine(ABC):
                 on_read(key, found)
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Take the steps of `_stage`, unless the engine accepts no writes; see the port."""
+        """Run the steps of `_stage`, unless the engine accepts no writes. See
+        kvnode.storage.port.
+        """
         check_stage(family, key, end)
         if end and self._is_writable and self.fenced is None and not self.is_full:
             yield from self._stage(family, key, end)
@@ -100,7 +102,7 @@ class FakeEngine(ABC):
         return self.spaces.size_bytes()
 
     def close(self, clean: bool = True) -> None:
-        """Flush if `clean`, then refuse reads and writes; see the port."""
+        """Flush if `clean`, then refuse reads and writes. See kvnode.storage.port."""
         try:
             if clean and self._is_writable:
                 self.flush()
@@ -112,7 +114,7 @@ class FakeEngine(ABC):
         self._is_readable = True
 
     def _stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Take no steps. A batch stores the same whatever was staged."""
+        """Do nothing, because staging never changes what a later batch stores."""
         return iter(())
 
     def _open(self) -> None:

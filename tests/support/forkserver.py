@@ -126,25 +126,25 @@ def forking() -> Iterator[None]:
         """A `Popen` that uses the fork server where possible."""
 
         def _execute_child(self, *given: object) -> None:
-            asked = _EXECUTE.bind(self, *given).arguments
-            variables = dict(os.environ if asked["env"] is None else asked["env"])
-            words = words_of(asked["args"])
-            wanted = [asked[name] for name in ("p2cread", "c2pwrite", "errwrite")]
+            received = _EXECUTE.bind(self, *given).arguments
+            variables = dict(os.environ if received["env"] is None else received["env"])
+            words = words_of(received["args"])
+            wanted = [received[name] for name in ("p2cread", "c2pwrite", "errwrite")]
             streams = [ours if one == -1 else one for ours, one in enumerate(wanted)]
             is_plain = not (
-                asked["preexec_fn"] or asked["pass_fds"] or any(map(os.isatty, streams))
+                received["preexec_fn"] or received["pass_fds"] or any(map(os.isatty, streams))
             )
             if words is None or not is_plain or not is_alike(variables, server.variables):
                 super()._execute_child(*given)
                 return
-            folder = os.fspath(asked["cwd"] or Path.cwd())
-            called = [os.fspath(each) for each in asked["args"]]
+            folder = os.fspath(received["cwd"] or Path.cwd())
+            called = [os.fspath(each) for each in received["args"]]
             request = {"words": words, "called": called, "variables": variables, "folder": folder}
-            request["is_leader"] = asked["start_new_session"]
+            request["is_leader"] = received["start_new_session"]
             self.pid = server.fork(request, streams)
             self._child_created = True
             ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
-            self._close_pipe_fds(*(asked[name] for name in ends))
+            self._close_pipe_fds(*(received[name] for name in ends))
 
     subprocess.Popen = Popen  # type: ignore[misc]
     try:
@@ -171,19 +171,19 @@ def _forks(line: socket.socket) -> list[str]:
     the new process.
     """
     while True:
-        asked, streams, _, _ = socket.recv_fds(line, _REQUEST_BYTES, 3)
-        if not asked:
+        received, streams, _, _ = socket.recv_fds(line, _REQUEST_BYTES, 3)
+        if not received:
             sys.exit()
-        told, tell = os.pipe()
+        pid_reader, pid_writer = os.pipe()
         between = os.fork()
         if between == 0:
             if (pid := os.fork()) == 0:
-                return _become(json.loads(asked), streams)
-            os.write(tell, b"%d" % pid)
+                return _become(json.loads(received), streams)
+            os.write(pid_writer, b"%d" % pid)
             os._exit(0)
         os.waitpid(between, 0)
-        line.send(os.read(told, 32))
-        for one in (told, tell, *streams):
+        line.send(os.read(pid_reader, 32))
+        for one in (pid_reader, pid_writer, *streams):
             os.close(one)
 
 

@@ -22,15 +22,15 @@ MINUTE_US = 60_000_000
 class Wire:
     """One direction of the network, with its loss rate and delay."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
         self.loss = 0.0
         self.delay_us = (200, 2_000)
 
     def delay(self) -> int | None:
         """Return the delay of the next frame in microseconds, or None if the frame is lost."""
-        delay = self._chance.randint(*self.delay_us)
-        return None if self._chance.random() < self.loss else delay
+        delay = self._rng.randint(*self.delay_us)
+        return None if self._rng.random() < self.loss else delay
 
 
 class Pair:
@@ -42,7 +42,7 @@ class Pair:
         self.wires = {one: Wire(random.Random(f"{seed} from {one}")) for one in (1, 2)}
         self.detectors = {one: FailureDetector(self.limits, Instant(self.now_us)) for one in (1, 2)}
         self.changes: dict[int, list[tuple[int, PeerStateChange]]] = {1: [], 2: []}
-        self.asks_every_us: int | None = None
+        self.request_every_us: int | None = None
         """The interval at which each node sends a request to the other, or None for no requests."""
         self.stopped: set[int] = set()
         """The nodes that are paused, as if by SIGSTOP."""
@@ -54,7 +54,7 @@ class Pair:
         for one in (1, 2):
             self.detectors[one].add(3 - one, self._now)
             self.open(one)
-            self._later(0, lambda one=one: self._look(one))  # type: ignore[misc]
+            self._later(0, lambda one=one: self._poll(one))  # type: ignore[misc]
 
     @property
     def _now(self) -> Instant:
@@ -72,11 +72,11 @@ class Pair:
         self._is_open[one] = False
         self._note(one, self.detectors[one].on_lost(3 - one, "connection lost", self._now))
 
-    def begin_asking(self, every_us: int) -> None:
+    def start_requests(self, every_us: int) -> None:
         """Make both nodes send requests at this interval from now on."""
-        self.asks_every_us = every_us
+        self.request_every_us = every_us
         for one in (1, 2):
-            self._ask(one)
+            self._request(one)
 
     def run(self, for_us: int) -> None:
         """Advance virtual time."""
@@ -89,12 +89,12 @@ class Pair:
     def resume(self, one: int) -> None:
         """Resume a paused node. Its timers fire before it reads the frames that have arrived."""
         self.stopped.discard(one)
-        self._later(0, lambda: self._look(one))
+        self._later(0, lambda: self._poll(one))
         unread, self._unread[one] = self._unread[one], []
         for act in unread:
             self._later(100, act)
 
-    def told(self, one: int, *, since_us: int = 0) -> list[str]:
+    def event_names(self, one: int, *, since_us: int = 0) -> list[str]:
         """Return the event names of the peer state changes that a node has seen."""
         return [type(change.event).__name__ for at, change in self.changes[one] if at >= since_us]
 
@@ -124,18 +124,18 @@ class Pair:
         self.changes[one] += [(self.now_us, change) for change in changes]
         self.detectors[one].check()
 
-    def _look(self, one: int) -> None:
+    def _poll(self, one: int) -> None:
         if one in self.stopped:
             return
         detector = self.detectors[one]
-        look = detector.poll(self._now)
-        self._note(one, look.changes)
-        for _ in look.redials:
+        poll = detector.poll(self._now)
+        self._note(one, poll.changes)
+        for _ in poll.redials:
             self.lose(one)
             self._dial(one)
-        for _ in look.beats:
+        for _ in poll.beats:
             self._beat(one)
-        self._later(detector.next_poll() - self.now_us, lambda: self._look(one))
+        self._later(detector.next_poll() - self.now_us, lambda: self._poll(one))
 
     def _beat(self, one: int) -> None:
         number = self.detectors[one].begin_beat(3 - one, self._now)
@@ -149,16 +149,16 @@ class Pair:
     def _echo(self, one: int, number: int) -> None:
         self._note(one, self.detectors[one].on_echo(3 - one, number, self._now))
 
-    def _ask(self, one: int) -> None:
-        if self.asks_every_us is None:
+    def _request(self, one: int) -> None:
+        if self.request_every_us is None:
             return
-        self._later(self.asks_every_us, lambda: self._ask(one))
+        self._later(self.request_every_us, lambda: self._request(one))
         if one not in self.stopped:
             self._unanswered[one] += 1
             self.detectors[one].on_requests(3 - one, self._now)
-            self._send(one, lambda: self._send(3 - one, lambda: self._answer(one)))
+            self._send(one, lambda: self._send(3 - one, lambda: self._respond(one)))
 
-    def _answer(self, one: int) -> None:
+    def _respond(self, one: int) -> None:
         self._unanswered[one] -= 1
         has_more = self._unanswered[one] > 0
         self._note(one, self.detectors[one].on_responses(3 - one, self._now, has_more=has_more))

@@ -33,7 +33,7 @@ from tests.support.syncfault import fail_syncs_of_this_thread
 
 JOURNAL = "syncs"
 _TROUBLE = "trouble"
-_ROOM_LEFT = 4_096
+_FREE_BYTES = 4_096
 """The free bytes that a `crowded` node sees, far below any reserve."""
 _LATE_S = 0.8
 _UNSYNCED = 5
@@ -74,7 +74,7 @@ def _crowd(trouble: Path) -> None:
     real = engine._free_bytes
 
     def free_bytes(path: Path) -> int:
-        return _ROOM_LEFT if trouble.exists() else real(path)
+        return _FREE_BYTES if trouble.exists() else real(path)
 
     engine._free_bytes = free_bytes
 
@@ -84,7 +84,7 @@ def _stall(trouble: Path) -> None:
 
     def write(self: RocksEngine, batch: WriteBatch) -> Position:
         if trouble.exists():
-            raise StorageStalled("it has files to merge, it is said")
+            raise StorageStalled("compaction is behind (injected)")
         return real(self, batch)
 
     RocksEngine.write = write  # type: ignore[method-assign]

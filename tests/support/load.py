@@ -30,7 +30,7 @@ _SIZES = (*_SMALL, 100_000, *_SMALL, 300_000)
 staged in the store before their turn.
 """
 
-_AHEAD = 100
+_EXTRA_WRITES = 100
 """The writers run at full speed for this many writes beyond those that a test waits for, so that
 the test's next step happens under load. Then they slow down, to keep slow tests cheap.
 """
@@ -48,7 +48,7 @@ class Writers:
     """Threads that write new keys until they are stopped."""
 
     def __init__(self, client: kvclient.Client, *, prefix: str = "w") -> None:
-        """Write through `client`; `with` starts and stops it."""
+        """Prepare threads that write through `client`. A `with` block starts and stops them."""
         self._client = client
         self._prefix = prefix
         self._numbers = itertools.count()
@@ -82,7 +82,7 @@ class Writers:
         until(lambda: len(self.acked) >= wanted, what=f"the {wanted}th acknowledgement")
 
     @contextmanager
-    def resting(self) -> Iterator[None]:
+    def paused(self) -> Iterator[None]:
         """Pause the writers during the block, to free the CPU for other work."""
         self._may_write.clear()
         try:
@@ -99,7 +99,7 @@ class Writers:
                 self.acked[key] = Acked(value, self._client.put(key, value).acked_by)
             except kvclient.KVError as error:
                 self.failed.append((key, error))
-            if len(self.acked) >= self._wanted + _AHEAD:
+            if len(self.acked) >= self._wanted + _EXTRA_WRITES:
                 self._is_over.wait(_IDLE_S)
 
 

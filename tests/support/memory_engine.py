@@ -62,11 +62,11 @@ class MemoryEngine(FakeEngine):
         return self.faults.is_full
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the keys that the test has marked as not cached; see the port."""
+        """Return the keys that the test has marked as not cached. See kvnode.storage.port."""
         return super().cold(family, keys) + [key for key in keys if key in self.faults.cold]
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Mark `keys` as cached; see the port."""
+        """Mark `keys` as cached. See kvnode.storage.port."""
         self.faults.cold.difference_update(keys)
         super().warm(family, keys, on_read)
 
@@ -77,7 +77,7 @@ class MemoryEngine(FakeEngine):
             yield
 
     def write(self, batch: WriteBatch) -> Position:
-        """Apply the batch at once, not yet durably; see the port."""
+        """Apply the batch at once, not yet durably. See kvnode.storage.port."""
         self._refuse_by_fault()
         with self._lock:
             self._undo.append(self.spaces.apply(batch.changes, batch.ranges))
@@ -85,7 +85,7 @@ class MemoryEngine(FakeEngine):
         return position
 
     def flush(self) -> Position:
-        """Make everything written before the call durable; see the port."""
+        """Make everything written before the call durable. See kvnode.storage.port."""
         if self.faults.fails_next_flush:
             self.faults.fails_next_flush = False
             self.fenced = self.fenced or "IO error: injected"

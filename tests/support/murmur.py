@@ -25,7 +25,7 @@ def finish(h: int) -> int:
 
 
 def murmur3(data: bytes, seed: int) -> tuple[int, int]:
-    """Return the two words of the hash."""
+    """Return the two 64-bit words of the hash."""
     h1 = h2 = seed
     whole = len(data) // 16 * 16
     for at in range(0, whole, 16):

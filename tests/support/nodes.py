@@ -37,7 +37,7 @@ from kvproto import kv_pb2
 
 _Answer = TypeVar("_Answer")
 
-PATIENT = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
+NO_SUSPICION = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
 """Settings with which no node suspects another, however busy the machine is. They are for tests
 that send a request once, without a client's retries. A dead node is still detected.
 """
@@ -115,7 +115,7 @@ class Nodes:
 
     @property
     def birth(self) -> ClusterKey:
-        """The cluster's id and key."""
+        """The cluster's id and secret key."""
         return load(self.local.directory)
 
     def node(self, name: str) -> LocalNode:

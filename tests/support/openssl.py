@@ -1,4 +1,4 @@
-"""An authority made with the `openssl` command, by the commands that docs/certificates.md shows."""
+"""A certificate authority created with `openssl`, using the commands in docs/certificates.md."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="need
 
 
 class OwnAuthority:
-    """A root and an intermediate, with RSA keys."""
+    """A root CA and an intermediate CA, with RSA keys."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -5,7 +5,7 @@ plan:
 
     write -> kill n3 -> write more -> restart n3 -> wait for convergence -> inspect every store
 
-`Rig` carries out this plan and records what each key must hold. The final check reads the stores
+`Rig` runs this plan and records what each key must hold. The final check reads the stores
 of the stopped nodes, because a quorum read would hide a stale replica and then repair it.
 """
 
@@ -36,11 +36,11 @@ from tests.support.scale import scaled
 
 VICTIM = "n3"
 CONVERGE_S = scaled(120, soak=1_800)
-PATIENT = {"failover_ms": 20_000, "silence_ms": 40_000}
+NO_SUSPICION = {"failover_ms": 20_000, "silence_ms": 40_000}
 """Limits with which no node suspects another, however busy the machine is. A write that is retried
 at a second coordinator is stored twice, which would change the number of siblings.
 """
-BRISK = PATIENT | {"exchange_interval_ms": 500, "exchange_grace_ms": 100}
+BRISK = NO_SUSPICION | {"exchange_interval_ms": 500, "exchange_grace_ms": 100}
 """Limits that also shorten the waits of anti-entropy. They change no size."""
 
 _CLIENT_TIMEOUT_S = 60.0
@@ -98,7 +98,9 @@ class Rig:
     def names_in_one_partition(
         self, prefix: str, count: int, keyspace: str = "default"
     ) -> list[bytes]:
-        """Return such names from a single partition, the unit of most background work."""
+        """Like `names`, but choose all names from one partition, which is the unit of most
+        background work.
+        """
         wanted = self.partition(self.names(prefix, 1, keyspace)[0], keyspace)
         bits = self.db.topology.partition_bits
         mine = (
@@ -258,7 +260,7 @@ def rig_for(
         directory: a temporary directory for the cluster.
         recovery: the mechanism that repairs the victim.
         nodes: the number of nodes, if not the least that the mechanism needs.
-        limits: the `[limits]` table of cluster.toml. The client is as patient as the nodes.
+        limits: the `[limits]` table of cluster.toml. The client gets the same timeouts.
         keyspaces: further text for cluster.toml.
         lowered: constants that the nodes replace (see tests/support/lowered_node.py).
     """

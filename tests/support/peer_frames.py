@@ -1,4 +1,4 @@
-"""What a real link requires of messages, for the fakes that carry messages between nodes.
+"""Applies the limits of a real peer link to the fakes that carry messages between nodes.
 
 A real link encodes messages as protobuf, sends at most `MESSAGE_BYTES_MAX` in one frame, and the
 receiver rejects frames that it cannot decode. A fake that passes Python objects would hide a number
@@ -41,7 +41,9 @@ class Batch(NamedTuple):
 
 
 def batches(messages: Sequence[PeerMessage], limits: Limits) -> Iterator[Batch]:
-    """Split messages into frames as a real link does. Each large message travels alone, on bulk."""
+    """Split messages into frames as a real link does. Each large message gets its own frame on the
+    bulk stream.
+    """
     queue: list[PeerMessage] = []
     size = 0
     for message in messages:

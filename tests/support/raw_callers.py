@@ -156,8 +156,8 @@ class RawCaller(asyncio.Protocol):
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == Kind.SETTINGS and not flags & frames.ACK:
             self.is_met = True
-            said = frames.settings(payload)
-            self._initial_window = said.get(frames.INITIAL_WINDOW, self._initial_window)
+            settings = frames.settings(payload)
+            self._initial_window = settings.get(frames.INITIAL_WINDOW, self._initial_window)
             self.write(frame(Kind.SETTINGS, frames.ACK, 0))
         elif kind == Kind.WINDOW_UPDATE:
             self._windows[stream] += frames.number(payload)

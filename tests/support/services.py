@@ -13,15 +13,17 @@ TAG = make_tag(0b1010, 1)
 
 
 def new_ids() -> NewId:
-    """Return a source of the ids TAG | 1, TAG | 2, and so on."""
+    """Return a function that allocates the request ids TAG | 1, TAG | 2, and so on."""
     return partial(RequestIdAllocator(0).next, TAG)
 
 
 def registry(actor: int = 0) -> Registry:
-    """Return an empty registry."""
+    """Return an empty registry of background services."""
     return Registry(RequestIdAllocator(actor))
 
 
 def tick(now: int = NOW, out: Outbox | None = None, wall_ms: int = WALL_MS, **flags: bool) -> Tick:
-    """Return the description of a turn. Without `out`, its messages are discarded."""
+    """Return the `Tick` that a background service receives in each turn. Without `out`, its
+    messages are discarded.
+    """
     return Tick(Instant(now), wall_ms, Outbox() if out is None else out, **flags)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from kvclient._api.async_client import AsyncClient
 from kvclient.errors import KVError
 
-_LOOK_S = 1.0
+_SAMPLE_S = 1.0
 _LARGE_EVERY = 500
 """One key in this many has a value of 1 kB to 1 MB. The others have 10 B to 1 kB."""
 _BYTES = random.Random(1).randbytes(1_000_000)
@@ -26,7 +26,7 @@ class Sessions:
     """The workload and its results.
 
     Attributes:
-        looks: The sample that `look` returned each second.
+        samples: The sample that `sample` returned each second.
         took_ms: The latency of each put, in order of completion.
     """
 
@@ -35,26 +35,26 @@ class Sessions:
     seed: int
     took_ms: list[float] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
-    looks: list[dict[str, float]] = field(default_factory=list)
+    samples: list[dict[str, float]] = field(default_factory=list)
 
     async def run(
-        self, seeds: str, seconds: float, look: Callable[[int], dict[str, float]]
+        self, seeds: str, seconds: float, sample: Callable[[int], dict[str, float]]
     ) -> None:
-        """Write keys for `seconds`, and call `look` every second with the sample's number."""
-        chance, waiting = random.Random(self.seed), set[asyncio.Task[None]]()
+        """Write keys for `seconds`, and call `sample` every second with the sample's number."""
+        rng, waiting = random.Random(self.seed), set[asyncio.Task[None]]()
         async with AsyncClient(seeds.split(","), timeout=10.0) as client:
             began = time.monotonic()
-            looking = asyncio.create_task(self._look(seconds, look))
+            sampling = asyncio.create_task(self._sample_periodically(seconds, sample))
             for number in range(round(seconds * self.rate)):
                 due = began + number / self.rate
                 if (wait := due - time.monotonic()) > 0:
                     await asyncio.sleep(wait)
                 low, high = (1e3, 1e6) if number % _LARGE_EVERY == 0 else (10, 1e3)
-                size = round(low * (high / low) ** chance.random())
+                size = round(low * (high / low) ** rng.random())
                 task = asyncio.create_task(self._put(client, f"session {number}", size, due))
                 waiting.add(task)
                 task.add_done_callback(waiting.discard)
-            await asyncio.gather(looking, *waiting)
+            await asyncio.gather(sampling, *waiting)
 
     async def _put(self, client: AsyncClient, key: str, size: int, due: float) -> None:
         try:
@@ -63,11 +63,13 @@ class Sessions:
             self.failed.append(f"{key}: {error}")
         self.took_ms.append(1_000 * (time.monotonic() - due))
 
-    async def _look(self, seconds: float, look: Callable[[int], dict[str, float]]) -> None:
+    async def _sample_periodically(
+        self, seconds: float, sample: Callable[[int], dict[str, float]]
+    ) -> None:
         began = time.monotonic()
-        for number in range(round(seconds / _LOOK_S)):
-            await asyncio.sleep(max(0.0, began + number * _LOOK_S - time.monotonic()))
-            self.looks.append(await asyncio.to_thread(look, number))
+        for number in range(round(seconds / _SAMPLE_S)):
+            await asyncio.sleep(max(0.0, began + number * _SAMPLE_S - time.monotonic()))
+            self.samples.append(await asyncio.to_thread(sample, number))
 
     def p99_ms(self, first: float, last: float) -> float:
         """Return the p99 latency of the puts between the fractions `first` and `last` of the
@@ -77,7 +79,9 @@ class Sessions:
         part = sorted(self.took_ms[int(first * count) : int(last * count)])
         return part[len(part) * 99 // 100]
 
-    def most(self, figure: str, first: float, last: float) -> float:
+    def most(self, metric: str, first: float, last: float) -> float:
         """Return the maximum of a sampled metric between two fractions of the run."""
-        count = len(self.looks)
-        return max(look[figure] for look in self.looks[int(first * count) : int(last * count)])
+        count = len(self.samples)
+        return max(
+            sample[metric] for sample in self.samples[int(first * count) : int(last * count)]
+        )

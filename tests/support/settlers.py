@@ -53,15 +53,15 @@ class Owner:
         self.members = members
         self.store: dict[tuple[Family, bytes], bytes] = {}
         self.absent: set[NodeNumber] = set()
-        self.lives = 0
+        self.incarnations = 0
         self.begin()
 
     def begin(self) -> None:
         """Start a new incarnation from the stored data."""
-        self.lives += 1
+        self.incarnations += 1
         log = ConflictLog(bytes_max=self.limits.conflict_log_bytes)
         log.load(len(self.family(Family.CONFLICTS)), self.family(Family.CONFLICT_LOG))
-        actor = 100 * self.number + self.lives
+        actor = 100 * self.number + self.incarnations
         clock = HybridClock(max_skew_ms=self.limits.max_skew_ms)
         self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
         services = Registry(self.replica.questions)
@@ -187,9 +187,11 @@ class Settlers:
         newer = dataclasses.replace(
             self.members, epoch=2, owner_numbers=tuple(rows), transfers=tuple(transfers)
         )
-        self.tell(newer, {partition}, *numbers)
+        self.install_topology(newer, {partition}, *numbers)
 
-    def tell(self, topology: Topology, changed: Set[Partition], *numbers: NodeNumber) -> None:
+    def install_topology(
+        self, topology: Topology, changed: Set[Partition], *numbers: NodeNumber
+    ) -> None:
         """Install a topology, in which these partitions have changed, at some replicas."""
         for number in numbers:
             owner = self.owners[number]

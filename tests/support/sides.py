@@ -80,7 +80,7 @@ class Side:
         n_of = {keyspace.name: keyspace.n for keyspace in topology.keyspaces}
         self.trees = HashTrees(BITS, n_of)
         self.proving = UnprovenPartitions(number, topology)
-        self.heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
+        self.peer_clocks: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self.topology = topology
         self.holdings = Holdings(
             number,
@@ -96,7 +96,7 @@ class Side:
             self.registry,
             self.holdings,
             self.peer_levels,
-            on_peer_floors=self.on_peer_floors,
+            on_peer_floors=self.on_peer_clocks,
             keeps_for=lambda node: self.schedule.former.keeps_for(node),
             alarms=[],
         )
@@ -104,7 +104,7 @@ class Side:
             self.registry,
             self.holdings,
             limits,
-            on_peer_floors=self.on_peer_floors,
+            on_peer_floors=self.on_peer_clocks,
             changed_after=lambda _: frozenset(),
             hints_for=lambda _: 0,
             store=self.copy,
@@ -200,8 +200,8 @@ class Side:
             sums.next().on_slice(prints, covered=None)
             sums.finish()
 
-    def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
-        self.heard[peer, view.partition] = heard
+    def on_peer_clocks(self, peer: NodeNumber, view: SharedRanges, clocks: PeerClocks) -> None:
+        self.peer_clocks[peer, view.partition] = clocks
 
     def _merge(self, message: ReplicaWrite) -> ReplicaWriteReply:
         key = message.key

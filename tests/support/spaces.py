@@ -47,7 +47,7 @@ class Spaces:
         """The error for each key that fails in reads and scans until it is written again."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
+        """Return what is stored under each key. See kvnode.storage.port."""
         check_keys(keys)
         get, bad = self.families[family].get, self.unreadable
         if not bad:

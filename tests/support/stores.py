@@ -38,7 +38,7 @@ def put(engine: Engine, *pairs: tuple[bytes, bytes]) -> Position:
     return engine.write(batch)
 
 
-def put_ahead(engine: Engine, name: bytes, value: bytes, *, head: int = 1) -> Position:
+def put_staged(engine: Engine, name: bytes, value: bytes, *, head: int = 1) -> Position:
     """Write a record as a node writes a large one: stage all but the first `head` bytes first."""
     engine.multi_get(Family.RECORDS, [name])
     for _ in engine.stage(Family.RECORDS, name, value[head:]):
@@ -47,13 +47,13 @@ def put_ahead(engine: Engine, name: bytes, value: bytes, *, head: int = 1) -> Po
 
 
 def chunks_held(engine: RocksEngine) -> list[bytes]:
-    """Return all keys in the store's chunk family: chunks, their titles, and marks."""
+    """Return all keys in the store's chunk column family, including those of its metadata."""
     store = engine._open_store()
     return [*store._families[CHUNKS].keys()] if store.has_chunks else []  # type: ignore[list-item]
 
 
 def chunks_needed(engine: RocksEngine) -> list[bytes]:
-    """Return the keys of the chunks and titles that the store's records and hints refer to."""
+    """Return the keys in the chunk column family that the store's records and hints refer to."""
     needed: list[bytes] = []
     for family in chunks._SPACES:
         stored: Iterable[Any] = engine._open_store()._families[family].items()

@@ -24,7 +24,7 @@ from kvclient.testing.run import Outcome, run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 
-_TOLD = 10
+_SHOWN = 10
 """The number of findings, and of operations per finding, that a failure prints."""
 _CHANGE = re.compile(r"^(\S+) INFO peer_(?:up|down|silent|heard) peer=(\S+)", re.MULTILINE)
 
@@ -66,11 +66,11 @@ class Trial:
             if op.invoked < final and since_ms <= op.invoked_ms < until_ms
         ]
 
-    def suffered_ms(self) -> list[tuple[float, float]]:
+    def fault_periods_ms(self) -> list[tuple[float, float]]:
         """Return each fault's start and end, in ms of the history. Faults must not overlap."""
         marks = self.history.faults
-        told = [mark.text.rpartition(" ")[2] for mark in marks]
-        assert told == ["begun", "ended"] * (len(marks) // 2), marks
+        shown = [mark.text.rpartition(" ")[2] for mark in marks]
+        assert shown == ["begun", "ended"] * (len(marks) // 2), marks
         times = [mark.time_ms for mark in marks]
         return list(zip(times[::2], times[1::2], strict=True))
 
@@ -78,7 +78,7 @@ class Trial:
         """Assert what every trial must show."""
         verdict = self.outcome.verdict
         assert verdict.findings == (), "\n".join(
-            line for finding in verdict.findings[:_TOLD] for line in self._story(finding)
+            line for finding in verdict.findings[:_SHOWN] for line in self._story(finding)
         )
         assert verdict.failed == 0, (verdict.ends, verdict.errors)
         assert self.outcome.converge_s is not None, "the owners of some key still differ"
@@ -92,17 +92,17 @@ class Trial:
             for op in self.history.ops
             if (op.keyspace, op.key) == (finding.keyspace, finding.key) and op.op <= finding.op
         ]
-        told = (
-            before[-_TOLD:]
+        shown = (
+            before[-_SHOWN:]
             if finding.because < 0
             else [op for op in before if op.op >= finding.because or op.value in before[-1].values][
-                -5 * _TOLD :
+                -5 * _SHOWN :
             ]
         )
-        return [f"{finding.kind}: {finding.text}", *(f"    {op}" for op in told)]
+        return [f"{finding.kind}: {finding.text}", *(f"    {op}" for op in shown)]
 
 
-def suffer(cluster: Cluster, load: Load, faults: Sequence[Fault]) -> Trial:
+def run_trial(cluster: Cluster, load: Load, faults: Sequence[Fault]) -> Trial:
     """Run a workload with faults on a running cluster, and return the result.
 
     If the trial fails, the cluster's directory is kept, with the history and the nodes' logs.

@@ -24,9 +24,9 @@ def test_it() -> None:
     assert lasting(1, soak_s=10) == 5
 """
 BAD = """
-from tests.support.figures import tell
+from tests.support.measurements import report_measurements
 def test_it() -> None:
-    tell("a form", worst_ms=7, failed=0)
+    report_measurements("a form", worst_ms=7, failed=0)
     assert False, "as planned"
 """
 

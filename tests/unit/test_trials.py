@@ -14,7 +14,7 @@ from tests.support import trials
 
 
 class Folder:
-    """A stub with the only parts of a cluster that `suffer` uses."""
+    """A stub with the only parts of a cluster that `run_trial` uses."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -42,7 +42,7 @@ def test_directory_of_a_failed_trial_is_kept_with_its_history(
 
     monkeypatch.setattr(trials, "run", run)
     cluster: Any = Folder(tmp_path)
-    trial = trials.suffer(cluster, Load(), [])
+    trial = trials.run_trial(cluster, Load(), [])
     assert cluster.is_kept == is_kept
     assert (f"kept in {tmp_path}" in capsys.readouterr().out) == is_kept
     with (tmp_path / "history.jsonl").open() as lines:

@@ -78,9 +78,11 @@ def snapshot(model: Model, keyspace: str, attempt: Attempt) -> Snapshot:
 
 
 def _contenders(state: KeyState) -> tuple[Version, ...]:
-    """Return the rivals that can win when a conflict is decided without its votes.
+    """Return the concurrent versions that can win when a conflict is resolved without the replicas'
+    votes.
 
-    The newest version wins then. That is a rival only if the order of the writes is unknown.
+    The newest version wins then. It can differ from the current winner only if the order of the
+    writes is unknown.
     """
     return () if state.is_certain else state.rivals
 

@@ -50,7 +50,7 @@ def increment(
 def _results(
     model: Model, old: Version, by: int, expiries: list[Interval], during: Interval, is_exact: bool
 ) -> list[Version]:
-    """Return the states that an increment can make of one state."""
+    """Return the states that can result from incrementing a counter in the given state."""
     results = []
     if old.value is not None and old.may_be_present(during):
         kept = expiries if old.expiry == NEVER else [old.expiry]
@@ -65,7 +65,9 @@ def _results(
 def _matching(
     versions: tuple[Version, ...], answer: int, during: Interval, name: str
 ) -> tuple[Version, ...]:
-    """Return the versions that explain an answer. A counter that has just expired answers 0."""
+    """Return the versions that are consistent with an increment's result. A counter that has just
+    expired returns 0.
+    """
     matching = tuple(
         each
         for each in versions

@@ -239,7 +239,9 @@ class Model:
         self._before_bulk_write = {place: dict(self.places[place]) for place in places}
 
     def end_bulk_write(self, keyspace: str) -> None:
-        """Take those writes back, so that they can be applied with their real outcome."""
+        """Remove the uncertain writes of a command from the model, so that they can be applied with
+        their real outcome.
+        """
         self.drop(keyspace)
         self.places.update(self._before_bulk_write)
 

@@ -142,7 +142,7 @@ class Restore(CommandStep):
         if attempt.is_acknowledged:
             world.layout.keyspaces[self.into] = world.layout.backup[self.keyspace]
             copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
-            world.look_for_hints()
+            world.check_for_hints()
             self._check_settings(world)
             compare_keyspace(world, self.into)
 

@@ -56,7 +56,7 @@ def step(per_round: int = 0, *, needs_users: bool = False) -> Callable[[type], t
 
 
 def scenario(per_round: int = 1) -> Callable[[Draw], Draw]:
-    """Register a function that draws several steps which chance would rarely put together."""
+    """Register a function that draws a sequence of steps which would rarely occur at random."""
 
     def register(draw: Draw) -> Draw:
         DRAWS.append((draw, per_round))

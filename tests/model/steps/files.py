@@ -74,7 +74,7 @@ class WritingCommand(CommandStep):
         if not attempt.is_acknowledged:
             world.model.disturb()
         import_contents(world.model, self.keyspace, self.contents(world), attempt)
-        world.look_for_hints()
+        world.check_for_hints()
         compare_keyspace(world, self.keyspace)
 
 
@@ -250,7 +250,7 @@ def load_and_save(rng, layout):
 
 @scenario()
 def renewed_large_value(rng, layout):
-    """A value in parts outlives its keyspace's TTL because it is touched."""
+    """A chunked large value outlives its keyspace's default TTL because a touch renews it."""
     if layout.claim or not layout.can_agree:
         return None
     file = {"keyspace": "brief", "key": values.FILES[0]}

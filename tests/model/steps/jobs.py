@@ -140,7 +140,7 @@ def _finish(world: World, *, was_interrupted: bool) -> Exit:
         world.notes["commands interrupted"] += 1
     if ended.status == _REPORTED_INTERRUPT:
         _check_interrupt_report(ended.output)
-    world.look_for_hints()
+    world.check_for_hints()
     # The command's client may have sent any write twice; its metrics are not visible here.
     during = Interval(job.began, time.time())
     attempt = Attempt(during, is_acknowledged=ended.status == 0, was_retried=True)

@@ -232,7 +232,7 @@ class Conflict(KeyStep):
         context = self._record(world)[0].merged
         self._put(world, self.client, first, context, model.put_with_context)
         self._put(world, "b", second, context, model.put_concurrently)
-        world.look_for_hints()
+        world.check_for_hints()
         record, attempt = self._record(world)
         found = {each.value for each in record.siblings}
         is_lasting = not any(

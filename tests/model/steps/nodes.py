@@ -17,7 +17,9 @@ from tests.model.steps.keys import Delete, Get, Put, PutMany, Touch, Update
 from tests.model.world import WAIT_S
 
 _CHANGE_S = 3_600.0
-"""A change waits while nodes are away. Converge limits the time after they are back."""
+"""The timeout of a membership change. It is long because a change waits while nodes are down; the
+Converge step limits the time after they are back.
+"""
 
 
 def _can_fail(layout, node):

@@ -98,7 +98,7 @@ def test_the_shrinker_ends_when_the_executor_appends_a_step():
 # ---- calls ---------------------------------------------------------------------------------------
 
 
-def write_with(errors, *, away=(), patience_s=60.0):
+def write_with(errors, *, away=(), retry_timeout_s=60.0):
     """Make a write that first raises `errors`; return whether each modelled attempt succeeded."""
     clients = SimpleNamespace(
         get=lambda _: SimpleNamespace(keyspace=lambda _: None),
@@ -106,7 +106,7 @@ def write_with(errors, *, away=(), patience_s=60.0):
         session=lambda _: 0,
     )
     layout = Layout(away=dict.fromkeys(away, "killed"))
-    caller = Caller(clients, Model(layout), lambda: None, Counter(), patience_s)
+    caller = Caller(clients, Model(layout), lambda: None, Counter(), retry_timeout_s)
     errors, attempts = list(errors), []
 
     def call(_db, _timeout):
@@ -123,7 +123,7 @@ def test_only_attempts_that_may_have_had_an_effect_reach_the_model():
 
 def test_a_call_that_keeps_failing_with_a_quorum_fails_the_run():
     with pytest.raises(Failure, match="no service"):
-        write_with([kvclient.Unavailable("no")], away=["n1"], patience_s=-1)
+        write_with([kvclient.Unavailable("no")], away=["n1"], retry_timeout_s=-1)
 
 
 def test_a_call_may_fail_without_a_quorum():

@@ -32,7 +32,7 @@ from tests.support.stores import (
     newest,
     opened,
     put,
-    put_ahead,
+    put_staged,
     records,
     small_disk,
     wait_until,
@@ -57,7 +57,7 @@ def test_store_has_no_chunks_family_until_a_value_is_staged(path: Path) -> None:
 def test_an_older_kvnode_refuses_a_store_with_chunks(path: Path) -> None:
     """An older version opens only the column families that it knows; see `_NEWER` in rocks.py."""
     with opened(path) as engine:
-        put_ahead(engine, b"a", LARGE)
+        put_staged(engine, b"a", LARGE)
     known = dict.fromkeys(COLUMNS.values(), rocksdict.Options(raw_mode=True))
     with pytest.raises(Exception, match="Column families not opened"):
         rocksdict.Rdict(str(path), rocksdict.Options(raw_mode=True), column_families=known)
@@ -66,9 +66,9 @@ def test_an_older_kvnode_refuses_a_store_with_chunks(path: Path) -> None:
 def test_replacing_or_deleting_a_record_deletes_its_chunks(path: Path) -> None:
     with opened(path) as engine:
         for name in (b"a", b"b", b"c"):
-            put_ahead(engine, name, LARGE)
+            put_staged(engine, name, LARGE)
         assert len(chunks_held(engine)) == 3 * 6
-        put_ahead(engine, b"a", OTHER)
+        put_staged(engine, b"a", OTHER)
         put(engine, (b"b", b"small"))
         batch = WriteBatch()
         batch.delete(Family.RECORDS, b"c")
@@ -79,7 +79,7 @@ def test_replacing_or_deleting_a_record_deletes_its_chunks(path: Path) -> None:
 
 def test_hint_chunks_are_independent_of_a_record_with_the_same_key(path: Path) -> None:
     with opened(path) as engine:
-        put_ahead(engine, b"a", LARGE)
+        put_staged(engine, b"a", LARGE)
         for name, value in ((b"a", OTHER), (b"b", LARGE)):
             _keep(engine, name, value)
         batch = WriteBatch()
@@ -114,7 +114,7 @@ def test_sweep_removes_chunks_of_records_that_are_no_longer_tracked(
         store = engine._open_store()
         _sweep(store)
         for name in names:
-            put_ahead(engine, name, LARGE)
+            put_staged(engine, name, LARGE)
             store.drop_unclaimed()
         put(engine, *((name, b"small") for name in names[:9]))
         assert set(chunks_held(engine)) > set(chunks_needed(engine))
@@ -134,7 +134,7 @@ def test_sweep_removes_orphaned_chunks_after_a_restart(
     names = [b"a", b"a\x00", b"a\x00\x01", b"b"]
     with opened(path) as engine:
         for name in names:
-            put_ahead(engine, name, LARGE)
+            put_staged(engine, name, LARGE)
         if not has_titles:
             titles = [name for name in chunks_held(engine) if chunks._title_in(name) == name]
             assert len(titles) == len(names)
@@ -191,14 +191,14 @@ def test_stall_during_staging_does_not_affect_a_later_attempt(
     path: Path, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     with opened(path) as engine:
-        put_ahead(engine, b"a", LARGE)
+        put_staged(engine, b"a", LARGE)
         steps = engine.stage(Family.RECORDS, b"a", OTHER)
         for _ in range(taken):
             next(steps)
         with monkeypatch.context() as stalled:
             stalled.setattr(RocksStore, "write", _stall)
             assert next(steps, None) is None
-        put_ahead(engine, b"a", OTHER)
+        put_staged(engine, b"a", OTHER)
         assert records(engine) == {b"a": OTHER}
         assert chunks_held(engine) == chunks_needed(engine) != []
 
@@ -214,7 +214,7 @@ def test_missing_chunk_fails_the_record_checksum(path: Path) -> None:
     )
     record = encode(key, Record(Context({1: 1}, frozenset()), (version,), ()))
     with opened(path) as engine:
-        put_ahead(engine, key, record, head=len(record) - 99)
+        put_staged(engine, key, record, head=len(record) - 99)
         verify(key, records(engine)[key])
         engine._open_store().write([(CHUNKS, chunks_held(engine)[8], None)])
         for found in (engine.multi_get(Family.RECORDS, [key])[0], records(engine)[key]):
@@ -225,7 +225,7 @@ def test_missing_chunk_fails_the_record_checksum(path: Path) -> None:
 
 def test_read_only_and_salvage_openings_reassemble_chunked_records(path: Path) -> None:
     with opened(path) as engine:
-        put_ahead(engine, b"a", LARGE)
+        put_staged(engine, b"a", LARGE)
         engine.flush()
         reader = open_read_only(path)
         assert reader.multi_get(Family.RECORDS, [b"a"]) == [LARGE]
@@ -245,10 +245,10 @@ def cut(path: Path) -> tuple[Path, int, int]:
     Also return the log's length before and after the replacement.
     """
     with opened(path) as engine:
-        put_ahead(engine, b"a", LARGE)
+        put_staged(engine, b"a", LARGE)
         engine.flush()
         synced = newest(path, "*.log").stat().st_size
-        put_ahead(engine, b"a", OTHER)
+        put_staged(engine, b"a", OTHER)
         put(engine, (b"b", b"behind"))
         engine.flush()
         copy = copy_live(path)
@@ -285,7 +285,7 @@ def test_space_of_replaced_chunks_is_reclaimed(
         before = free_bytes(disk)
         engine = open_engine(disk / "store", tuning=Tuning().fit(256 << 20), is_start=True)
         for number in range(300):
-            put_ahead(engine, b"%d" % (number % 20), os.urandom(1_000_000))
+            put_staged(engine, b"%d" % (number % 20), os.urandom(1_000_000))
             if number % 20 == 0:
                 engine._open_store().tidy()
         assert len(chunks_held(engine)) == 20 * 17
@@ -308,7 +308,7 @@ def test_space_of_deleted_chunks_is_reclaimed_on_an_idle_store(
         before = free_bytes(disk)
         names = [b"%d" % number for number in range(100)]
         for name in names:
-            put_ahead(engine, name, os.urandom(1_000_000))
+            put_staged(engine, name, os.urandom(1_000_000))
         for name in names:
             engine.multi_get(Family.RECORDS, [name])
             put(engine, (name, b"gone"))
@@ -344,7 +344,7 @@ class _ChunksAgainstDict(RuleBasedStateMachine):
 
     @rule(name=_NAMES, value=st.binary(max_size=20), head=st.integers(0, 3))
     def put(self, name: bytes, value: bytes, head: int) -> None:
-        put_ahead(self.engine, name, value, head=head)
+        put_staged(self.engine, name, value, head=head)
         self.visible[name] = value
 
     @rule(name=_NAMES, value=st.binary(min_size=1, max_size=20), steps=st.integers(1, 6))

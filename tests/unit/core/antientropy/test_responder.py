@@ -68,7 +68,7 @@ def filled() -> Side:
 def test_equal_summaries_return_same_and_record_the_requesters_node_clock() -> None:
     side = filled()
     assert compared(side, line(side, is_proven=False)) == (RootComparison.SAME, b"")
-    assert side.heard[ASKER, P] == (side.floors.report(P), False)
+    assert side.peer_clocks[ASKER, P] == (side.floors.report(P), False)
 
 
 def test_differing_node_clocks_return_the_local_node_clock() -> None:
@@ -76,7 +76,7 @@ def test_differing_node_clocks_return_the_local_node_clock() -> None:
     summary = line(side)
     side.floors.add(P, dot("b1"))
     assert compared(side, summary) == (RootComparison.FLOORS, side.floors.report(P))
-    assert side.heard == {}
+    assert side.peer_clocks == {}
 
 
 def test_differing_roots_return_the_local_node_clock() -> None:
@@ -122,7 +122,7 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
     other.floors.add(P, dot("b1"))
     asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True), asker=7)
     assert side.floors.report(P) == before
-    assert side.heard == {}
+    assert side.peer_clocks == {}
 
 
 def test_two_non_replicas_do_not_compare() -> None:
@@ -234,7 +234,7 @@ def test_node_clock_is_merged_after_a_complete_exchange() -> None:
     compared(side, line(other))
     asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True))
     assert side.floors.floor(P, 2) == 1
-    assert side.heard[ASKER, P] == (other.floors.report(P), True)
+    assert side.peer_clocks[ASKER, P] == (other.floors.report(P), True)
 
 
 def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison() -> None:
@@ -244,7 +244,7 @@ def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison()
     over = TakeOver(9, P, other.floors.report(P), is_proven=True)
     asked(wiped, over)
     assert wiped.floors.report(P) == b""
-    assert wiped.heard == {}
+    assert wiped.peer_clocks == {}
     (told,), _ = asked(wiped, RootsRequest(10, (line(other),)))
     asked(wiped, over)  # The node has answered a different request since.
     assert isinstance(told, RootsResponse)
@@ -267,7 +267,7 @@ def test_malformed_node_clock_raises_an_alarm_and_changes_nothing() -> None:
     asked(side, TakeOver(9, P, b"nonsense", is_proven=True))
     assert side.floors.report(P) == before
     assert len(side.answers.alarms) == 1
-    assert side.heard == {}
+    assert side.peer_clocks == {}
 
 
 def test_key_listing_omits_keys_that_the_requester_does_not_replicate() -> None:
@@ -295,4 +295,4 @@ def test_node_clock_of_a_non_replica_is_not_merged() -> None:
     other.floors.add(P, dot("b1"))
     asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True), asker=7)
     assert side.floors.floor(P, 2) == 0
-    assert side.heard == {}
+    assert side.peer_clocks == {}

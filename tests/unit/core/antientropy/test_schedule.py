@@ -179,7 +179,7 @@ def test_peer_node_clock_is_recorded_even_if_the_exchange_never_completes() -> N
     sides.on_turn = write
     sides.run(8)
     assert sides[1].schedule.progress.line(2, P).completed == 0
-    assert sides[1].heard[2, P].report == sides[2].floors.report(P)
+    assert sides[1].peer_clocks[2, P].report == sides[2].floors.report(P)
 
 
 # ---- responses -----------------------------------------------------------------------------------

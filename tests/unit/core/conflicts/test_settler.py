@@ -399,7 +399,7 @@ def test_settling_continues_while_other_partitions_move() -> None:
     settlers.hold(BOTH)
     for epoch in range(2, 200):
         newer = replace(settlers.members, epoch=epoch)
-        settlers.tell(newer, frozenset(), *settlers.numbers)
+        settlers.install_topology(newer, frozenset(), *settlers.numbers)
         settlers.run(SECOND_US // 10)
     assert settled(settlers)
 

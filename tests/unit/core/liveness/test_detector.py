@@ -427,16 +427,16 @@ def test_busy_node_that_polls_slightly_late_detects_failure_in_time(bench: Bench
 
 def test_paused_peer_is_down_in_two_seconds_and_suspects_no_one_on_resuming(seed: int) -> None:
     pair = Pair(seed)
-    pair.begin_asking(20 * MS)
+    pair.start_requests(20 * MS)
     pair.run(30 * S)
     pair.stopped.add(2)
     pair.run(2 * S)
-    assert pair.told(1) == ["PeerUp", "PeerSuspect", "PeerDown"]
+    assert pair.event_names(1) == ["PeerUp", "PeerSuspect", "PeerDown"]
     pair.run(3 * S)
     pair.resume(2)
     pair.run(5 * S)
-    assert pair.told(1) == ["PeerUp", "PeerSuspect", "PeerDown", "PeerUp"]
-    assert pair.told(2) == ["PeerUp"]
+    assert pair.event_names(1) == ["PeerUp", "PeerSuspect", "PeerDown", "PeerUp"]
+    assert pair.event_names(2) == ["PeerUp"]
 
 
 @pytest.mark.parametrize("delay_ms", [100, 300])
@@ -444,10 +444,10 @@ def test_slow_but_steady_link_is_suspected_only_initially(seed: int, delay_ms: i
     pair = Pair(seed)
     for wire in pair.wires.values():
         wire.delay_us = (delay_ms * MS // 2, delay_ms * MS // 2 + 2 * MS)
-    pair.begin_asking(20 * MS)
+    pair.start_requests(20 * MS)
     pair.run(MINUTE_US)
-    assert pair.told(1, since_us=10 * S) == []
-    assert pair.told(1).count("PeerDown") == 0
+    assert pair.event_names(1, since_us=10 * S) == []
+    assert pair.event_names(1).count("PeerDown") == 0
 
 
 def test_failure_is_detected_within_two_seconds_on_a_lossy_link(
@@ -460,7 +460,7 @@ def test_failure_is_detected_within_two_seconds_on_a_lossy_link(
     pair.stopped.add(2)
     stopped = pair.now_us
     pair.run(2 * S)
-    assert pair.told(1, since_us=stopped) == ["PeerDown"]
+    assert pair.event_names(1, since_us=stopped) == ["PeerDown"]
 
 
 def test_failure_is_detected_within_two_seconds_on_a_high_jitter_link(bench: Bench) -> None:

@@ -7,9 +7,9 @@ import dataclasses
 from kvnode.core.batch import WriteBatch
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from tests.support.council import founded
+from tests.support.paxos_group import initial_topology
 
-TOPOLOGY = founded(3)
+TOPOLOGY = initial_topology(3)
 
 
 def ask(voter: Acceptor, kind: BallotKind, number: int, topology: bytes = b"", epoch: int = 1):

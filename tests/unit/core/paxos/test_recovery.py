@@ -9,116 +9,116 @@ from kvnode.core.paxos.recovery import generation_of
 from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import CreateKeyspace, InvalidChange
 from kvnode.core.ring.membership import Recover
-from tests.support.council import Council
+from tests.support.paxos_group import PaxosGroup
 
 CARTS = CreateKeyspace("carts", {})
 LOST = Recover(("n3", "n4", "n5"))
 
 
-def broken(*lost: int) -> Council:
+def broken(*lost: int) -> PaxosGroup:
     """Return five members, some of which are permanently lost."""
-    council = Council(5)
+    group = PaxosGroup(5)
     for number in lost or (3, 4, 5):
-        council.stop(number)
-    return council
+        group.stop(number)
+    return group
 
 
 def test_two_survivors_of_five_recover_and_agree_on_further_changes() -> None:
-    council = broken()
-    alone = council.propose(1, b"id", CARTS, s=1.0)
-    council.settle(2)
+    group = broken()
+    alone = group.propose(1, b"id", CARTS, s=1.0)
+    group.settle(2)
     assert [each.result for each in alone] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.propose(1, b"recover", LOST)
-    council.settle()
+    outcomes = group.propose(1, b"recover", LOST)
+    group.settle()
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    topology = council.seats[1].topology
+    topology = group.members[1].topology
     assert [member.id for member in topology.members] == ["n1", "n2"]
     assert generation_of(topology) == 1
-    council.tell(1, 2)
-    later = council.propose(2, b"later", CARTS)
-    council.settle()
+    group.send_topology(1, 2)
+    later = group.propose(2, b"later", CARTS)
+    group.settle()
     assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
-    council = Council(5)
-    council.propose(1, b"id", CARTS)
-    council.settle(0.2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    council.letters.clear()
+    group = PaxosGroup(5)
+    group.propose(1, b"id", CARTS)
+    group.settle(0.2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
+    group.in_flight.clear()
     for number in (1, 3, 4):
-        council.stop(number)
-    council.propose(2, b"recover", Recover(("n1", "n3", "n4")))
-    council.settle()
-    assert council.seats[2].topology.keyspace("carts") is not None
+        group.stop(number)
+    group.propose(2, b"recover", Recover(("n1", "n3", "n4")))
+    group.settle()
+    assert group.members[2].topology.keyspace("carts") is not None
 
 
 def test_recovery_requires_every_survivor_to_respond() -> None:
-    council = broken()
-    council.stop(2)
-    outcomes = council.propose(1, b"recover", LOST)
-    council.settle(6)
+    group = broken()
+    group.stop(2)
+    outcomes = group.propose(1, b"recover", LOST)
+    group.settle(6)
     assert [each.result for each in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n2 did not respond")
 
 
 def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
-    council = broken()
-    first = council.propose(1, b"recover", LOST, s=1.0)
-    council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
+    group = broken()
+    first = group.propose(1, b"recover", LOST, s=1.0)
+    group.settle(2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     assert [each.result for each in first] == [ProposalResult.UNCERTAIN]
-    again = council.propose(2, b"recover", LOST)
-    council.settle()
+    again = group.propose(2, b"recover", LOST)
+    group.settle()
     assert [each.result for each in again] == [ProposalResult.MADE]
-    assert len(council.decided) == 2
+    assert len(group.decided) == 2
 
 
 @pytest.mark.parametrize("lost", [(), ("n4",)])
 def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None:
-    council = Council(4)
-    council.stop(4)
-    council.wipe(3)
+    group = PaxosGroup(4)
+    group.stop(4)
+    group.wipe(3)
     if not lost:
-        council.wipe(4)
-    stuck = council.propose(1, b"id", CARTS, s=1.0)
-    council.settle(2)
+        group.wipe(4)
+    stuck = group.propose(1, b"id", CARTS, s=1.0)
+    group.settle(2)
     assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.propose(2, b"recover", Recover(lost))
-    council.settle()
+    outcomes = group.propose(2, b"recover", Recover(lost))
+    group.settle()
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    later = council.propose(3, b"later", CARTS)
-    council.settle()
+    later = group.propose(3, b"later", CARTS)
+    group.settle()
     assert [each.result for each in later] == [ProposalResult.MADE]
-    assert len(council.seats[3].topology.members) == 4 - len(lost)
+    assert len(group.members[3].topology.members) == 4 - len(lost)
 
 
 def test_recovery_works_while_a_wiped_members_readmission_is_undecided() -> None:
     """A second member is wiped after the first one's new store id is accepted but not learned."""
-    council = Council(4)
-    council.wipe(3)
-    council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    council.letters.clear()
-    council.wipe(2)
-    stuck = council.propose(1, b"id", CARTS, s=1.0)
-    council.settle(2)
+    group = PaxosGroup(4)
+    group.wipe(3)
+    group.settle(2, is_delivered=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
+    group.in_flight.clear()
+    group.wipe(2)
+    stuck = group.propose(1, b"id", CARTS, s=1.0)
+    group.settle(2)
     assert [each.result for each in stuck] == [ProposalResult.UNAVAILABLE]
-    outcomes = council.propose(4, b"recover", Recover(()))
-    council.settle()
+    outcomes = group.propose(4, b"recover", Recover(()))
+    group.settle()
     assert [each.result for each in outcomes] == [ProposalResult.MADE]
-    later = council.propose(2, b"later", CARTS)
-    council.settle()
+    later = group.propose(2, b"later", CARTS)
+    group.settle()
     assert [each.result for each in later] == [ProposalResult.MADE]
 
 
 def test_same_member_can_run_recovery_repeatedly() -> None:
-    council = broken()
-    first = council.propose(1, b"one", LOST)
-    council.settle()
-    council.wipe(2)
-    second = council.propose(1, b"two", Recover(()))
-    council.settle()
+    group = broken()
+    first = group.propose(1, b"one", LOST)
+    group.settle()
+    group.wipe(2)
+    second = group.propose(1, b"two", Recover(()))
+    group.settle()
     assert [each.result for each in (*first, *second)] == [ProposalResult.MADE] * 2
-    assert generation_of(council.seats[2].topology) == 2
-    outcomes = council.propose(1, b"two", Recover(()))
+    assert generation_of(group.members[2].topology) == 2
+    outcomes = group.propose(1, b"two", Recover(()))
     assert [each.result for each in outcomes] == [ProposalResult.MADE], "it is made already"
 
 
@@ -132,14 +132,14 @@ def test_same_member_can_run_recovery_repeatedly() -> None:
     ],
 )
 def test_invalid_or_unnecessary_recovery_is_refused(lost: tuple[str, ...], words: str) -> None:
-    council = broken(5) if len(lost) < 2 else broken()
+    group = broken(5) if len(lost) < 2 else broken()
     if not lost:
-        council.start(5)
-    proposer = council.seats[1].proposer
+        group.start(5)
+    proposer = group.members[1].proposer
     assert proposer is not None
     with pytest.raises(InvalidChange, match=words):
         proposer.check([Recover(lost)])
-    outcomes = council.propose(1, b"recover", Recover(lost))
-    council.settle()
+    outcomes = group.propose(1, b"recover", Recover(lost))
+    group.settle()
     assert [each.result for each in outcomes] == [ProposalResult.IMPOSSIBLE]
     assert words in outcomes[0].why

@@ -11,10 +11,10 @@ from kvnode.core.ring.changes import changed
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import Topology
-from tests.support.council import founded
+from tests.support.paxos_group import initial_topology
 from tests.support.services import registry, tick
 
-GROWING = changed(founded(3), [AddNode("n4", "127.0.0.1:7004")], b"")
+GROWING = changed(initial_topology(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 
 
 class Members:
@@ -56,7 +56,7 @@ def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
 
 
 def test_member_sends_periodic_status_reports_when_nothing_moves() -> None:
-    moving, _ = mover(founded(3))
+    moving, _ = mover(initial_topology(3))
     assert told(moving, 0) == [MemberStatus(1, frozenset(), 7, 10**12)]
     assert told(moving, 5_000) == []
     assert told(moving, 11_000) != []
@@ -85,6 +85,6 @@ def test_only_the_first_member_proposes_the_due_step() -> None:
 def test_status_of_a_removed_member_is_forgotten() -> None:
     moving, members = mover(GROWING)
     moving.on_status(4, MemberStatus(2))
-    members.topology = founded(3)
+    members.topology = initial_topology(3)
     moving.on_topology(frozenset(), tick())
     assert 4 not in moving.view.statuses

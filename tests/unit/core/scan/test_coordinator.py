@@ -16,16 +16,16 @@ from kvnode.core.request_ids import CLIENT_SCAN_TAG, TAG_MASK
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.scan_messages import ListedKey, ListResult, ScanDetail, SliceRequest, SliceResponse
 from kvnode.core.versions.record import decode, encode
-from tests.support.listers import Cores
+from tests.support.scan_cluster import ScanCluster
 from tests.unit.core.builders import DEFAULT, SIBLINGS, get, record, tombstone, topology, version
 
 EVERY = keys_of(DEFAULT)
 KEYS = [encode_key("default", b"%d" % number) for number in range(300)]
 
 
-def cores(count: int = 3) -> Cores:
+def cores(count: int = 3) -> ScanCluster:
     """Return a cluster in which every replica has all its keys."""
-    made = Cores(topology(count))
+    made = ScanCluster(topology(count))
     for key in KEYS:
         made.store(key, record(version("a1", key=key)))
     return made
@@ -35,12 +35,12 @@ def names(listed: list[ListedKey]) -> list[bytes]:
     return [decode_key(row.key).partition_part for row in listed]
 
 
-def reads(cluster: Cores) -> list[StorageKey]:
+def reads(cluster: ScanCluster) -> list[StorageKey]:
     """Return the keys that needed an individual quorum read."""
     return [message.key for _, _, message in cluster.sent if isinstance(message, ReplicaRead)]
 
 
-def failure(cluster: Cores) -> Failure:
+def failure(cluster: ScanCluster) -> Failure:
     [answer] = cluster.answers
     assert isinstance(answer, Failure), answer
     return answer
@@ -54,7 +54,7 @@ def test_scan_returns_every_key_once_in_storage_order(limit: int) -> None:
 
 
 def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
-    cluster = Cores(replace_partitions(1_024))
+    cluster = ScanCluster(replace_partitions(1_024))
     assert cluster.listed(EVERY) == []
     asked = [
         message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
@@ -104,7 +104,7 @@ def test_duplicate_response_does_not_count_for_another_replica() -> None:
 
 @pytest.mark.parametrize("holders", [(1, 2), (1, 3), (2, 3)])
 def test_key_on_w_replicas_is_returned_through_any_coordinator(holders: tuple[int, int]) -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     for number, key in enumerate(KEYS[:5], 1):
         cluster.store(key, record(version(f"a{number}", key=key)), *holders)
     for node in (1, 2, 3):
@@ -112,7 +112,7 @@ def test_key_on_w_replicas_is_returned_through_any_coordinator(holders: tuple[in
 
 
 def test_key_on_which_replicas_differ_is_resolved_as_by_a_get() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     old, gone, new = KEYS[:3]
     cluster.store(old, record(version("a1", key=old)), 1)
     cluster.store(old, record(version("a2", b"new", 5, key=old)), 2, 3)
@@ -125,7 +125,7 @@ def test_key_on_which_replicas_differ_is_resolved_as_by_a_get() -> None:
 
 
 def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     voted, left = KEYS[0], encode_key("siblings", b"k")
     for key in (voted, left):
         rivals = version("a1", b"a", key=key), version("b1", b"b", key=key)
@@ -137,7 +137,7 @@ def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
 
 
 def test_scan_omits_deleted_and_expired_keys() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     cluster.store(KEYS[0], record(tombstone("a1", key=KEYS[0])))
     cluster.store(KEYS[1], record(version("a1", key=KEYS[1], expires_ms=5)))
     cluster.store(KEYS[2], record(version("a1", key=KEYS[2], expires_ms=1 << 50)))
@@ -223,13 +223,13 @@ def test_node_of_an_older_version_is_recognised_by_its_response_and_reported() -
             keys = KeysResponse(
                 ask.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
             )
-            cluster.hear(1, BackgroundResponses(node, (keys,)))
+            cluster.enqueue(1, BackgroundResponses(node, (keys,)))
         cluster.run()
     assert "older version" in failure(cluster).message
 
 
 def test_entries_come_in_order_from_either_end() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     entries = [b"%03d" % number for number in range(300)]
     for entry in entries:
         key = encode_key("default", b"room", entry)
@@ -260,7 +260,7 @@ def test_entries_come_in_order_from_either_end() -> None:
 
 
 def test_record_scan_returns_the_merge_of_the_replicas() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     key, gone = KEYS[:2]
     cluster.store(key, record(version("a1", key=key), votes=((1, "a1"),)), 1)
     cluster.store(key, record(version("b1", key=key), votes=((2, "b1"),)), 2, 3)
@@ -286,7 +286,7 @@ def test_damaged_record_is_returned_from_another_replica() -> None:
 
 
 def test_scan_reads_little_more_than_it_returns() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     for number in range(6_000):
         key = encode_key("default", b"%d" % number)
         cluster.store(key, record(version("a1", key=key)))
@@ -343,7 +343,7 @@ def test_under_client_load_long_scans_are_throttled_but_short_ranges_are_not() -
     asker = owners[0]
 
     def serve() -> None:
-        cluster.hear(asker, ClientOps(SessionId(9), (get(key=key),), ()))
+        cluster.enqueue(asker, ClientOps(SessionId(9), (get(key=key),), ()))
 
     serve()
     cluster.page(EVERY, at=asker, run=False)
@@ -364,11 +364,11 @@ def test_under_client_load_long_scans_are_throttled_but_short_ranges_are_not() -
 
 
 def test_throttle_pause_comes_before_the_page_is_returned() -> None:
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     for number in range(SLICE_BUSY + 50):
         key = encode_key("default", b"room", b"%03d" % number)
         cluster.store(key, record(version("a1", key=key)))
-    cluster.hear(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
+    cluster.enqueue(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
     cluster.run()
     cluster.page(entries_of(DEFAULT, b"room"), run=False)
     cluster._turn(1)
@@ -381,14 +381,14 @@ def test_throttle_pause_comes_before_the_page_is_returned() -> None:
 
 
 def test_under_client_load_slices_are_smaller() -> None:
-    def most(cluster: Cores) -> int:
+    def most(cluster: ScanCluster) -> int:
         cluster.page(EVERY)
         asks = [ask for _, _, ask in cluster.sent if isinstance(ask, SliceRequest)]
         return max(ask.limit for ask in asks if not ask.is_digest_only)
 
     assert most(cores()) == SLICE_KEYS
     cluster = cores()
-    cluster.hear(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
+    cluster.enqueue(1, ClientOps(SessionId(9), (get(key=KEYS[0]),), ()))
     cluster.run()
     assert most(cluster) == SLICE_BUSY
     [page] = cluster.answers

@@ -10,7 +10,7 @@ from kvnode.core.constants import PAGE_READS, SLICE_STEP
 from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import encode_key
 from kvnode.core.scan_messages import ScanDetail, SliceRequest, SliceResponse
-from tests.support.listers import Cores
+from tests.support.scan_cluster import ScanCluster
 from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
 
 both_directions = pytest.mark.parametrize("is_reverse", [False, True])
@@ -34,7 +34,7 @@ def conflicting(key):
 
 def queue(states, *, is_reverse=False):
     """Return a cluster with one entry per state in scan order, the span, and the keys."""
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     keys = [encode_key("default", b"queue", b"%05d" % number) for number in range(len(states))]
     keys.sort(reverse=is_reverse)
     for key, state in zip(keys, states, strict=True):
@@ -101,7 +101,7 @@ def test_deletes_that_one_replica_missed_take_few_slices(is_reverse):
 
 
 def test_a_limit_on_a_keyspace_of_tombstones_takes_about_as_many_slices_as_no_limit():
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     *gone, last = sorted(encode_key("default", b"%d" % number) for number in range(2_000))
     for key in gone:
         cluster.store(key, deleted(key))
@@ -113,7 +113,7 @@ def test_a_limit_on_a_keyspace_of_tombstones_takes_about_as_many_slices_as_no_li
 
 
 def test_a_backup_seeks_past_a_large_collection_of_another_keyspace():
-    cluster, key = Cores(topology()), encode_key("default", b"key")
+    cluster, key = ScanCluster(topology()), encode_key("default", b"key")
     cluster.store(key, live(key))
     # The fake store leaves out the records of some tokens by itself, but not all of these.
     names = [b"a", b"b", b"c"]
@@ -126,7 +126,7 @@ def test_a_backup_seeks_past_a_large_collection_of_another_keyspace():
 
 
 def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
-    cluster = Cores(topology())
+    cluster = ScanCluster(topology())
     entries = sorted(encode_key("default", b"%d" % number, b"row") for number in range(300))
     for key in (*entries, *(encode_key("default", b"%d" % number) for number in range(300))):
         cluster.store(key, live(key))

@@ -1,6 +1,6 @@
 """Tests for which versions survive a merge, a put and a replicated write.
 
-These are example cases. The algebraic properties are in tests/property/test_version_laws.py.
+These are example cases. The algebraic properties are in tests/property/test_version_properties.py.
 """
 
 from __future__ import annotations

@@ -40,12 +40,14 @@ def totals(numbers: dict[int, int], *, is_folded: bool = False) -> WriterTotals:
 def counts(draw: st.DrawFn) -> CounterState:
     is_folded = draw(st.booleans())
     known = totals(draw(TOTALS), is_folded=is_folded)
-    stamp = draw(st.integers(0, 2))
-    if not stamp:
+    timestamp = draw(st.integers(0, 2))
+    if not timestamp:
         return CounterState(None, known)
     cut = draw(st.none() | TOTALS.map(totals))
     is_sure = cut is not None and draw(st.booleans())
-    base = CounterBase(stamp, b"p%015d" % stamp, b"%d" % stamp, cut=cut, is_sure=is_sure)
+    base = CounterBase(
+        timestamp, b"p%015d" % timestamp, b"%d" % timestamp, cut=cut, is_sure=is_sure
+    )
     return CounterState(base, known)
 
 

@@ -48,13 +48,13 @@ def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> l
 @settings(max_examples=60)
 @given(history, st.integers(0, 40), st.randoms(use_true_random=False))
 def test_replicas_converge_and_then_need_no_more_repairs(
-    events: list[tuple[StorageKey, int, set[int], int]], losses: int, chance: random.Random
+    events: list[tuple[StorageKey, int, set[int], int]], losses: int, rng: random.Random
 ) -> None:
     sides = Sides(limits=Limits(exchange_interval_ms=3_000))
     left = [losses]
 
     def lost(source: int, target: int, _message: PeerMessage) -> bool:
-        hit = source != target and left[0] > 0 and chance.random() < 0.2
+        hit = source != target and left[0] > 0 and rng.random() < 0.2
         left[0] -= hit
         return hit
 

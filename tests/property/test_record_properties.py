@@ -70,10 +70,10 @@ def test_decode_inverts_encode(pair: tuple[StorageKey, Record]) -> None:
 @given(keyed, st.data())
 def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject) -> None:
     key, record = pair
-    sound = encode(key, record)
-    place = data.draw(st.integers(0, len(sound) - 1))
+    valid = encode(key, record)
+    place = data.draw(st.integers(0, len(valid) - 1))
     flip = data.draw(st.integers(1, 255))
-    _assert_refused(key, sound[:place] + bytes([sound[place] ^ flip]) + sound[place + 1 :])
+    _assert_refused(key, valid[:place] + bytes([valid[place] ^ flip]) + valid[place + 1 :])
 
 
 @pytest.mark.slow
@@ -82,9 +82,9 @@ def test_truncated_or_overlong_record_is_refused(
     pair: tuple[StorageKey, Record], data: st.DataObject
 ) -> None:
     key, record = pair
-    sound = encode(key, record)
-    _assert_refused(key, sound[: data.draw(st.integers(0, len(sound) - 1))])
-    _assert_refused(key, sound + b"\x00")
+    valid = encode(key, record)
+    _assert_refused(key, valid[: data.draw(st.integers(0, len(valid) - 1))])
+    _assert_refused(key, valid + b"\x00")
 
 
 @pytest.mark.slow

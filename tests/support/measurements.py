@@ -12,10 +12,10 @@ from pathlib import Path
 VARIABLE = "KVNODE_FIGURES"
 
 
-def tell(what: str, **figures: object) -> None:
+def report_measurements(what: str, **measurements: object) -> None:
     """Report the measurements of one test. `what` names the test's variant."""
-    said = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in figures.items())
-    line = f"{what}: {said}"
+    text = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in measurements.items())
+    line = f"{what}: {text}"
     print(line)
     if name := os.environ.get(VARIABLE):
         with Path(name).open("a", encoding="utf-8") as file:

@@ -57,7 +57,7 @@ class General(Replica):
         return False
 
 
-class Foreseeing(Replica):
+class Precomputing(Replica):
     """A replica that precomputes every write, both for the stored record and for an absent one."""
 
     def coordinate(self, request: ClientWrite, now: Instant) -> AppliedWrite | None:
@@ -120,7 +120,7 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
         owner.trees.check()
         return came_to
 
-    for number, (place, request, has_seen, hear) in enumerate(history):
+    for number, (place, request, has_seen, receives) in enumerate(history):
         stored = stores[place][KEY]
         seen = Context({})
         if has_seen and stored:
@@ -134,7 +134,7 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
         visible_value += [
             turn(other, lambda owner, one=message: owner.on_write(one, NOW))
             for other in range(3)
-            if other != place and hear[other]
+            if other != place and receives[other]
         ]
     return visible_value
 
@@ -148,7 +148,7 @@ def test_fast_path_matches_the_general_path(history: list[Step]) -> None:
 @pytest.mark.slow
 @given(steps)
 def test_precomputation_does_not_change_any_result(history: list[Step]) -> None:
-    assert played(Replica, history) == played(Foreseeing, history)
+    assert played(Replica, history) == played(Precomputing, history)
 
 
 @needs_c
@@ -177,9 +177,9 @@ def test_c_write_path_rejects_damaged_records(place: int, bit: int, cut: int) ->
     assert newer is not None
     data = bytearray(newer)
     data[place % len(data)] ^= 1 << bit
-    for spoilt in (bytes(data), newer[: -1 - cut], newer + bytes(cut + 1)):
-        assert c_accept(KEY, kept, spoilt, 2) is None
-        assert c_accept(KEY, spoilt, newer, 2) is None
+    for corrupt in (bytes(data), newer[: -1 - cut], newer + bytes(cut + 1)):
+        assert c_accept(KEY, kept, corrupt, 2) is None
+        assert c_accept(KEY, corrupt, newer, 2) is None
 
 
 @given(
@@ -209,10 +209,10 @@ def test_c_record_reader_matches_python_implementation(
     assert visible_value(KEY, kept) == visible_value_py(KEY, kept)
     assert visible_value(KEY, kept) is not None
     assert verified_digest(KEY, kept) in (None, digest_of(kept))
-    spoilt = bytearray(kept)
-    spoilt[place % len(spoilt)] ^= 1 << bit
-    assert visible_value(KEY, bytes(spoilt)) is None
-    assert verified_digest(KEY, bytes(spoilt)) is None
+    corrupt = bytearray(kept)
+    corrupt[place % len(corrupt)] ^= 1 << bit
+    assert visible_value(KEY, bytes(corrupt)) is None
+    assert verified_digest(KEY, bytes(corrupt)) is None
 
 
 _PART = next(parts.Manifest(size=1, part_bytes=1, name=bytes(32)).keys(b"k"))

@@ -1,7 +1,7 @@
 """An in-memory Paxos group for topology changes, without nodes, links or real clocks.
 
 Each member has the core's `Proposer` and a store that survives restarts. The test chooses the order
-in which messages ("letters") are delivered, and may delay, duplicate or drop them.
+in which messages are delivered, and may delay, duplicate or drop them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvnode.storage.port import check_changes
 from tests.support.peer_frames import check_sendable
 
 
-def founded(nodes: int) -> Topology:
+def initial_topology(nodes: int) -> Topology:
     return Topology.initial(
         cluster_id=b"c" * 16,
         name="council",
@@ -36,54 +36,54 @@ def founded(nodes: int) -> Topology:
     )
 
 
-class Seat:
+class PaxosMember:
     """One member: its store and, while it runs, its proposer."""
 
     def __init__(self, number: NodeNumber, topology: Topology) -> None:
         self.number = number
         self.topology = topology
         self.rows: dict[bytes, bytes] = {}
-        self.lives = 0
+        self.incarnations = 0
         self.peer_levels = PeerLevels(number)
         self.proposer: Proposer | None = None
 
 
-class Council:
+class PaxosGroup:
     """All members, and the messages in flight between them."""
 
     def __init__(self, nodes: int) -> None:
-        topology = founded(nodes)
+        topology = initial_topology(nodes)
         self.now = Instant(0)
-        self.seats = {number: Seat(number, topology) for number in range(1, nodes + 1)}
-        self.letters: list[tuple[NodeNumber, NodeNumber, Ballot]] = []
+        self.members = {number: PaxosMember(number, topology) for number in range(1, nodes + 1)}
+        self.in_flight: list[tuple[NodeNumber, NodeNumber, Ballot]] = []
         self.decided: dict[int, bytes] = {1: b""}
         """The encoded topology that was installed for each epoch."""
-        for number in self.seats:
+        for number in self.members:
             self.start(number)
 
     def start(self, number: NodeNumber) -> None:
         """Start a member from the state in its store."""
-        seat = self.seats[number]
-        seat.lives += 1
-        seat.peer_levels = PeerLevels(number)
+        member = self.members[number]
+        member.incarnations += 1
+        member.peer_levels = PeerLevels(number)
         voter = Acceptor()
-        voter.load(seat.rows.get(VOTER), seat.rows.get(BALLOT))
-        seat.proposer = Proposer(
+        voter.load(member.rows.get(VOTER), member.rows.get(BALLOT))
+        member.proposer = Proposer(
             number,
-            1_000 * number + seat.lives,
-            seat.topology,
-            seat.peer_levels,
+            1_000 * number + member.incarnations,
+            member.topology,
+            member.peer_levels,
             voter=voter,
             encode=pickle.dumps,
             decode=pickle.loads,
         )
-        seat.proposer.recovery.load(seat.rows.get(RECOVERY))
-        for other in self.seats.values():
-            if other.proposer is not None and other is not seat:
-                self.meet(seat, other)
-                self.meet(other, seat)
+        member.proposer.recovery.load(member.rows.get(RECOVERY))
+        for other in self.members.values():
+            if other.proposer is not None and other is not member:
+                self.meet(member, other)
+                self.meet(other, member)
 
-    def meet(self, here: Seat, there: Seat) -> None:
+    def meet(self, here: PaxosMember, there: PaxosMember) -> None:
         """Notify the member `here` that `there` is connected and can vote."""
         assert here.proposer is not None
         assert there.proposer is not None
@@ -92,29 +92,31 @@ class Council:
 
     def stop(self, number: NodeNumber) -> None:
         """Stop a member, and keep its store."""
-        self.seats[number].proposer = None
-        for seat in self.seats.values():
-            if seat.proposer is not None:
-                seat.proposer.on_down(number)
+        self.members[number].proposer = None
+        for member in self.members.values():
+            if member.proposer is not None:
+                member.proposer.on_down(number)
 
     def wipe(self, number: NodeNumber) -> None:
         """Restart a member with an empty store, as a node that knows it has lost an earlier one."""
         self.stop(number)
-        seat = self.seats[number]
-        seat.rows, batch = {}, WriteBatch()
-        Acceptor().reset(1_000 * number + seat.lives + 1, batch)
-        self._keep(seat, batch)
+        member = self.members[number]
+        member.rows, batch = {}, WriteBatch()
+        Acceptor().reset(1_000 * number + member.incarnations + 1, batch)
+        self._keep(member, batch)
         self.start(number)
 
     @property
     def all_vote(self) -> bool:
         """Whether every member may vote. A wiped member may not until a new epoch admits it."""
-        newest = max((seat.topology for seat in self.seats.values()), key=lambda each: each.epoch)
+        newest = max(
+            (member.topology for member in self.members.values()), key=lambda each: each.epoch
+        )
         voter = Acceptor()
-        for seat in self.seats.values():
-            voter.load(seat.rows.get(VOTER, bytes(8)), None)
-            member = newest.by_number(seat.number)
-            if member is None or member.voter != voter.life:
+        for member in self.members.values():
+            voter.load(member.rows.get(VOTER, bytes(8)), None)
+            listed = newest.by_number(member.number)
+            if listed is None or listed.voter != voter.life:
                 return False
         return True
 
@@ -123,7 +125,7 @@ class Council:
     ) -> list[ProposalOutcome]:
         """Propose changes at one member, and return the list that will receive the outcome."""
         outcomes: list[ProposalOutcome] = []
-        proposer = self.seats[number].proposer
+        proposer = self.members[number].proposer
         assert proposer is not None
         ends_at = Instant(self.now + int(1e6 * s))
         proposer.submit(Proposal(change_id, changes, ends_at, outcomes.append, epoch))
@@ -133,66 +135,66 @@ class Council:
         self, number: NodeNumber, sender: NodeNumber = 0, ballot: Ballot | None = None
     ) -> None:
         """Run one turn of a member, if it is running: handle the message and any due timers."""
-        seat = self.seats[number]
-        if seat.proposer is None:
+        member = self.members[number]
+        if member.proposer is None:
             return
         batch, out = WriteBatch(), Outbox()
         if ballot is not None:
-            seat.proposer.on_ballots(sender, [ballot], batch, out)
-        seat.proposer.on_time(self.now, out)
-        self._keep(seat, batch)
+            member.proposer.on_ballots(sender, [ballot], batch, out)
+        member.proposer.on_time(self.now, out)
+        self._keep(member, batch)
         for box in (out.peers, out.held_peers):
             for target, messages in box.items():
                 check_sendable(messages)
-                self.letters += [(number, target, one) for one in messages]  # type: ignore[misc]
-        if (decided := seat.proposer.take_decided()) is not None:
-            self.install(seat, decided)
+                self.in_flight += [(number, target, one) for one in messages]  # type: ignore[misc]
+        if (decided := member.proposer.take_decided()) is not None:
+            self.install(member, decided)
 
-    def install(self, seat: Seat, data: bytes) -> None:
+    def install(self, member: PaxosMember, data: bytes) -> None:
         """Install a topology at one member, and assert that its epoch has no other topology."""
         topology: Topology = pickle.loads(data)
-        if topology.epoch <= seat.topology.epoch:
+        if topology.epoch <= member.topology.epoch:
             return
         assert self.decided.setdefault(topology.epoch, data) == data, topology.epoch
-        seat.topology = topology
-        if seat.proposer is not None:
-            seat.proposer.follow(topology)
+        member.topology = topology
+        if member.proposer is not None:
+            member.proposer.follow(topology)
 
-    def tell(self, source: NodeNumber, target: NodeNumber) -> None:
+    def send_topology(self, source: NodeNumber, target: NodeNumber) -> None:
         """Pass the topology of `source` to `target`, as any peer frame would."""
-        data = self.decided[self.seats[source].topology.epoch]
+        data = self.decided[self.members[source].topology.epoch]
         if data:
-            self.install(self.seats[target], data)
+            self.install(self.members[target], data)
 
     def settle(
         self,
         seconds: float = 5.0,
         *,
-        heard: Callable[[Ballot], bool] = lambda _: True,
+        is_delivered: Callable[[Ballot], bool] = lambda _: True,
         late_s: float = 0.0,
     ) -> None:
         """Advance time, and deliver all messages in order with a delay of `late_s`."""
         end = self.now + int(1e6 * seconds)
         due: list[int] = []
         while self.now < end:
-            for number in self.seats:
+            for number in self.members:
                 self.turn(number)
-            while self.letters:
-                due += [self.now + int(1e6 * late_s)] * (len(self.letters) - len(due))
+            while self.in_flight:
+                due += [self.now + int(1e6 * late_s)] * (len(self.in_flight) - len(due))
                 if due[0] > self.now:
                     break
                 del due[0]
-                source, target, ballot = self.letters.pop(0)
-                if heard(ballot) and self.seats[source].proposer is not None:
-                    self.tell(source, target)
+                source, target, ballot = self.in_flight.pop(0)
+                if is_delivered(ballot) and self.members[source].proposer is not None:
+                    self.send_topology(source, target)
                     self.turn(target, source, ballot)
-                    self.tell(target, source)  # The reply updates a stale sender.
+                    self.send_topology(target, source)  # The reply updates a stale sender.
             self.now = Instant(self.now + 50_000)
 
-    def _keep(self, seat: Seat, batch: WriteBatch) -> None:
+    def _keep(self, member: PaxosMember, batch: WriteBatch) -> None:
         check_changes(batch.changes, batch.ranges)
         for _, key, value in batch.changes:
             if value is None:
-                seat.rows.pop(key, None)
+                member.rows.pop(key, None)
             else:
-                seat.rows[key] = value
+                member.rows[key] = value

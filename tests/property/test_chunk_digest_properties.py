@@ -13,8 +13,8 @@ from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, differing
 
-ROOM = encode_key("default", b"room")
-END = ROOM[:-1] + b"\x02"
+COLLECTION = encode_key("default", b"room")
+END = COLLECTION[:-1] + b"\x02"
 KEYS = [encode_key("default", b"room", b"%02d" % number) for number in range(40)]
 OUTSIDE = encode_key("default", b"room2", b"01")
 SLICE = 3
@@ -37,16 +37,16 @@ class Store:
     def __init__(self) -> None:
         self.records: Records = {}
         self.sums = ChunkDigests()
-        self.asked: tuple[bytes, bytes] | None = None
+        self.requested: tuple[bytes, bytes] | None = None
         self.slice: Records | None = None
 
     def do(self, step: str | tuple[StorageKey, int]) -> None:
         match step:
-            case "ask" if self.asked is None:
-                if self.sums.digests(ROOM) is None or self.sums.are_wanted:
-                    self.asked = self.sums.next().next_range()
-            case "read" if self.asked is not None and self.slice is None:
-                start, end = self.asked
+            case "ask" if self.requested is None:
+                if self.sums.digests(COLLECTION) is None or self.sums.are_wanted:
+                    self.requested = self.sums.next().next_range()
+            case "read" if self.requested is not None and self.slice is None:
+                start, end = self.requested
                 found = sorted(key for key in self.records if start <= key < end)
                 self.slice = {key: self.records[key] for key in found[:SLICE]}
             case "take" if self.slice is not None:
@@ -55,7 +55,7 @@ class Store:
                 growing.on_slice(self.slice, covered=None if is_last else list(self.slice)[-1])
                 if is_last:
                     self.sums.finish()
-                self.asked = self.slice = None
+                self.requested = self.slice = None
             case (key, at):
                 before, after = self.records.pop(key, 0), state(key, at)
                 if after:
@@ -64,7 +64,7 @@ class Store:
                     self.sums.on_change(key, before, after)
 
     def finish(self) -> None:
-        while self.asked is not None or self.sums.digests(ROOM) is None:
+        while self.requested is not None or self.sums.digests(COLLECTION) is None:
             for step in ("ask", "read", "take"):
                 self.do(step)
 
@@ -79,7 +79,7 @@ def test_chunk_digests_match_a_full_scan_and_locate_every_difference(
             for step in history:
                 store.do(step)
             store.finish()
-            runs = store.sums.digests(ROOM)
+            runs = store.sums.digests(COLLECTION)
             assert runs is not None
             starts = [*runs, END]
             for start, end in pairwise(starts):
@@ -88,12 +88,12 @@ def test_chunk_digests_match_a_full_scan_and_locate_every_difference(
                     walked ^= state if start <= key < end else 0
                 assert runs[StorageKey(start)] == walked
         mine, other = (store.records for store in stores)
-        ours, theirs = (store.sums.digests(ROOM) for store in stores)
+        ours, theirs = (store.sums.digests(COLLECTION) for store in stores)
         assert ours is not None
         assert theirs is not None
         ranges = differing(ours, theirs, END)
         assert ranges == sorted(ranges)
         assert bool(ranges) is any(mine.get(key) != other.get(key) for key in KEYS)
         for key in KEYS:
-            is_told = sum(start <= key < end for start, end in ranges) == 1
-            assert is_told or mine.get(key) == other.get(key)
+            is_reported = sum(start <= key < end for start, end in ranges) == 1
+            assert is_reported or mine.get(key) == other.get(key)

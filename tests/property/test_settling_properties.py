@@ -1,4 +1,4 @@
-"""Compares ways of settling conflicts in a model, as in docs/internals/conflicts.md.
+"""Compares ways of removing the losing siblings of a conflict ("settling") in a model.
 
 The histories are random writes of one key on three replicas, as in test_vote_rules.py. Two
 independent settlers query, log and prune in small steps between the other events. Their frames are
@@ -12,7 +12,7 @@ The model counts these outcomes:
 - stale: a full read differs because a replica pruned a different record from the one it reported.
 
 Three ways are compared: kvnode's, pruning without waiting for the logs, and pruning without the
-fence on record, incarnation and epoch.
+fence on record, incarnation and epoch. See docs/internals/conflicts.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ OWNERS, W, CLIENTS, SETTLERS = 3, 2, 2, 2
 
 
 @dataclass(frozen=True)
-class Way:
+class Safeguards:
     """The safeguards that apply when losers are pruned."""
 
     logs_first: bool = True
@@ -46,7 +46,7 @@ class Way:
 class Attempt:
     """One settler's attempt to settle the conflict."""
 
-    told: dict[int, tuple[Record, int]] = field(default_factory=dict)
+    reports: dict[int, tuple[Record, int]] = field(default_factory=dict)
     """The record that each replica reported, with its incarnation."""
     verdict: SettlementDecision | None = None
     logged: set[int] = field(default_factory=set)
@@ -58,12 +58,12 @@ class Attempt:
 class History:
     """One random history under one way of settling."""
 
-    def __init__(self, seed: int, way: Way, *, restores: bool) -> None:
-        self._chance = random.Random(seed)
-        self._way = way
+    def __init__(self, seed: int, safeguards: Safeguards, *, restores: bool) -> None:
+        self._rng = random.Random(seed)
+        self._safeguards = safeguards
         self._restores = restores
         self._owners = Owners(OWNERS)
-        self._lives = [0] * OWNERS
+        self._incarnations = [0] * OWNERS
         self._logs: list[set[Dot]] = [set() for _ in range(OWNERS)]
         self._late: list[tuple[int, Sent]] = []
         self._frames: list[tuple[str, int, Attempt]] = []
@@ -77,11 +77,11 @@ class History:
 
     def play(self) -> None:
         """Run the history until repair and settling are complete."""
-        for _ in range(self._chance.randint(3, 8)):
-            self._write(self._chance.randrange(CLIENTS))
-            if self._chance.random() < 0.3:
+        for _ in range(self._rng.randint(3, 8)):
+            self._write(self._rng.randrange(CLIENTS))
+            if self._rng.random() < 0.3:
                 self._before = self._owners.records[:]
-            self._quiet(self._chance.randint(0, 40))
+            self._quiet(self._rng.randint(0, 40))
         self._quiet(40)
         while self._late or not self._is_equal():
             self._quiet(5)
@@ -99,60 +99,60 @@ class History:
 
     def _quiet(self, steps: int) -> None:
         """Run steps other than writes, none of which should change the result of a read."""
-        acts = (self._mend, self._settle, self._deliver, self._restart)
-        told, held = self._answer(), self._owners.records[:]
+        acts = (self._repair, self._settle, self._deliver, self._restart)
+        previous, held = self._answer(), self._owners.records[:]
         self._cause, self._is_stale = "changed", False
-        for act in self._chance.choices(acts, (6, 8, 4, 0.3), k=steps):
+        for act in self._rng.choices(acts, (6, 8, 4, 0.3), k=steps):
             act()
             if held != self._owners.records:
                 now, held = self._answer(), self._owners.records[:]
-                if told != now:
+                if previous != now:
                     self.found["stale" if self._is_stale else self._cause] = 1
-                told = now
+                previous = now
 
     def _answer(self) -> bytes | None:
         winner = self._owners.answer(self._owners.numbers).winner
         return None if winner is None else winner.value
 
     def _write(self, client: int) -> None:
-        chance, owners = self._chance, self._owners
-        if chance.random() < 0.4:
-            read = owners.records[chance.randrange(OWNERS)].context
+        rng, owners = self._rng, self._owners
+        if rng.random() < 0.4:
+            read = owners.records[rng.randrange(OWNERS)].context
             self._seen[client] = join(self._seen[client], read)
         seen = self._seen[client]
         self._writes += 1
         sent = owners.write(
-            chance.randrange(OWNERS),
+            rng.randrange(OWNERS),
             value=b"v%d" % self._writes,
-            stamp=100 + self._writes + chance.randint(-3, 3),
+            stamp=100 + self._writes + rng.randint(-3, 3),
             write_id=b"%016d" % self._writes,
             seen=seen,
             is_explicit=True,
         )
         acked = 1
         for owner in range(OWNERS):
-            if owner != sent.coordinator and chance.random() < 0.6:
+            if owner != sent.coordinator and rng.random() < 0.6:
                 owners.deliver(sent, owner)
                 acked += 1
-            elif owner != sent.coordinator and chance.random() < 0.7:
+            elif owner != sent.coordinator and rng.random() < 0.7:
                 self._late.append((owner, sent))
         self._written.append((sent, seen, acked))
         self._seen[client] = join(seen, Context({}, frozenset((sent.version.dot,))))
 
-    def _mend(self) -> None:
-        chance, owners = self._chance, self._owners
-        if self._late and chance.random() < 0.5:
-            owner, sent = self._late.pop(chance.randrange(len(self._late)))
+    def _repair(self) -> None:
+        rng, owners = self._rng, self._owners
+        if self._late and rng.random() < 0.5:
+            owner, sent = self._late.pop(rng.randrange(len(self._late)))
             owners.merge(owner, sent.record)
         else:
-            a, b = chance.sample(range(OWNERS), 2)
+            a, b = rng.sample(range(OWNERS), 2)
             owners.merge(a, owners.records[b])
 
     def _restart(self) -> None:
         """Restart a replica, sometimes with an older state that the others then repair."""
-        owner = self._chance.randrange(OWNERS)
-        self._lives[owner] += 1
-        if self._restores and self._chance.random() < 0.5:
+        owner = self._rng.randrange(OWNERS)
+        self._incarnations[owner] += 1
+        if self._restores and self._rng.random() < 0.5:
             self._restores = False
             others = [each for each in range(OWNERS) if each != owner]
             for each in others:  # It could otherwise lose an unfinished write that only it had.
@@ -166,13 +166,13 @@ class History:
 
     def _settle(self) -> None:
         """Have a settler query one more replica, or act on the reports of all."""
-        at = self._chance.randrange(SETTLERS)
+        at = self._rng.randrange(SETTLERS)
         attempt = self._attempts[at]
         attempt.writes = attempt.writes or self._writes
-        missing = [owner for owner in range(OWNERS) if owner not in attempt.told]
+        missing = [owner for owner in range(OWNERS) if owner not in attempt.reports]
         if missing:
-            owner = self._chance.choice(missing)
-            attempt.told[owner] = (self._owners.records[owner], self._lives[owner])
+            owner = self._rng.choice(missing)
+            attempt.reports[owner] = (self._owners.records[owner], self._incarnations[owner])
             return
         if attempt.verdict is None:
             attempt.verdict = self._verdict_of(attempt)
@@ -180,15 +180,15 @@ class History:
                 self._attempts[at] = Attempt()
                 return
             self._frames += [("log", owner, attempt) for owner in range(OWNERS)]
-        is_ready = len(attempt.logged) >= W or not self._way.logs_first
+        is_ready = len(attempt.logged) >= W or not self._safeguards.logs_first
         if is_ready and not attempt.has_pruned:
             attempt.has_pruned = True
             self._frames += [("prune", owner, attempt) for owner in range(OWNERS)]
-        if attempt.has_pruned or self._chance.random() < 0.02:
+        if attempt.has_pruned or self._rng.random() < 0.02:
             self._attempts[at] = Attempt()
 
     def _verdict_of(self, attempt: Attempt) -> SettlementDecision | None:
-        states = [state for state, _ in attempt.told.values()]
+        states = [state for state, _ in attempt.reports.values()]
         if any(state != states[0] for state in states):
             return None
         numbers = self._owners.numbers
@@ -198,17 +198,17 @@ class History:
         """Deliver or lose one frame of a settler."""
         if not self._frames:
             return
-        what, owner, attempt = self._frames.pop(self._chance.randrange(len(self._frames)))
+        what, owner, attempt = self._frames.pop(self._rng.randrange(len(self._frames)))
         assert attempt.verdict is not None
         losers = attempt.verdict.losers
         held = self._owners.records[owner]
-        is_same = attempt.told[owner] == (held, self._lives[owner])
-        if self._chance.random() < 0.2 or (self._way.is_fenced and not is_same):
+        is_same = attempt.reports[owner] == (held, self._incarnations[owner])
+        if self._rng.random() < 0.2 or (self._safeguards.is_fenced and not is_same):
             return
         if what == "log":
             self._logs[owner].update(losers)
             attempt.logged.add(owner)
-        elif find(held, attempt.verdict.winner.dot) or not self._way.is_fenced:
+        elif find(held, attempt.verdict.winner.dot) or not self._safeguards.is_fenced:
             left = [one for one in held.versions if one.dot not in losers]
             if left and len(left) < len(held.versions):
                 self._owners.records[owner] = prune(held, losers)
@@ -223,24 +223,27 @@ class History:
 
 
 def outcomes(
-    rng: random.Random, way: Way, *, restores: bool, enough: str | None = None
+    rng: random.Random, safeguards: Safeguards, *, restores: bool, enough: str | None = None
 ) -> Counter[str]:
     """Return the number of histories with each outcome. Stop once `enough` occurs, if given."""
     found: Counter[str] = Counter()
     for _ in range(HISTORIES):
-        history = History(rng.getrandbits(64), way, restores=restores)
+        history = History(rng.getrandbits(64), safeguards, restores=restores)
         history.play()
         found["lost"] += history.is_lost()
         found += history.found
         if enough and found[enough]:
             break
-    print(way, {what: f"{100 * count / HISTORIES:.2f} %" for what, count in sorted(found.items())})
+    print(
+        safeguards,
+        {what: f"{100 * count / HISTORIES:.2f} %" for what, count in sorted(found.items())},
+    )
     return found
 
 
 @pytest.mark.slow
 def test_settling_loses_no_value_and_changes_no_answer(rng: random.Random) -> None:
-    found = outcomes(rng, Way(), restores=False)
+    found = outcomes(rng, Safeguards(), restores=False)
     assert (found["lost"], found["changed"], found["stale"]) == (0, 0, 0), found
     assert found["pruned"] > HISTORIES // 10, found
 
@@ -249,19 +252,19 @@ def test_settling_loses_no_value_and_changes_no_answer(rng: random.Random) -> No
 def test_settling_loses_no_value_if_a_replica_returns_with_an_older_state(
     rng: random.Random,
 ) -> None:
-    found = outcomes(rng, Way(), restores=True)
+    found = outcomes(rng, Safeguards(), restores=True)
     assert found["lost"] == 0, found
     assert found["pruned"] > HISTORIES // 10, found
 
 
 def test_pruning_without_waiting_for_the_logs_loses_values(rng: random.Random) -> None:
-    assert outcomes(rng, Way(logs_first=False), restores=False, enough="lost")["lost"]
+    assert outcomes(rng, Safeguards(logs_first=False), restores=False, enough="lost")["lost"]
 
 
 def test_pruning_without_the_fence_changes_answers(rng: random.Random) -> None:
-    assert outcomes(rng, Way(is_fenced=False), restores=True, enough="stale")["stale"]
+    assert outcomes(rng, Safeguards(is_fenced=False), restores=True, enough="stale")["stale"]
 
 
 def test_pruning_with_neither_logs_nor_fence_loses_values(rng: random.Random) -> None:
-    neither = Way(logs_first=False, is_fenced=False)
+    neither = Safeguards(logs_first=False, is_fenced=False)
     assert outcomes(rng, neither, restores=True, enough="lost")["lost"]

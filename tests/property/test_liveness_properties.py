@@ -20,45 +20,45 @@ S = 1_000_000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("asks_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
+@pytest.mark.parametrize("request_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
 @pytest.mark.parametrize("both_ways", [False, True], ids=["one way", "both ways"])
 def test_peer_state_changes_at_most_three_times_a_minute_with_20_percent_frame_loss(
-    rng: random.Random, asks_every_us: int | None, both_ways: bool
+    rng: random.Random, request_every_us: int | None, both_ways: bool
 ) -> None:
     for _ in range(scaled(3, soak=100)):
         seed = rng.getrandbits(32)
         pair = Pair(seed)
         pair.wires[1].loss = 0.2
         pair.wires[2].loss = 0.2 if both_ways else 0.0
-        if asks_every_us is not None:
-            pair.begin_asking(asks_every_us)
+        if request_every_us is not None:
+            pair.start_requests(request_every_us)
         pair.run(3 * MINUTE_US)
         for one in (1, 2):
             most = pair.most_in_a_minute(one, since_us=2 * S)
             assert most <= MOST, f"seed {seed}: {pair.changes[one]}"
-            assert "PeerDown" not in pair.told(one), f"seed {seed}"
+            assert "PeerDown" not in pair.event_names(one), f"seed {seed}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("asks_every_us", [None, 20_000], ids=["idle", "busy"])
+@pytest.mark.parametrize("request_every_us", [None, 20_000], ids=["idle", "busy"])
 def test_a_link_that_is_cut_one_way_goes_down_once_on_both_sides_and_stays_down(
-    rng: random.Random, asks_every_us: int | None
+    rng: random.Random, request_every_us: int | None
 ) -> None:
     for _ in range(scaled(5, soak=100)):
         pair = Pair(rng.getrandbits(32))
-        if asks_every_us is not None:
-            pair.begin_asking(asks_every_us)
+        if request_every_us is not None:
+            pair.start_requests(request_every_us)
         pair.run(rng.randint(2 * S, 20 * S))
         cut = pair.now_us
         pair.wires[1].loss = 1.0
         pair.run(3 * MINUTE_US)
         for one in (1, 2):
-            told = pair.told(one, since_us=cut)
-            assert [what for what in told if what != "PeerSuspect"] == ["PeerDown"]
+            events = pair.event_names(one, since_us=cut)
+            assert [what for what in events if what != "PeerSuspect"] == ["PeerDown"]
             assert pair.changes[one][-1][0] - cut <= 2 * S
         pair.wires[1].loss = 0.0
         pair.run(5 * S)
-        assert [pair.told(one)[-1] for one in (1, 2)] == ["PeerUp", "PeerUp"]
+        assert [pair.event_names(one)[-1] for one in (1, 2)] == ["PeerUp", "PeerUp"]
 
 
 STEPS = st.lists(
@@ -109,7 +109,7 @@ def test_events_are_valid_transitions_that_match_the_peer_state(
     steps: list[tuple[str, int]],
 ) -> None:
     now = Instant(1)
-    detector, standing = FailureDetector(Limits(), now), PeerState.DOWN
+    detector, state = FailureDetector(Limits(), now), PeerState.DOWN
     detector.add(2, now)
     for step, number in steps:
         if step == "wait":
@@ -120,9 +120,9 @@ def test_events_are_valid_transitions_that_match_the_peer_state(
             if step == "look":
                 now = max(now, detector.next_poll())
             for what in take(detector, step, number, now):
-                standing = NEXT[standing][what]
+                state = NEXT[state][what]
             detector.check()
-            assert detector.state(2) is standing
+            assert detector.state(2) is state
             assert detector.next_poll() <= now + 1_000 * Limits().heartbeat_ms
 
 
@@ -138,14 +138,14 @@ def test_two_late_polls_never_make_a_peer_suspect(
     detector = FailureDetector(Limits(), now)
     detector.add(2, now)
     detector.on_opened(2, 1, now)
-    looks = 2
+    late_polls = 2
     for step, number in steps:
         if step == "look":
             continue
         if step == "wait":
             now = Instant(now + number)
-            if number > 200_000 and looks:
-                looks -= 1
+            if number > 200_000 and late_polls:
+                late_polls -= 1
                 assert take(detector, "look", 0, now) == []
         elif step in ("ask", "answer", "owe", "beat", "echo"):
             assert "PeerDown" not in take(detector, step, number, now)

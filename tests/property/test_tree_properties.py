@@ -93,7 +93,7 @@ def test_trees_match_a_full_scan_even_after_restarts(
 
 @given(turns, st.integers(1, 5), st.randoms(use_true_random=False))
 def test_tree_rebuilt_during_writes_matches_a_full_scan(
-    history: list[list[tuple[StorageKey, int]]], limit: int, chance: object
+    history: list[list[tuple[StorageKey, int]]], limit: int, rng: object
 ) -> None:
     records: Records = {}
     trees = HashTrees(BITS, N_OF)
@@ -109,7 +109,7 @@ def test_tree_rebuilt_during_writes_matches_a_full_scan(
         # The slice is read at some instant between two changes.
         assert end is not None
         pairs = [(k, v) for k, v in sorted(records.items()) if start <= k < end][:limit]
-        for change in history.pop() if history and chance.random() < 0.7 else []:  # type: ignore[attr-defined]
+        for change in history.pop() if history and rng.random() < 0.7 else []:  # type: ignore[attr-defined]
             apply(trees, records, change)
         is_last = len(pairs) < limit
         regrowth.on_slice(pairs, WriteBatch(), is_last=is_last)

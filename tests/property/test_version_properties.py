@@ -52,14 +52,14 @@ def play(history: list[Move]) -> Owners:
     """Return the replicas after a history of writes, deliveries, merges and retries."""
     owners = Owners(OWNERS)
     sent: list[Sent] = []
-    for what, at, pick, stamp, is_explicit in history:
+    for what, at, pick, timestamp, is_explicit in history:
         if what == "write":
             seen = owners.records[pick % OWNERS].context if pick < OWNERS else NOTHING_SEEN
             sent.append(
                 owners.write(
                     at,
                     value=b"v%d" % len(sent),
-                    stamp=stamp,
+                    stamp=timestamp,
                     write_id=b"%016d" % len(sent),
                     seen=seen,
                     is_explicit=is_explicit,
@@ -133,17 +133,17 @@ def test_no_dot_names_two_payloads_in_any_history(owners: Owners) -> None:
 
 @given(histories, st.integers(0, OWNERS - 1), st.integers(0, 10), st.booleans())
 def test_put_keeps_versions_that_are_neither_covered_nor_older(
-    owners: Owners, at: int, stamp: int, is_explicit: bool
+    owners: Owners, at: int, timestamp: int, is_explicit: bool
 ) -> None:
     before = owners.records[at]
     seen = owners.records[(at + 1) % OWNERS].context
     sent = owners.write(
-        at, value=b"new", stamp=stamp, write_id=b"a" * 16, seen=seen, is_explicit=is_explicit
+        at, value=b"new", stamp=timestamp, write_id=b"a" * 16, seen=seen, is_explicit=is_explicit
     )
     gone = {
         old.write_id
         for old in before.versions
-        if covers(seen, old.dot) or (not is_explicit and old.timestamp < stamp)
+        if covers(seen, old.dot) or (not is_explicit and old.timestamp < timestamp)
     }
     left = {old.dot for old in before.versions if old.write_id not in gone}
     assert {v.dot for v in owners.records[at].versions} == left | {sent.version.dot}
@@ -203,17 +203,20 @@ def test_read_modify_write_wins_the_next_read_over_hidden_siblings(
 
 @given(histories, st.integers(0, OWNERS - 1), st.integers(0, 10), st.booleans())
 def test_accepting_a_plain_put_leaves_no_older_sibling(
-    owners: Owners, at: int, stamp: int, is_explicit: bool
+    owners: Owners, at: int, timestamp: int, is_explicit: bool
 ) -> None:
-    sent = owners.write(at, value=b"new", stamp=stamp, write_id=b"a" * 16, is_explicit=is_explicit)
+    sent = owners.write(
+        at, value=b"new", stamp=timestamp, write_id=b"a" * 16, is_explicit=is_explicit
+    )
     to = (at + 1) % OWNERS
     merged = sync(owners.records[to], sent.record)
     held = owners.deliver(sent, to)
     assert held.context == merged.context
-    kept = [v for v in merged.versions if is_explicit or v.timestamp >= stamp]
+    kept = [v for v in merged.versions if is_explicit or v.timestamp >= timestamp]
     assert [v.dot for v in held.versions] == [v.dot for v in kept]
     assert newest_rival(held, sent.version) == max(
-        (v.timestamp for v in kept if v.dot != sent.version.dot and v.timestamp >= stamp), default=0
+        (v.timestamp for v in kept if v.dot != sent.version.dot and v.timestamp >= timestamp),
+        default=0,
     )
 
 
@@ -310,8 +313,8 @@ def test_whatever_the_order_of_hints_the_newest_plain_put_survives_and_all_are_c
     offsets: list[int], data: st.DataObject
 ) -> None:
     hints = [
-        put(EMPTY, named(actor, stamp), seen=NOTHING_SEEN)
-        for actor, stamp in enumerate(offsets, start=1)
+        put(EMPTY, named(actor, timestamp), seen=NOTHING_SEEN)
+        for actor, timestamp in enumerate(offsets, start=1)
     ]
     first, *others = data.draw(st.permutations(hints))
     held = first
@@ -327,8 +330,18 @@ def test_whatever_the_order_of_hints_the_newest_plain_put_survives_and_all_are_c
     assert {v.dot for v in held.versions} == left
 
 
-def named(actor: int, stamp: int) -> Version:
+def named(actor: int, timestamp: int) -> Version:
     """Return a plain put with an arbitrary value."""
     return Version(
-        Dot(actor, 1), Timestamp(stamp), b"%016d" % actor, 0, False, False, 0, 0, b"", actor, b"v"
+        Dot(actor, 1),
+        Timestamp(timestamp),
+        b"%016d" % actor,
+        0,
+        False,
+        False,
+        0,
+        0,
+        b"",
+        actor,
+        b"v",
     )

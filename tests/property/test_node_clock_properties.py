@@ -20,81 +20,81 @@ Arrivals = list[tuple[Partition, Dot]]
 
 
 def after(arrived: Arrivals) -> NodeClock:
-    floors = NodeClock()
+    clock = NodeClock()
     for partition, dot in arrived:
-        floors.add(partition, dot)
-        floors.check()
-        floors.report(partition)  # This caches the report, so later checks verify the cache.
-    return floors
+        clock.add(partition, dot)
+        clock.check()
+        clock.report(partition)  # This caches the report, so later checks verify the cache.
+    return clock
 
 
 @given(arrivals)
 def test_node_clock_has_seen_exactly_the_added_dots(arrived: Arrivals) -> None:
-    floors, here = after(arrived), set(arrived)
+    clock, here = after(arrived), set(arrived)
     for partition in map(Partition, range(3)):
         for actor in (1, 2):
-            seen = {c for c in range(1, 42) if floors.has_seen(partition, Dot(actor, c))}
+            seen = {c for c in range(1, 42) if clock.has_seen(partition, Dot(actor, c))}
             assert seen == {dot.counter for p, dot in here if (p, dot.actor) == (partition, actor)}
-            floor = floors.floor(partition, actor)
+            floor = clock.floor(partition, actor)
             assert set(range(1, floor + 1)) <= seen
             assert floor + 1 not in seen
-            assert floors.highest(partition, actor) == max(seen, default=0)
+            assert clock.highest(partition, actor) == max(seen, default=0)
 
 
 @given(arrivals, st.randoms(use_true_random=False))
-def test_the_order_of_arrival_does_not_matter(arrived: Arrivals, chance: object) -> None:
+def test_the_order_of_arrival_does_not_matter(arrived: Arrivals, rng: object) -> None:
     shuffled = [*arrived, *arrived]
-    chance.shuffle(shuffled)  # type: ignore[attr-defined]
+    rng.shuffle(shuffled)  # type: ignore[attr-defined]
     assert saved(after(shuffled)) == saved(after(arrived))
 
 
 @given(arrivals, arrivals)
 def test_node_clock_round_trips_through_storage(first: Arrivals, more: Arrivals) -> None:
-    floors = NodeClock()
+    clock = NodeClock()
     disk: dict[bytes, bytes] = {}
     for arrived in (first, more):
         for partition, dot in arrived:
-            floors.add(partition, dot)
-        disk |= saved(floors)
+            clock.add(partition, dot)
+        disk |= saved(clock)
     loaded = NodeClock()
     loaded.load(sorted(disk.items()))
     loaded.check()
     assert saved(after([*first, *more])) == disk
     for partition, dot in (*first, *more):
         assert loaded.has_seen(partition, dot)
-        assert loaded.floor(partition, dot.actor) == floors.floor(partition, dot.actor)
+        assert loaded.floor(partition, dot.actor) == clock.floor(partition, dot.actor)
 
 
 @given(arrivals, st.dictionaries(st.integers(1, 2), st.integers(1, 40)))
 def test_watermark_is_passed_exactly_if_every_dot_up_to_it_was_added(
     arrived: Arrivals, watermark: dict[int, int]
 ) -> None:
-    floors, here = after(arrived), set(arrived)
+    clock, here = after(arrived), set(arrived)
     for partition in map(Partition, range(3)):
         wanted = {(partition, Dot(a, c)) for a, top in watermark.items() for c in range(1, top + 1)}
-        assert floors.has_passed(partition, watermark) == (wanted <= here)
+        assert clock.has_passed(partition, watermark) == (wanted <= here)
 
 
 @pytest.mark.slow
 @given(st.permutations(range(2, 2 * SEEN_INTERVALS_MAX + 40, 2)))
 def test_excess_intervals_are_dropped_and_no_dots_are_invented(counters: list[int]) -> None:
-    floors = after([(Partition(0), Dot(1, counter)) for counter in counters])
-    seen = [c for c in range(1, 2 * max(counters)) if floors.has_seen(Partition(0), Dot(1, c))]
+    clock = after([(Partition(0), Dot(1, counter)) for counter in counters])
+    seen = [c for c in range(1, 2 * max(counters)) if clock.has_seen(Partition(0), Dot(1, c))]
     assert set(seen) <= set(counters)
     assert len(seen) == SEEN_INTERVALS_MAX
-    assert floors.floor(Partition(0), 1) == 0
+    assert clock.floor(Partition(0), 1) == 0
 
 
 @given(arrivals)
 def test_dropping_a_partition_does_not_affect_the_others(arrived: Arrivals) -> None:
-    floors = after(arrived)
-    saved(floors)
-    floors.drop(Partition(0))
-    floors.check()
+    clock = after(arrived)
+    saved(clock)
+    clock.drop(Partition(0))
+    clock.check()
     kept = after([each for each in arrived if each[0] != 0])
-    assert dict(floors) == dict(kept)
+    assert dict(clock) == dict(kept)
     batch = WriteBatch()
-    floors.save(batch)
+    clock.save(batch)
     dropped = {key for _, key, value in batch.changes if value is None}
     assert dropped == saved(after(arrived)).keys() - saved(kept).keys()
 
@@ -119,16 +119,16 @@ def test_merging_a_report_gives_the_union_of_both_node_clocks(
 
 @given(arrivals)
 def test_report_round_trips(arrived: Arrivals) -> None:
-    floors = after(arrived)
+    clock = after(arrived)
     for partition in map(Partition, range(3)):
-        told = ClockReport.decode(floors.report(partition))
-        assert told.floors == {place[1]: floor for place, floor in floors if place[0] == partition}
+        report = ClockReport.decode(clock.report(partition))
+        assert report.floors == {place[1]: floor for place, floor in clock if place[0] == partition}
         for dot in (Dot(actor, counter) for actor in (1, 2) for counter in range(1, 42)):
-            assert told.has_seen(dot) is floors.has_seen(partition, dot)
+            assert report.has_seen(dot) is clock.has_seen(partition, dot)
 
 
-def saved(floors: NodeClock) -> dict[bytes, bytes]:
+def saved(clock: NodeClock) -> dict[bytes, bytes]:
     batch = WriteBatch()
-    floors.save(batch)
+    clock.save(batch)
     assert all(family is Family.FLOORS for family, _, _ in batch.changes)
     return {key: value for _, key, value in batch.changes if value is not None}

@@ -62,7 +62,7 @@ class Node:
         self.terms = {each: topology.term(each, number) for each in held}
         self.proven = {p: term for p, term in self.proven.items() if self.terms.get(p) == term}
 
-    def standing(self, topology: Topology, number: int) -> MemberStatus:
+    def status(self, topology: Topology, number: int) -> MemberStatus:
         proven = frozenset(
             each for each in partitions_to_catch_up(topology, number) if each in self.proven
         )
@@ -71,9 +71,9 @@ class Node:
 
 class History:
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        count = self.chance.randint(3, 6)
-        racks = self.chance.choice((1, 1, 3))
+        self.rng = random.Random(seed)
+        count = self.rng.randint(3, 6)
+        racks = self.rng.choice((1, 1, 3))
         members = [
             Member(id=NodeId(f"n{n}"), number=n, address=f"a:{n}", rack=f"r{n % racks}")
             for n in range(1, count + 1)
@@ -82,9 +82,9 @@ class History:
         self.topology = Topology.initial(
             cluster_id=b"c" * 16,
             name="t",
-            partitions=self.chance.choice((4, 16)),
+            partitions=self.rng.choice((4, 16)),
             members=members,
-            keyspaces=keyspaces[: self.chance.choice((1, 2))],
+            keyspaces=keyspaces[: self.rng.choice((1, 2))],
         )
         self.nodes = {member.number: Node() for member in members}
         self.begun = {
@@ -92,7 +92,7 @@ class History:
             for partition, row in enumerate(self.topology.owner_numbers)
             for number in row
         }
-        self.told: dict[int, MemberStatus] = {}
+        self.reports: dict[int, MemberStatus] = {}
         self.seen = {1: self.topology}
         for number, node in self.nodes.items():
             node.follow(self.topology, number)
@@ -102,34 +102,36 @@ class History:
 
     def play(self) -> None:
         for _ in range(STEPS):
-            kind = self.chance.random()
+            kind = self.rng.random()
             if kind < 0.12:
                 self.change()
             elif kind < 0.35:
                 self.step()
             elif kind < 0.40:
-                node = self.nodes[self.chance.choice([*self.nodes])]
+                node = self.nodes[self.rng.choice([*self.nodes])]
                 node.is_up = (
                     not node.is_up or sum(not each.is_up for each in self.nodes.values()) > 1
                 )
             else:
-                self.live(self.chance.choice([*self.nodes]))
+                self.live(self.rng.choice([*self.nodes]))
 
     def live(self, number: int) -> None:
         """Have a member do any of these: apply the topology, become proven, and report."""
         node = self.nodes[number]
         if not node.is_up:
             return
-        if self.chance.random() < 0.6:
+        if self.rng.random() < 0.6:
             node.follow(self.topology, number)
         for partition, term in node.terms.items():
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 node.proven[partition] = term
-        if node.epoch and self.chance.random() < 0.6:
-            self.told[number] = node.standing(self.seen[node.epoch], number)
+        if node.epoch and self.rng.random() < 0.6:
+            self.reports[number] = node.status(self.seen[node.epoch], number)
 
     def view(self) -> ClusterView:
-        return ClusterView(self.told, [number for number, node in self.nodes.items() if node.is_up])
+        return ClusterView(
+            self.reports, [number for number, node in self.nodes.items() if node.is_up]
+        )
 
     def step(self) -> bool:
         following = due(self.topology, self.view())
@@ -138,7 +140,7 @@ class History:
         return following is not None
 
     def change(self) -> None:
-        changes = [self.some_change() for _ in range(self.chance.choice((1, 1, 2)))]
+        changes = [self.some_change() for _ in range(self.rng.choice((1, 1, 2)))]
         try:
             following = changed(self.topology, changes, b"")
         except InvalidChange:
@@ -147,25 +149,23 @@ class History:
         self.decide(following, lost=tuple(gone))
 
     def some_change(self) -> Change:
-        chance = self.chance
-        member = chance.choice(self.topology.members)
+        rng = self.rng
+        member = rng.choice(self.topology.members)
         some = member.id
-        new = self.topology.next_number + chance.randint(0, 1)
-        is_lost = not self.nodes[member.number].is_up and chance.random() < 0.7
-        accepts = chance.random() < 0.3
-        return chance.choice(
+        new = self.topology.next_number + rng.randint(0, 1)
+        is_lost = not self.nodes[member.number].is_up and rng.random() < 0.7
+        accepts = rng.random() < 0.3
+        return rng.choice(
             [
-                AddNode(
-                    f"n{new}", f"a:{new}", rack=f"r{new % 3}" if chance.random() < 0.3 else "r0"
-                ),
-                AddNode(f"n{new}", f"a:{new}", weight=chance.choice((0.5, 1, 2))),
+                AddNode(f"n{new}", f"a:{new}", rack=f"r{new % 3}" if rng.random() < 0.3 else "r0"),
+                AddNode(f"n{new}", f"a:{new}", weight=rng.choice((0.5, 1, 2))),
                 RemoveNode(some, is_lost, accepts),
                 ReplaceNode(some, f"n{new}", f"a:{new}", lost=is_lost, accepts_loss=accepts),
-                SetNode(some, weight=chance.choice((0, 0.5, 1, 1, 2))),
-                SetNode(some, rack=f"r{chance.randint(0, 2)}"),
-                SteerTransfers(chance.choice([*TransferAction])),
-                CreateKeyspace(chance.choice("abc"), {"n": chance.randint(1, 5)}),
-                DropKeyspace(chance.choice("abc")),
+                SetNode(some, weight=rng.choice((0, 0.5, 1, 1, 2))),
+                SetNode(some, rack=f"r{rng.randint(0, 2)}"),
+                SteerTransfers(rng.choice([*TransferAction])),
+                CreateKeyspace(rng.choice("abc"), {"n": rng.randint(1, 5)}),
+                DropKeyspace(rng.choice("abc")),
             ]
         )
 
@@ -197,8 +197,8 @@ class History:
             # A keyspace created in the same change may have given the lost node its position.
             comes = {*now.owner_numbers[partition]} - {*before.owner_numbers[partition]}
             takes_over = bool(lost) and (owner in comes or bool({*was} & {*lost}))
-            is_anew = began == now.epoch and takes_over
-            assert began == was.get(owner, now.epoch) or is_anew, (partition, owner)
+            is_restarted = began == now.epoch and takes_over
+            assert began == was.get(owner, now.epoch) or is_restarted, (partition, owner)
             self.begun[partition, owner] = began
 
     def check_row(
@@ -242,7 +242,7 @@ class History:
                 node.is_up = True
                 node.follow(self.topology, number)
                 node.proven = dict(node.terms)
-                self.told[number] = node.standing(self.topology, number)
+                self.reports[number] = node.status(self.topology, number)
             if not self.step():
                 break
         assert not is_moving(self.topology)

@@ -65,7 +65,7 @@ class _RecordingReader(SliceReader):
         super().on_request(peer, request, out)
 
 
-class Cores:
+class ScanCluster:
     """The nodes of a topology, all connected to each other."""
 
     def __init__(self, topology: Topology) -> None:
@@ -83,7 +83,7 @@ class Cores:
         self._inboxes: dict[int, list[Event]] = {number: [] for number in self.nodes}
         for number, node in self.nodes.items():
             node.pages.slices = _RecordingReader(node, self.sent)
-            self.hear(number, *(PeerUp(other) for other in self.nodes if other != number))
+            self.enqueue(number, *(PeerUp(other) for other in self.nodes if other != number))
         self.run()
 
     def _node(self, number: int) -> Node:
@@ -104,27 +104,27 @@ class Cores:
         for owner in owners or topology.current_replicas(partition, 3):
             self.stores[owner].apply([(Family.RECORDS, key, encode(key, record))])
 
-    def hear(self, number: int, *events: Event) -> None:
+    def enqueue(self, number: int, *events: Event) -> None:
         self._inboxes[number] += events
 
     def lose(self, *numbers: int) -> None:
         """Stop these nodes, and notify all others that they are down."""
         self.deaf |= {*numbers}
         for number in self.nodes.keys() - self.deaf:
-            self.hear(number, *map(PeerDown, numbers))
+            self.enqueue(number, *map(PeerDown, numbers))
         self.run()
 
     def silence(self, number: int) -> None:
         """Make the running nodes suspect this node."""
         for other in self.nodes.keys() - self.deaf:
-            self.hear(other, PeerSuspect(number))
+            self.enqueue(other, PeerSuspect(number))
         self.run()
 
     def follow(self, topology: Topology) -> None:
         self.topology = topology
         for number in self.nodes:
             self.nodes[number].replica.follow(topology)
-            self.hear(number, TopologyChanged(topology))
+            self.enqueue(number, TopologyChanged(topology))
 
     def page(self, span: KeyRange, *, at: int = 1, run: bool = True, **changes: object) -> None:
         """Request one page of a scan from a node."""
@@ -137,8 +137,8 @@ class Cores:
             limit=4_096,
             deadline_us=self.now + 5 * SECOND_US,
         )
-        asked = request._replace(**changes)  # type: ignore[arg-type]
-        self.hear(at, ClientLists(SESSION, (asked,)))
+        changed = request._replace(**changes)  # type: ignore[arg-type]
+        self.enqueue(at, ClientLists(SESSION, (changed,)))
         if run:
             self.run()
 
@@ -185,9 +185,9 @@ class Cores:
                     check_sendable(messages)
                 self.sent += [(number, other, message) for message in messages]
                 for _ in range(1 + self.is_doubling):
-                    self.hear(other, *as_events(number, messages))
+                    self.enqueue(other, *as_events(number, messages))
         for scan in turn.out.scans:
-            self.hear(number, Scanned(scan.id, store.answer(scan)))
+            self.enqueue(number, Scanned(scan.id, store.answer(scan)))
         self.answers += [answer for _, answer in turn.out.pages]
 
 
