@@ -21,7 +21,7 @@ from kvnode.core.versions.record import DamagedRecord, encode, make_version, ver
 from kvnode.storage import chunks
 from kvnode.storage.compaction_policy import free_bytes
 from kvnode.storage.engine import RocksEngine, open_engine, open_read_only
-from kvnode.storage.port import StorageStalled
+from kvnode.storage.port import CHUNK_REFERENCE, StorageStalled
 from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import CHUNKS, COLUMNS, RocksStore, Tuning
 from tests.support.powercut import cut_power
@@ -322,6 +322,8 @@ def test_space_of_deleted_chunks_is_reclaimed_on_an_idle_store(
 
 
 _NAMES = st.sampled_from([b"a", b"a\x00", b"a\x00\x01", b"a\xff", b"b"])
+_VALUES = st.binary(max_size=20).filter(lambda value: not value.startswith(CHUNK_REFERENCE))
+"""Values without the prefix that the engine reserves, which Hypothesis can find in the source."""
 
 
 class _ChunksAgainstDict(RuleBasedStateMachine):
@@ -342,7 +344,7 @@ class _ChunksAgainstDict(RuleBasedStateMachine):
     def _store(self) -> Path:
         return self.folder / f"store-{self.life}"
 
-    @rule(name=_NAMES, value=st.binary(max_size=20), head=st.integers(0, 3))
+    @rule(name=_NAMES, value=_VALUES, head=st.integers(0, 3))
     def put(self, name: bytes, value: bytes, head: int) -> None:
         put_staged(self.engine, name, value, head=head)
         self.visible[name] = value
