@@ -145,7 +145,8 @@ def test_branch_coverage_is_summed_per_component() -> None:
         summary = {"covered_branches": taken, "num_branches": there}
         return {"summary": summary, "missing_branches": left}
 
-    told = {f"kvnode/core/quorum/{name}.py": module(50, 50) for name in ("write_op", "operations")}
+    covered = ("write_op", "replication", "write_quorums", "operations")
+    told = {f"kvnode/core/quorum/{name}.py": module(25, 25) for name in covered}
     told["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": told})
     (line,) = [line for line in lines if "of write:" in line]
