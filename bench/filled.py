@@ -100,15 +100,15 @@ def _batches(
     """Yield write batches with the records and the matching updates to hash trees and node
     clock.
     """
-    trees, floors = trees_of(topology), NodeClock()
+    trees, node_clock = trees_of(topology), NodeClock()
     while some := list(islice(written, _BATCH)):
         batch = WriteBatch()
         for key, dot, encoded in some:
             batch.put(Family.RECORDS, key, encoded)
             trees.note(key, None, encoded)
-            floors.add(partition_of_key(key, topology.partition_bits), dot)
+            node_clock.add(partition_of_key(key, topology.partition_bits), dot)
         trees.save(batch)
-        floors.save(batch)
+        node_clock.save(batch)
         yield batch
 
 

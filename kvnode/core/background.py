@@ -31,7 +31,7 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.replica.replica import Replica
-from kvnode.core.replica.streamed_records import take_copy
+from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.settings import Limits
 
@@ -68,25 +68,26 @@ class Background:
         self._replica = replica
         self._hints = hints
         self._epochs = OwnershipEpochs(replica.topology)
-        self.registry = registry = Registry(replica.questions)
+        self.registry = registry = Registry(replica.request_ids)
         self.supervisor = Supervisor(replica, registry, failures)
         self.holdings = holdings = Holdings.of(replica)
         self.integrity = Integrity(registry, replica, limits)
         self.rebalancer = Rebalancer(
             registry, replica.number, holdings.topology, proposer,
-            is_proven=replica.proving.has_all, keeps=self._keeps, disk_usage=disk_usage,
+            is_proven=replica.proofs.has_all, keeps=self._keeps, disk_usage=disk_usage,
         )  # fmt: skip
         self.handoff = Handoff(
             registry, hints, limits, fallback, number=replica.number, alarms=replica.alarms
         )
         self.responder = ExchangeResponder(
             registry, holdings, replica.peer_levels,
-            on_peer_floors=self._on_peer_floors, keeps_for=self._keeps_for, alarms=replica.alarms,
+            on_peer_floors=self._on_peer_clocks, keeps_for=self._keeps_for, alarms=replica.alarms,
         )  # fmt: skip
         self.schedule = ExchangeSchedule(
             registry, holdings, limits,
-            on_peer_floors=self._on_peer_floors, changed_after=self._epochs.changed_after,
-            hints_for=hints.pending_for, store=partial(take_copy, replica), give_up=self._give_up,
+            on_peer_floors=self._on_peer_clocks, changed_after=self._epochs.changed_after,
+            hints_for=hints.pending_for, store=partial(store_streamed, replica),
+            give_up=self._give_up,
         )  # fmt: skip
         self.reaper = Reaper(registry, replica, holdings, limits)
         self.pruner = Pruner(registry, replica, limits)
@@ -105,13 +106,13 @@ class Background:
         """Return this node's pending anti-entropy work and Merkle roots. Costs O(partitions)."""
         replica, schedule = self._replica, self.schedule
         roots = {}
-        for partition in replica.proving.owned():
+        for partition in replica.proofs.owned():
             for node in replica.topology.holders(partition, replica.topology.replicas):
                 view = self.holdings.shared(node, partition)
                 if view is not None:
                     roots[node, partition] = replica.trees.root(partition, view.least_n)
         busy = schedule.exchanges.in_flight + schedule.repairer.in_flight + self.responder.in_flight
-        return Convergence(replica.proving.unproven, replica.trees.unknown, busy, roots)
+        return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
 
     def _keeps(self) -> bool:
         """Return whether this node holds data that it does not own and that others may need."""
@@ -126,7 +127,7 @@ class Background:
         """
         return self._hints.pending > 0 or self.schedule.former.keeps_for(node)
 
-    def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, clocks: PeerClocks) -> None:
+    def _on_peer_clocks(self, peer: NodeNumber, view: SharedRanges, clocks: PeerClocks) -> None:
         self.reaper.proof.on_report(peer, view.partition, clocks)
 
     def _give_up(self, partition: Partition) -> None:

@@ -115,7 +115,7 @@ CALLS_PENDING_MAX = 16_384
 cancels further calls.
 """
 
-CORE_WILL_DO_BYTES = 4_096
+METADATA_ONLY_BYTES = 4_096
 """The record size in bytes above which a read fetches only metadata from the other owners.
 
 This applies if the coordinator holds a replica itself, and works like a digest read: the metadata

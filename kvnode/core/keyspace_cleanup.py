@@ -194,7 +194,7 @@ class KeyspaceCleanup(Service):
 
     def _now(self) -> tuple[int, int, int, int]:
         replica, removed = self._replica, self._replica.conflicts.removed
-        return replica.topology.epoch, replica.floors.drops, removed, replica.early
+        return replica.topology.epoch, replica.node_clock.drops, removed, replica.early
 
     def _take(
         self, progress: CleanupProgress, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
@@ -222,7 +222,7 @@ class KeyspaceCleanup(Service):
         replica = self._replica
         if replica.is_dropped(key) or family is Family.CONFLICT_LOG:
             return replica.is_dropped(key)
-        return replica.is_stray(key)
+        return replica.is_misrouted(key)
 
     def _may_go(self, key: StorageKey) -> bool:
         """Return whether an obsolete key may be removed now, which it may if its keyspace is

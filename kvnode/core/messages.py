@@ -63,7 +63,7 @@ class ReplicaWrite(NamedTuple):
     kind: WriteKind
     version: int
     """If `kind` is WRITE, the index of the newly written version among the record's siblings."""
-    stand_in_for: NodeNumber = 0
+    fallback_for: NodeNumber = 0
     """If the receiver is a fallback node, the owner to store a hint for; otherwise 0."""
 
 
@@ -85,9 +85,9 @@ class ReplicaRead(NamedTuple):
     key: StorageKey
     deadline_us: Instant
     watermark: bytes
-    is_stand_in: bool = False
+    is_fallback: bool = False
     """Whether the receiver is a fallback node, which answers from its hints."""
-    core_will_do: bool = False
+    metadata_only: bool = False
     """Whether the reply may omit the values and votes, like a digest read. The sender sets this if
     it holds a replica itself.
     """

@@ -109,10 +109,10 @@ class Node:
         topology: Topology,
         limits: Limits,
         cluster_key: bytes,
-        floors: NodeClock,
+        node_clock: NodeClock,
         hints: Hints,
         trees: HashTrees | None = None,
-        proving: UnprovenPartitions | None = None,
+        proofs: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
         proposer: Proposer | None = None,
         job_failures: JobFailures | None = None,
@@ -123,8 +123,8 @@ class Node:
         self.peer_levels = peer_levels or PeerLevels(number)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(
-            number, actor, topology, self.clock, floors,
-            trees=trees, proving=proving, conflicts=conflicts, peer_levels=self.peer_levels,
+            number, actor, topology, self.clock, node_clock,
+            trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
         )  # fmt: skip
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
@@ -203,7 +203,7 @@ class Node:
         if event.reads or event.forwards:
             return None
         out = Outbox()
-        is_done = self.coordinator.hear_acks(event.sender, event.writes, out, now, wall_ms)
+        is_done = self.coordinator.on_plain_acks(event.sender, event.writes, out, now, wall_ms)
         return out if is_done else None
 
     def apply(
@@ -341,7 +341,7 @@ class Node:
     def _serve_write(
         self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant
     ) -> None:
-        if write.stand_in_for:
+        if write.fallback_for:
             reply = self.fallback.on_write(write, now)
             durable = reply.status is Status.DONE
         else:
@@ -351,7 +351,7 @@ class Node:
             out.send(sender, reply, durable=durable)
 
     def _serve_read(self, sender: NodeNumber, read: ReplicaRead, out: Outbox, now: Instant) -> None:
-        holder = self.fallback if read.is_stand_in else self.replica
+        holder = self.fallback if read.is_fallback else self.replica
         out.send(sender, holder.on_read(read, now), durable=holder.is_dirty(read.key))
 
     def _on_replies(self, event: PeerReplies) -> None:
@@ -458,9 +458,9 @@ class Node:
                 self.jobs.on_down(node, self._tick())
                 self.proposer.on_down(node)
             case PeerSuspect(node):
-                self.coordinator.on_peer_silent(node)
+                self.coordinator.on_peer_suspect(node)
                 self.pages.on_peer_unavailable()
             case PeerResponsive(node):
-                self.coordinator.on_peer_heard(node)
+                self.coordinator.on_peer_responsive(node)
             case _:
                 assert_never(event)

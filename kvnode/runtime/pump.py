@@ -149,7 +149,7 @@ class Pump:
         self._held_since: Instant | None = None
         self._unsynced: deque[tuple[Position, int]] = deque()
         """The log position and turn number of each batch that is not durable yet."""
-        self.tracing = Tracing(node.coordinator.asked_by)
+        self.tracing = Tracing(node.coordinator.origin_of)
         self._synced_turn = self.turns = self.events = 0
         self.on_wanted: Callable[[list[StorageKey]], None] = _ignore
         """Called with the keys of the records that a turn needs."""
@@ -270,7 +270,7 @@ class Pump:
             self._synced_turn = 0
         # Check in every turn, because a busy node uses up the disk's reserve within a few turns.
         if (is_full := self._engine.is_full) or node.replica.refuses is not None:
-            node.replica.note_room(is_full=is_full, is_exhausted=self._engine.is_exhausted)
+            node.replica.note_disk_space(is_full=is_full, is_exhausted=self._engine.is_exhausted)
         needs = node.plan(events)
         if needs.records or needs.hints:
             self.on_wanted(needs.records)

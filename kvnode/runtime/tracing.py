@@ -56,14 +56,14 @@ class Open(NamedTuple):
 class Tracing:
     """Tracks the operations on one node that carry a distributed trace context.
 
-    Given the id of a request sent to a peer, `asked_by` returns the origin (client session or peer)
+    Given the id of a request sent to a peer, `origin_of` returns the client session or peer
     and the id of the operation that caused the request.
     """
 
-    def __init__(self, asked_by: Callable[[int], tuple[int, int] | None]) -> None:
+    def __init__(self, origin_of: Callable[[int], tuple[int, int] | None]) -> None:
         self.open: dict[tuple[int, int], Open] = {}
         """The traced operations by origin and id. Callers skip tracing while this is empty."""
-        self._asked_by = asked_by
+        self._origin_of = origin_of
         self.begin_span: Callable[[str, Trace], Span] | None = None
         """Starts a named span. None if spans are not exported."""
 
@@ -93,7 +93,7 @@ class Tracing:
     def propagate(self, frame: Carrier, messages: Iterable[Any]) -> None:
         """Add the trace context of the requests among `messages` to the frame that carries them."""
         requests = [message.id for message in messages if isinstance(message, _REQUESTS)]
-        found = ((number, self.open.get(self._asked_by(number) or (0, 0))) for number in requests)
+        found = ((number, self.open.get(self._origin_of(number) or (0, 0))) for number in requests)
         inject(frame, [(number, each.trace) for number, each in found if each is not None])
 
     def end(self, origin: int, answers: Iterable[Any]) -> None:

@@ -428,7 +428,7 @@ class ReplicaWrites(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    STAND_IN_FOR_FIELD_NUMBER: _builtins.int
+    FALLBACK_FOR_FIELD_NUMBER: _builtins.int
     IN_RUNS_FIELD_NUMBER: _builtins.int
     in_runs: _builtins.bool
     """Always set, for release 0.2.0: the sender accepts acknowledgement ranges."""
@@ -453,7 +453,7 @@ class ReplicaWrites(_message.Message):
         """For WRITE: the index of the version that is being written."""
 
     @_builtins.property
-    def stand_in_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def fallback_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The number of the unreachable replica for which the receiver should store a hint. An empty column means that the
         writes are for the receiver itself.
         """
@@ -467,12 +467,12 @@ class ReplicaWrites(_message.Message):
         timeout_ms: _abc.Iterable[_builtins.int] | None = ...,
         kind: _abc.Iterable[_builtins.int] | None = ...,
         version: _abc.Iterable[_builtins.int] | None = ...,
-        stand_in_for: _abc.Iterable[_builtins.int] | None = ...,
+        fallback_for: _abc.Iterable[_builtins.int] | None = ...,
         in_runs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "in_runs", b"in_runs", "key", b"key", "kind", b"kind", "record", b"record", "stand_in_for", b"stand_in_for", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fallback_for", b"fallback_for", "id", b"id", "in_runs", b"in_runs", "key", b"key", "kind", b"kind", "record", b"record", "timeout_ms", b"timeout_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -525,7 +525,7 @@ class ReplicaReads(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     WATERMARK_FIELD_NUMBER: _builtins.int
     STAND_IN_FIELD_NUMBER: _builtins.int
-    CORE_WILL_DO_FIELD_NUMBER: _builtins.int
+    METADATA_ONLY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -539,7 +539,7 @@ class ReplicaReads(_message.Message):
         """1 asks the receiver, as a fallback node, for its hints for the key."""
 
     @_builtins.property
-    def core_will_do(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def metadata_only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """1 means that the metadata is enough, and the payload may be omitted."""
 
     def __init__(
@@ -550,11 +550,11 @@ class ReplicaReads(_message.Message):
         timeout_ms: _abc.Iterable[_builtins.int] | None = ...,
         watermark: _abc.Iterable[_builtins.bytes] | None = ...,
         stand_in: _abc.Iterable[_builtins.int] | None = ...,
-        core_will_do: _abc.Iterable[_builtins.int] | None = ...,
+        metadata_only: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["core_will_do", b"core_will_do", "id", b"id", "key", b"key", "stand_in", b"stand_in", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "metadata_only", b"metadata_only", "stand_in", b"stand_in", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -663,7 +663,7 @@ class AskRoots(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
-    FLOORS_FIELD_NUMBER: _builtins.int
+    NODE_CLOCK_FIELD_NUMBER: _builtins.int
     PROVEN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     @_builtins.property
@@ -671,7 +671,7 @@ class AskRoots(_message.Message):
     @_builtins.property
     def root(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def floors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def node_clock(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """A digest of the requester's node clock."""
 
     @_builtins.property
@@ -684,12 +684,12 @@ class AskRoots(_message.Message):
         id: _builtins.int = ...,
         partition: _abc.Iterable[_builtins.int] | None = ...,
         root: _abc.Iterable[_builtins.int] | None = ...,
-        floors: _abc.Iterable[_builtins.int] | None = ...,
+        node_clock: _abc.Iterable[_builtins.int] | None = ...,
         proven: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["floors", b"floors", "id", b"id", "partition", b"partition", "proven", b"proven", "root", b"root"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "node_clock", b"node_clock", "partition", b"partition", "proven", b"proven", "root", b"root"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

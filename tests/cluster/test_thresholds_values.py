@@ -31,7 +31,7 @@ from tests.support.stores import chunks_held, chunks_needed, opened
 
 LIMITS = Limits()
 BOUNDARIES = {
-    constants.CORE_WILL_DO_BYTES,
+    constants.METADATA_ONLY_BYTES,
     BLOB_BYTES,
     CHUNK_BYTES,
     PRECOMPUTE_FROM,

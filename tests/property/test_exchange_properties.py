@@ -71,8 +71,8 @@ def test_replicas_converge_and_then_need_no_more_repairs(
         assert [side.trees.root(Partition(p), 1) for p in (0, 1)] == [
             one.trees.root(Partition(p), 1) for p in (0, 1)
         ]
-        assert [side.floors.report(Partition(p)) for p in (0, 1)] == [
-            one.floors.report(Partition(p)) for p in (0, 1)
+        assert [side.node_clock.report(Partition(p)) for p in (0, 1)] == [
+            one.node_clock.report(Partition(p)) for p in (0, 1)
         ]
     writes = [side.writes for side in sides.sides.values()]
     sides.run(30)
@@ -95,7 +95,7 @@ def test_replica_that_lost_a_partition_recovers_it_without_data_loss(
     for a, b in ((1, 2), (1, 3), (2, 3)):
         sides.link(a, b)
     sides.run(120)
-    assert all(side.proving.is_whole for side in sides.sides.values())
+    assert all(side.proofs.is_whole for side in sides.sides.values())
     for key, expected in before.items():
         for side in sides.sides.values():
             state = side.state(key)

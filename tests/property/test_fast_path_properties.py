@@ -62,12 +62,12 @@ class Precomputing(Replica):
 
     def coordinate(self, request: ClientWrite, now: Instant) -> AppliedWrite | None:
         for held in (None, self._records[KEY]):
-            self.foresee_put(request, held)
+            self.precompute_put(request, held)
         return super().coordinate(request, now)
 
     def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
         for held in (self._records[KEY], None):
-            self.foresee_write(request, held)
+            self.precompute_write(request, held)
         return super().on_write(request, now)
 
 

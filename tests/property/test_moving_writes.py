@@ -120,7 +120,7 @@ class ModelNode:
         if was and not (is_now and before.term(0, self.number) == topology.term(0, self.number)):
             self.given_up.append((topology.epoch, frozenset(self.store)))
             self.store = {name: value for name, value in self.store.items() if name[:4] == _HINT}
-            self.replica.floors.drop(0)
+            self.replica.node_clock.drop(0)
 
     def turn(
         self,
@@ -154,7 +154,7 @@ class ModelNode:
 
     def _take(self, message: PeerMessage, sender: int, now: Instant, out: Outbox) -> None:
         if isinstance(message, ReplicaWrite):
-            taker = self.fallback if message.stand_in_for else self.replica
+            taker = self.fallback if message.fallback_for else self.replica
             out.send(sender, taker.on_write(message, now), durable=True)
         elif isinstance(message, ClientWrite):
             self.forwards[sender, message.id] = message
@@ -290,7 +290,7 @@ class World:
         desk, other = member.desk, self.rng.choice([n for n in NODES if n != member.number])
         desk.begin(out := Outbox(), self.now, WALL_MS)
         ups = [desk.on_peer_up] * 4
-        self.rng.choice((desk.on_peer_down, desk.on_peer_silent, *ups))(other)
+        self.rng.choice((desk.on_peer_down, desk.on_peer_suspect, *ups))(other)
         self.dispatch(member, out)
 
     def play(self, steps: int) -> None:

@@ -99,7 +99,7 @@ def test_tree_rebuilt_during_writes_matches_a_full_scan(
     trees = HashTrees(BITS, N_OF)
     for change in history.pop() if history else []:
         apply(trees, records, change)
-    trees.doubt(Partition(0))
+    trees.mark_unknown(Partition(0))
     regrowth = TreeRebuild(trees, Partition(0))
     is_last = False
     while not is_last:

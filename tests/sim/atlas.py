@@ -82,5 +82,5 @@ class Atlas:
         topology = self._world.topology
         row = topology.current_replicas(partition, topology.replicas)
         lives = [self._world.hosts[number].life for number in row]
-        is_proven = all(life and life.replica.proving.is_proven(partition) for life in lives)
+        is_proven = all(life and life.replica.proofs.is_proven(partition) for life in lives)
         return is_proven and self._world.is_equal(partition)

@@ -183,10 +183,10 @@ class Getting(Call):
         partition = cluster.partition_of(key)
         lives = [cluster.hosts[node].life for node in cluster.owners(key)]
         replicas = [life.replica for life in lives if life is not None]
-        floors = [each.floors for each in replicas if each.proving.is_proven(partition)]
+        clocks = [each.node_clock for each in replicas if each.proofs.is_proven(partition)]
         dots = [Dot(*entry) for entry in sorted(self._seen.vector.items())]
         missing = [dot for dot in (*dots, *sorted(self._seen.dots)) if not covers(shown, dot)]
-        return all(each.has_seen(partition, dot) for each in floors for dot in missing)
+        return all(each.has_seen(partition, dot) for each in clocks for dot in missing)
 
 
 def hidden_by(result: Operation) -> frozenset[Dot]:

@@ -100,7 +100,7 @@ class Watch:
         self.hinted: set[StorageKey] = set()
         """The keys for which a fallback node has ever stored a hint."""
         self.excuses = Excuses()
-        self.floors = FloorHistory(cluster)
+        self.node_clock = FloorHistory(cluster)
         self.doubted_us: dict[int, int] = {}
         """For each partition, when one of its replicas last sent a message while unproven."""
         self.stores = Stores()
@@ -133,7 +133,7 @@ class Watch:
         """Handle the start of a node, which may have lost data with the end of its log."""
         self.started_us = self._cluster.now_us
         self.steps.on_start(node)
-        self.floors.on_start(node)
+        self.node_clock.on_start(node)
         held = self.stores.held
         before = {place[2]: it.record for place, it in held.items() if place[:2] == (node, 0)}
         self.stores.on_start(node, self._cluster.hosts[node].engine)
@@ -195,11 +195,13 @@ class Watch:
         if (life := self._cluster.hosts[node].life) is not None:
             self.steps.issuers[life.replica.actor] = node
         last = {(family, name): data for family, name, data in batch.changes}
-        floors = {name: data for (family, name), data in last.items() if family is Family.FLOORS}
-        if floors:
+        node_clock = {
+            name: data for (family, name), data in last.items() if family is Family.FLOORS
+        }
+        if node_clock:
             # before the records removed in the same turn
-            self.steps.on_floors(node, floors, engine)
-            synced = partial(self.floors.note_synced, node, floors)
+            self.steps.on_floors(node, node_clock, engine)
+            synced = partial(self.node_clock.note_synced, node, node_clock)
             self.stores.when_durable(node, engine.written + 1, synced)
         for family, start, end in batch.ranges:
             if family is Family.RECORDS:
@@ -282,7 +284,7 @@ class Watch:
         for message in messages:
             if type(message) is ReplicaWrite:
                 self.steps.note_versions(message)  # a store sees only the last write of each turn
-            if type(message) is ReplicaRead and message.is_stand_in:
+            if type(message) is ReplicaRead and message.is_fallback:
                 self.of(message.key).fallback_read_us = self._cluster.now_us
             if type(message) is not PutResult:
                 continue
@@ -294,7 +296,7 @@ class Watch:
 
     def _note_doubts(self, life: Node) -> None:
         rows, now_us = life.topology.owner_numbers, self._cluster.now_us
-        for partition in life.replica.proving.unproven:
+        for partition in life.replica.proofs.unproven:
             if life.number in rows[partition]:
                 self.doubted_us[partition] = now_us
 

@@ -67,8 +67,8 @@ class FloorHistory:
             entry = self._on_disk(node).get(_NAME.pack(partition, dot.actor))
             return entry is not None and _covers(entry, dot.counter, is_range)
         if is_range:
-            return life.replica.floors.floor(partition, dot.actor) >= dot.counter
-        return life.replica.floors.has_seen(partition, dot)
+            return life.replica.node_clock.floor(partition, dot.actor) >= dot.counter
+        return life.replica.node_clock.has_seen(partition, dot)
 
     def _on_disk(self, node: NodeNumber) -> Mapping[bytes, bytes]:
         return self._cluster.hosts[node].disk.spaces.families[Family.FLOORS]

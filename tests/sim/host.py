@@ -296,8 +296,8 @@ class Host:
             wall_ms=lambda: self.wall_ms,
             later=lambda delay_s, act: self.later(int(1e6 * delay_s), act),
         )
-        proving = begun.node.replica.proving
-        if damage and any(proving.is_proven(each) for each in proving.owned()):
+        proofs = begun.node.replica.proofs
+        if damage and any(proofs.is_proven(each) for each in proofs.owned()):
             text = f"seed {world.seed}: node {self.number} counts, and was opened with {damage}"
             raise Broken("5-damage-is-doubted", text)
         return begun
@@ -374,7 +374,7 @@ class Host:
         self.disk.restore(image)
         self._tell("restore")
 
-    def doubt(self) -> None:
+    def mark_unproven(self) -> None:
         """Mark the store as unproven. The node must not be running."""
         assert self.life is None
         self.disk.open()

@@ -198,7 +198,7 @@ def check_bounds(cluster: Cluster) -> None:
         if host.life is None:
             continue
         check_queues(host.life, nodes=len(cluster.hosts), seed=cluster.seed)
-        _named(cluster, "9-within-bounds", host.life.replica.floors.check)
+        _named(cluster, "9-within-bounds", host.life.replica.node_clock.check)
         _named(cluster, "9-counts-are-true", host.life.hints.check)
 
 
@@ -275,10 +275,10 @@ def _check_floors(cluster: Cluster, key: StorageKey) -> None:
         host = cluster.hosts[node]
         if host.life is None or host.is_stalled:
             continue
-        floors = host.life.replica.floors
+        node_clock = host.life.replica.node_clock
         partition = host.life.replica.trees.partition_of(key)
         for dot, write_id in alive.items():
-            if covers(state.context, dot) or not floors.has_seen(partition, dot):
+            if covers(state.context, dot) or not node_clock.has_seen(partition, dot):
                 continue
             if not watch.fates.is_gone(write_id):
                 told = f"the floor of node {node} passes {dot} for superseded, which nothing did"
@@ -325,7 +325,9 @@ def _check_known(
         if covers(joined.context, dot):
             return None
         owners = cluster.owners(key)
-        lacking = {node for node in owners if not watch.floors.has_seen(node, key, one_dot(dot))}
+        lacking = {
+            node for node in owners if not watch.node_clock.has_seen(node, key, one_dot(dot))
+        }
         if not lacking or _may_lack_floor(cluster, key, dot, lacking, granted):
             return None
     told = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"

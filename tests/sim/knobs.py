@@ -63,7 +63,7 @@ OTHERS: dict[str, Choices] = {
     "core _LONG_REST_US": (500_000,),
     "core SCAN_BYTES": (1, 300, 2_000),
     "core TURN_BYTES": (1, 300, 2_000),
-    "core CORE_WILL_DO_BYTES": (0,),
+    "core METADATA_ONLY_BYTES": (0,),
     "core SLICE_KEYS": (1, 3),
     "core SLICE_BYTES": (1, 1_000),
     "core PAGE_KEYS": (1, 5),

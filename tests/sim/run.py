@@ -311,7 +311,7 @@ class Running:
         """Return whether the core has r proven replicas."""
         lives = [self.world.hosts[node].life for node in self._core_owners(item)]
         proven = sum(
-            life is not None and life.replica.proving.is_proven(partition) for life in lives
+            life is not None and life.replica.proofs.is_proven(partition) for life in lives
         )
         r = item.r or self._keyspace_of(item).r
         # Reads may switch to another preference list during the operation.
@@ -322,9 +322,9 @@ class Running:
         allowed.
         """
         keyspace = self._keyspace_of(item)
-        may_stand_in = keyspace.sloppy and "hint_bytes" not in self.plan.limits
+        may_be_fallback = keyspace.sloppy and "hint_bytes" not in self.plan.limits
         owners, others = self._core_owners(item), self._held_beside(item)
-        if may_stand_in and not others:  # a current or pending replica is never a fallback
+        if may_be_fallback and not others:  # a current or pending replica is never a fallback
             members = self.world.topology.members  # nor is a leaving node
             staying = {member.number for member in members if member.stays}
             return len(staying.intersection(self._core).union(owners)) >= (item.w or keyspace.w)

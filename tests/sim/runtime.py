@@ -302,19 +302,19 @@ class CheckedPump(Pump):
             for event in events
             if isinstance(event, PeerRequests)
             for read in event.reads
-            if not read.is_stand_in
+            if not read.is_fallback
         }
-        bits, proving = self._world.topology.partition_bits, self._node.replica.proving
+        bits, proofs = self._world.topology.partition_bits, self._node.replica.proofs
         for box in (turn.out.peers, turn.out.held_peers):
             for target, messages in box.items():
                 for message in messages:
                     if isinstance(message, ReplicaReadReply) and message.status is Status.DONE:
                         key = asked.get((target, message.id))
-                        if key is not None and not proving.is_proven(partition_of_key(key, bits)):
+                        if key is not None and not proofs.is_proven(partition_of_key(key, bits)):
                             claim = f"node {self._number} counts, and is in doubt"
                             self._world.fail(key, claim, name="5-unproven-says-so")
         for key in vouched_for(events, turn.out):
-            if not proving.is_proven(partition_of_key(key, bits)):
+            if not proofs.is_proven(partition_of_key(key, bits)):
                 claim = f"node {self._number} vouches for what it holds, and is in doubt"
                 self._world.fail(key, claim, name="5-unproven-says-so")
 

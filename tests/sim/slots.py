@@ -47,7 +47,7 @@ class Slots:
             return
         attempts = self._asked.setdefault(message.key, {})
         asked = attempts.setdefault((source, _written(message)), {}).setdefault(message.id, {})
-        slot = message.stand_in_for or target
+        slot = message.fallback_for or target
         if asked.setdefault(target, slot) != slot:
             asked[target] = _UNKNOWN  # operation ids restart with each incarnation
 

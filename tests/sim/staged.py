@@ -151,7 +151,7 @@ def raise_floors(world: World, name: str, *, at: tuple[int, ...] | None = None) 
         life = world.cluster.hosts[node].life
         assert life is not None
         partition = life.replica.trees.partition_of(NAME)
-        life.replica.floors.add(partition, version(name, key=NAME).dot)
+        life.replica.node_clock.add(partition, version(name, key=NAME).dot)
 
 
 def holds_unseen(world: World, *states: Record) -> None:

@@ -72,7 +72,7 @@ class Judge(Protocol):
 
     stores: Stores
     fates: Fates
-    floors: FloorHistory
+    node_clock: FloorHistory
     writes_by_id: dict[bytes, Write]
     lead_ms: int
 
@@ -263,7 +263,7 @@ class Steps:
         if life is None:
             return node not in self._gone
         partition = life.replica.trees.partition_of(key)
-        return not life.replica.floors.lacks(partition, context)
+        return not life.replica.node_clock.lacks(partition, context)
 
     def on_floors(
         self, node: NodeNumber, entries: dict[bytes, bytes | None], engine: Reader
@@ -283,7 +283,7 @@ class Steps:
         if is_any_lower:
             self._note_unknown(node)
         if (life := self._cluster.hosts[node].life) is not None:
-            self._drops[life.replica.actor] = life.replica.floors.drops
+            self._drops[life.replica.actor] = life.replica.node_clock.drops
 
     def _on_lowered(self, node: NodeNumber, name: bytes, old: bytes) -> None:
         partition, actor = int.from_bytes(name[:4], "big"), int.from_bytes(name[4:], "big")
@@ -291,7 +291,7 @@ class Steps:
         life = self._cluster.hosts[node].life
         if actor not in dropped and life is not None:
             replica = life.replica
-            if replica.floors.drops == self._drops.get(replica.actor, 0):
+            if replica.node_clock.drops == self._drops.get(replica.actor, 0):
                 told = f"node {node} lowers a floor of partition {partition}, and dropped none"
                 self._judge.fail("4-seen-never-shrinks", None, told)
         dropped[actor] = max(_highest_of(old), dropped.get(actor, 0))
@@ -384,10 +384,10 @@ class Steps:
             return False
         replica = life.replica
         partition = replica.trees.partition_of(key)
-        if not replica.proving.is_proven(partition) or self._is_dropped(node, partition, replica):
+        if not replica.proofs.is_proven(partition) or self._is_dropped(node, partition, replica):
             return True  # exchanges that began after the loss will restore them
-        single = all(replica.floors.has_seen(partition, dot) for dot in context.dots)
-        return single and not replica.floors.lacks(partition, Context(context.vector))
+        single = all(replica.node_clock.has_seen(partition, dot) for dot in context.dots)
+        return single and not replica.node_clock.lacks(partition, Context(context.vector))
 
     def could_have_reported(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
         """Return whether a peer may rely on a node's report that its floors cover a context.
@@ -398,14 +398,14 @@ class Steps:
         is_dead = self._cluster.hosts[node].life is None
         if not is_dead and not self.has_floor_seen(node, key, context):
             return False
-        return self._judge.floors.has_ever_seen(node, key, context)
+        return self._judge.node_clock.has_ever_seen(node, key, context)
 
     def _is_dropped(self, node: NodeNumber, partition: Partition, replica: Replica) -> bool:
         """Return whether a node's floors are still below those that it discarded."""
         before = self._dropped.get((node, partition))
         if before is None:
             return False
-        if any(replica.floors.floor(partition, actor) < top for actor, top in before.items()):
+        if any(replica.node_clock.floor(partition, actor) < top for actor, top in before.items()):
             return True
         del self._dropped[node, partition]
         return False

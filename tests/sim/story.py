@@ -184,7 +184,7 @@ def brief(fact: object) -> str:
         case ClientGet():
             return f"get with r={fact.r} beyond {brief_context(fact.seen)}"
         case ReplicaWrite():
-            for_whom = f" for node {fact.stand_in_for}" if fact.stand_in_for else ""
+            for_whom = f" for node {fact.fallback_for}" if fact.fallback_for else ""
             held = _held(fact.key, fact.record)
             return f"{fact.kind.name} #{fact.id & 0xFFFF_FFFF}{for_whom}: {held}"
         case ReplicaRead():

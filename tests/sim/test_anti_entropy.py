@@ -279,7 +279,7 @@ def test_wiped_node_does_not_count_towards_r_until_it_has_caught_up(seed: int) -
     host = cluster.hosts[c].life
     assert host is not None
     partition = host.replica.trees.partition_of(NAME)
-    assert not host.replica.proving.is_proven(partition)  # b may hold writes that c acknowledged
+    assert not host.replica.proofs.is_proven(partition)  # b may hold writes that c acknowledged
     assert reader(cluster, 0).get(KEY, at=a).outcome == FAILED
     cluster.hosts[b].start()
     began = cluster.now_us
@@ -303,7 +303,7 @@ def test_power_lost_everywhere_loses_no_write_and_needs_no_operator(
         assert client.put(name, b"v " + name).outcome == OK
     for host in cluster.hosts.values():
         host.kill(keeps=False)
-        host.doubt()  # as if it were unknown what their logs had lost
+        host.mark_unproven()  # as if it were unknown what their logs had lost
     for host in cluster.hosts.values():
         host.start()
     converge(cluster)

@@ -105,7 +105,7 @@ def all_owners_get_one_more_keyspace(cluster: Cluster) -> None:
     lives = [cluster.hosts[node].life for node in (first, third)]
 
     def has_taken_over() -> bool:
-        return len({life.replica.floors.report(partition) for life in lives if life}) == 1
+        return len({life.replica.node_clock.report(partition) for life in lives if life}) == 1
 
     assert cluster.run(200 * S, until=has_taken_over)
     alter(cluster, TWO.name, n=3)

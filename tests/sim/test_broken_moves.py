@@ -127,7 +127,7 @@ def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
 
     def is_there() -> bool:
         began = life.topology.term(partition, newcomer) > 1
-        return began and life.replica.proving.is_proven(partition)
+        return began and life.replica.proofs.is_proven(partition)
 
     assert cluster.run(30 * S, until=is_there)
     return leaving, newcomer

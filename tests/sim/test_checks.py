@@ -257,7 +257,7 @@ def an_heir_is_nowhere(world: World) -> None:
         life = world.cluster.hosts[node].life
         assert life is not None
         for counter in (1, 2):
-            life.replica.floors.add(life.replica.trees.partition_of(NAME), Dot(1, counter))
+            life.replica.node_clock.add(life.replica.trees.partition_of(NAME), Dot(1, counter))
     check_kept(world.cluster, NAME)
 
 
@@ -316,7 +316,7 @@ def a_tree_is_another(world: World) -> None:
 def a_doubt_stays(world: World) -> None:
     life = world.cluster.hosts[1].life
     assert life is not None
-    life.replica.proving.doubt(life.replica.proving.owned())
+    life.replica.proofs.mark_unproven(life.replica.proofs.owned())
     check_full(world.cluster)
 
 

@@ -115,7 +115,7 @@ def test_unproven_replica_does_not_count_towards_a_direct_read(seed: int) -> Non
     assert client.put(KEY, b"v", w=3).outcome == OK
     first, second, third = cluster.owners(NAME)
     cluster.hosts[second].stop()
-    cluster.hosts[second].doubt()
+    cluster.hosts[second].mark_unproven()
     cluster.hosts[second].start()
     cluster.run(100_000, until=lambda: cluster.is_linked(first, second))
     for other in (first, third):  # so that it cannot catch up

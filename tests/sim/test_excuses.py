@@ -87,12 +87,12 @@ def test_node_clock_reset_is_no_excuse_once_the_floors_are_restored(seed: int) -
     assert life is not None
     name = struct.pack(">IQ", partition, 1)
     world.stores(node, (Family.FLOORS, name, struct.pack("<BQ", 1, 2)))
-    life.replica.floors.drop(partition)
+    life.replica.node_clock.drop(partition)
     world.stores(node, (Family.FLOORS, name, None))
     has_seen = world.watch.steps.has_floor_seen
     assert has_seen(node, NAME, ctx("b1"))
     for counter in (1, 2):
-        life.replica.floors.add(partition, Dot(1, counter))
+        life.replica.node_clock.add(partition, Dot(1, counter))
     assert has_seen(node, NAME, ctx("a2"))
     assert not has_seen(node, NAME, ctx("b1"))
 
@@ -119,7 +119,7 @@ def test_reaped_delete_counts_as_forgotten_only_when_no_replica_has_its_floors(s
     *dropping, last = world.owners
     world.cluster.hosts[last].kill()
     for node in dropping:
-        world.cluster.hosts[node].life.replica.floors.drop(partition)
+        world.cluster.hosts[node].life.replica.node_clock.drop(partition)
         steps.on_begun(node)
     assert steps.unknown == {}  # the dead node may return
     world.watch.on_gone(last)
@@ -255,7 +255,7 @@ def test_a_sloppy_read_may_miss_only_a_write_that_waits_on_a_fallback():
 def test_a_sloppy_read_may_be_stale_only_if_it_asked_a_fallback_that_can_hold_a_hint():
     world = World(1, SLOPPY)
     fallback = next(node for node in world.cluster.hosts if node not in world.owners)
-    ask = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_stand_in=True)
+    ask = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_fallback=True)
     world.writes("a1")
     world.writes("a2", ms=1)
     world.watch.on_sent(world.owners[0], fallback, [ask])
@@ -517,7 +517,7 @@ def test_reaping_needs_the_floor_of_a_replica_that_is_dead_or_unproven(state, ha
     if has_floor:
         store_floor(world, third)
     if state == "unproven":
-        host.life.replica.proving.doubt([world.cluster.partition_of(NAME)])
+        host.life.replica.proofs.mark_unproven([world.cluster.partition_of(NAME)])
     else:
         host.kill()
     if state == "wiped":

@@ -119,7 +119,7 @@ def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
 
     assert world.run(5 * S, until=is_told)
     assert away.life is not None
-    counts = [away.life.replica.proving.is_proven(each) for each in map(Partition, range(8))]
+    counts = [away.life.replica.proofs.is_proven(each) for each in map(Partition, range(8))]
     assert counts == [not is_wiped] * 8, "nobody who is left knows of its earlier life"
     assert (away.life.proposer.voter.life != 0) == is_wiped
     world.run(10 * S)

@@ -120,12 +120,14 @@ def test_hints_superseded_on_a_fallback_leave_no_gap_in_the_node_clocks_of_repli
     assert writer_s is not None
     settle(cluster)
 
-    def floors() -> list[int]:
+    def node_clock() -> list[int]:
         partition, actor = cluster.partition_of(NAME), writer_s.replica.actor
         found = [lives[node] for node in owners]
-        return [life.replica.floors.floor(partition, actor) for life in found if life is not None]
+        return [
+            life.replica.node_clock.floor(partition, actor) for life in found if life is not None
+        ]
 
-    assert cluster.run(A_WHILE_US, until=lambda: floors() == [4, 4, 4]), floors()
+    assert cluster.run(A_WHILE_US, until=lambda: node_clock() == [4, 4, 4]), node_clock()
 
 
 def test_strict_keyspace_rejects_a_write_without_a_quorum_of_replicas(seed: int) -> None:

@@ -113,7 +113,7 @@ def only_stand_ins_have_it(seed: int) -> Client:
     life = cluster.hosts[owner].life
     assert life is not None
     partition = cluster.partition_of(NAME)
-    assert cluster.run(60_000_000, until=lambda: life.replica.proving.is_proven(partition))
+    assert cluster.run(60_000_000, until=lambda: life.replica.proofs.is_proven(partition))
     return client
 
 

@@ -54,7 +54,7 @@ def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
         for number in topology.current_replicas(partition, 3):
             life = cluster.host_at(NodeNumber(number)).life
             assert life is not None
-            assert life.replica.proving.is_proven(partition), (number, partition)
+            assert life.replica.proofs.is_proven(partition), (number, partition)
             roots.add(life.replica.trees.root(partition, 1))
         assert len(roots) == 1, (partition, topology.current_replicas(partition, 3))
 

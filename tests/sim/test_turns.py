@@ -39,12 +39,12 @@ LIMITS = replace(Limits(), exchange_window=1, settle_window=1, hint_window=1)
 
 
 def turn_of(
-    *, messages: int = 0, entries: int = 0, floors: int = 0, slices: int = 0, limit: int = 1
+    *, messages: int = 0, entries: int = 0, node_clock: int = 0, slices: int = 0, limit: int = 1
 ) -> Turn:
     batch = WriteBatch()
     for number in range(entries):
         batch.put(Family.RECORDS, b"%d" % number, b"")
-    for number in range(floors):
+    for number in range(node_clock):
         batch.delete(Family.FLOORS, b"%d" % number)
     scan = Scan(1, Family.RECORDS, b"", None, limit)
     return Turn(1, batch, Outbox(peers={2: [READ] * messages}, scans=[scan] * slices))
@@ -94,7 +94,9 @@ def test_each_streamed_record_counts_as_one_input_item() -> None:
 
 
 def test_turn_may_reset_the_floors_of_all_partitions_and_incarnations() -> None:
-    dropped = turn_of(entries=1, floors=21 * TOPOLOGY.partitions)  # plus the entries of their terms
+    dropped = turn_of(
+        entries=1, node_clock=21 * TOPOLOGY.partitions
+    )  # plus the entries of their terms
     check(dropped, lives=20)
     with pytest.raises(Broken, match="168 floors written in one turn, the bound is 160"):
         check(dropped, lives=19)

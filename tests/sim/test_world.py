@@ -45,7 +45,7 @@ def standing(cluster: Cluster, here: NodeNumber, there: NodeNumber) -> PeerState
 def unproven(cluster: Cluster, node: NodeNumber) -> int:
     life = cluster.hosts[node].life
     assert life is not None
-    return len(life.replica.proving.unproven)
+    return len(life.replica.proofs.unproven)
 
 
 @pytest.mark.slow

@@ -324,8 +324,8 @@ class Transport:
         is_news = hello.known_incarnation not in (0, *disk.lives)
         if is_news and life is not None:
             disk.lives += (hello.known_incarnation,)
-            proving = life.replica.proving
-            if any(proving.is_proven(partition) for partition in proving.owned()):
+            proofs = life.replica.proofs
+            if any(proofs.is_proven(partition) for partition in proofs.owned()):
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
 

@@ -133,10 +133,10 @@ def check_turn(
         answers = sum(map(len, (*out.clients.values(), *out.held_clients.values())))
         _hold("answers given", answers, work)
     if turn.batch.changes:
-        floors = sum(family is Family.FLOORS for family, _, _ in turn.batch.changes)
-        entries = len(turn.batch.changes) - floors
+        node_clock = sum(family is Family.FLOORS for family, _, _ in turn.batch.changes)
+        entries = len(turn.batch.changes) - node_clock
         _hold("entries written", entries, _ENTRIES * (work + topology.partitions))
-        _hold("floors written", floors, (1 + lives) * topology.partitions)
+        _hold("floors written", node_clock, (1 + lives) * topology.partitions)
     if fetched:
         _hold("keys fetched", fetched, 2 * items * nodes + _SLICE_MAX)
     if out.scans:

@@ -93,7 +93,7 @@ class ScanCluster:
             topology=self.topology,
             limits=Limits(),
             cluster_key=CLUSTER_KEY,
-            floors=NodeClock(),
+            node_clock=NodeClock(),
             hints=Hints(bytes_max=1 << 20),
         )
 

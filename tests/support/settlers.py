@@ -64,7 +64,7 @@ class Owner:
         actor = 100 * self.number + self.incarnations
         clock = HybridClock(max_skew_ms=self.limits.max_skew_ms)
         self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
-        services = Registry(self.replica.questions)
+        services = Registry(self.replica.request_ids)
         self.pruner = Pruner(services, self.replica, self.limits)
         self.settling = Settler(
             services, self.replica, self.limits, lambda node: node not in self.absent

@@ -76,18 +76,18 @@ class Side:
         self.records = self._store.families[Family.RECORDS]
         self.writes = 0
         """The number of merges that changed a record."""
-        self.floors = NodeClock()
+        self.node_clock = NodeClock()
         n_of = {keyspace.name: keyspace.n for keyspace in topology.keyspaces}
         self.trees = HashTrees(BITS, n_of)
-        self.proving = UnprovenPartitions(number, topology)
+        self.proofs = UnprovenPartitions(number, topology)
         self.peer_clocks: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self.topology = topology
         self.holdings = Holdings(
             number,
             lambda _: Dot(1_000 + number, 0),
             self.trees,
-            self.floors,
-            self.proving,
+            self.node_clock,
+            self.proofs,
             lambda: self.topology,
         )
         self.peer_levels = PeerLevels(number)
@@ -116,7 +116,7 @@ class Side:
     def hold(self, key: StorageKey, record: Record) -> None:
         """Store a record and add its dots to the node clock, as if it had been written here."""
         for version in record.versions:
-            self.floors.add(partition_of_key(key, BITS), version.dot)
+            self.node_clock.add(partition_of_key(key, BITS), version.dot)
         self.keep(key, record)
 
     def keep(self, key: StorageKey, record: Record) -> None:
@@ -132,19 +132,19 @@ class Side:
         """Discard all records of a partition, and mark it unproven."""
         for key in [key for key in self.records if partition_of_key(key, BITS) == partition]:
             self.keep(key, EMPTY)
-        self.floors.drop(Partition(partition))
-        self.proving.doubt([Partition(partition)])
+        self.node_clock.drop(Partition(partition))
+        self.proofs.mark_unproven([Partition(partition)])
 
     def follow(self, topology: Topology, now: Instant) -> None:
         """Install a new topology."""
         changed = frozenset(changed_partitions(self.topology, topology))
         self.topology = topology
-        self.proving.follow(topology)
-        terms = self.proving.terms(topology)
-        began = [each for each in terms if self.floors.term(each[0]) != each[1]]
+        self.proofs.follow(topology)
+        terms = self.proofs.terms(topology)
+        began = [each for each in terms if self.node_clock.term(each[0]) != each[1]]
         for partition, epoch in began:
-            self.floors.begin_term(partition, epoch)
-        self.proving.doubt([partition for partition, _ in began])
+            self.node_clock.begin_term(partition, epoch)
+        self.proofs.mark_unproven([partition for partition, _ in began])
         self.schedule.on_topology(changed, tick(now))
         self.answers.on_topology(changed, tick(now))
 
@@ -152,7 +152,7 @@ class Side:
         """Drop a partition that this node no longer replicates."""
         for key in [key for key in self.records if partition_of_key(key, BITS) == partition]:
             self.keep(key, EMPTY)
-        self.floors.end_term(partition)
+        self.node_clock.end_term(partition)
 
     def copy(self, key: StorageKey, record: Encoded) -> bool:
         """Store a streamed record."""
@@ -212,7 +212,7 @@ class Side:
         gone = frozenset(
             version.dot
             for version in theirs.versions
-            if self.floors.has_seen(place, version.dot)
+            if self.node_clock.has_seen(place, version.dot)
             and not covers(mine.context, version.dot)
             and find(mine, version.dot) is None
         )
@@ -221,7 +221,7 @@ class Side:
         self.writes += merged != mine
         self.hold(key, merged)
         for version in theirs.versions:
-            self.floors.add(place, version.dot)
+            self.node_clock.add(place, version.dot)
         data = encode(key, merged)
         is_same = metadata_of(data) == metadata_of(message.record)
         return ReplicaWriteReply(message.id, Status.DONE, Encoded(b"" if is_same else data))

@@ -136,12 +136,12 @@ class ExchangeRunner:
         neither lost data nor become unproven again since the exchange began.
         """
         partition = begun.view.partition
-        proving = self._holdings.proving
-        if begun.drops != self._holdings.floors.drops_of(partition):
+        proofs = self._holdings.proofs
+        if begun.drops != self._holdings.node_clock.drops_of(partition):
             return False
         # A partition that has caught up (become proven) meanwhile is fine. If it has lost data
         # (become unproven) again, the node clock and records compared so far are stale.
-        same_doubt = begun.doubt == proving.doubt_of(partition) or proving.is_proven(partition)
+        same_doubt = begun.doubt == proofs.doubt_of(partition) or proofs.is_proven(partition)
         return same_doubt and self._holdings.compared(begun.peer, partition) == begun.view
 
     # ---- events --------------------------------------------------------------------------
@@ -235,7 +235,7 @@ class ExchangeRunner:
 
     @property
     def _running_max(self) -> int:
-        if self._holdings.proving.is_whole and not any(r.begun.since for r in self._runs.values()):
+        if self._holdings.proofs.is_whole and not any(r.begun.since for r in self._runs.values()):
             return 1 if self._is_busy else _RUNNING_MAX
         return self._together if self._is_busy else max(self._together, _RUNNING_MAX)
 

@@ -68,7 +68,7 @@ class FormerReplica:
         are still catching up (unproven).
         """
         topology = self._holdings.topology()
-        doubtful = (*self._copies, *self._holdings.proving.unproven)
+        doubtful = (*self._copies, *self._holdings.proofs.unproven)
         return self._topology is not topology or any(
             owner in topology.holders(partition, topology.replicas) for partition in doubtful
         )
@@ -83,7 +83,7 @@ class FormerReplica:
     def search(self, now: Instant) -> None:
         """Find the partitions that are stored here but not owned. Costs O(partitions)."""
         self._searches_at = Instant(now + _SEARCH_US)
-        topology, owned = self._holdings.topology(), frozenset(self._holdings.proving.owned())
+        topology, owned = self._holdings.topology(), frozenset(self._holdings.proofs.owned())
         if topology.is_planned:
             return
         self._topology = topology
@@ -128,7 +128,7 @@ class FormerReplica:
     def _is_held(self, partition: Partition) -> bool:
         if self._holdings.trees.is_known(partition):
             self._gone.pop(partition, None)
-            return self.root(partition) != 0 or self._holdings.floors.knows(partition)
+            return self.root(partition) != 0 or self._holdings.node_clock.knows(partition)
         return partition not in self._gone
 
     def _is_empty(self, partition: Partition) -> bool:

@@ -131,7 +131,7 @@ class Repair:
         number, topology = self._holdings.number, self._holdings.topology()
         return [
             (partition, peer)
-            for partition in self._holdings.proving.owned()
+            for partition in self._holdings.proofs.owned()
             if not partitions or partition in partitions
             for peer in sorted(topology.holders(partition, topology.replicas))
             if peer > number

@@ -67,14 +67,14 @@ class Holdings(NamedTuple):
     started.
     """
     trees: HashTrees
-    floors: NodeClock
-    proving: UnprovenPartitions
+    node_clock: NodeClock
+    proofs: UnprovenPartitions
     topology: Callable[[], Topology]
 
     @classmethod
     def of(cls, replica: Replica) -> Holdings:
         """Return the holdings of a replica."""
-        state = (replica.trees, replica.floors, replica.proving)
+        state = (replica.trees, replica.node_clock, replica.proofs)
         return cls(replica.number, replica.last_own, *state, lambda: replica.topology)
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
@@ -105,8 +105,8 @@ class Holdings(NamedTuple):
         return PartitionRoot(
             partition,
             self.trees.root(partition, view.least_n),
-            0 if view.guest else self.floors.digest(partition),
-            self.proving.is_proven(partition),
+            0 if view.guest else self.node_clock.digest(partition),
+            self.proofs.is_proven(partition),
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
@@ -118,7 +118,7 @@ class Holdings(NamedTuple):
         """
         if view.may_take:
             own = self.last_own(view.partition)
-            self.floors.raise_to(view.partition, ClockReport.decode(report), own=own)
+            self.node_clock.raise_to(view.partition, ClockReport.decode(report), own=own)
 
 
 class PeerClocks(NamedTuple):
@@ -170,7 +170,7 @@ class ExchangeResponder(Service):
     """The responding side of all exchanges on one node."""
 
     __slots__ = (
-        "_compared", "_holdings", "_keeps_for", "_legacy", "_on_peer_floors", "_scans", "alarms",
+        "_compared", "_holdings", "_keeps_for", "_legacy", "_on_peer_clocks", "_scans", "alarms",
     )  # fmt: skip
 
     job = JobName.ANTI_ENTROPY
@@ -198,7 +198,7 @@ class ExchangeResponder(Service):
         """
         super().__init__(registry)
         self._holdings = holdings
-        self._on_peer_floors = on_peer_floors
+        self._on_peer_clocks = on_peer_floors
         self._legacy = LegacyGuard(peer_levels)
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
@@ -296,12 +296,12 @@ class ExchangeResponder(Service):
             return RootResult(view.partition, verdict, mine.is_proven, b"")
         # A digest of 0 means that the peer only wants our node clock and is not comparing.
         if line.digest:
-            drops = holdings.floors.drops_of(view.partition)
+            drops = holdings.node_clock.drops_of(view.partition)
             self._compared[peer, view.partition] = (roots_id, drops)
         mine = holdings.line(view)
-        report = holdings.floors.report(view.partition)
+        report = holdings.node_clock.report(view.partition)
         if mine.digest == line.digest:
-            self._on_peer_floors(peer, view, PeerClocks(report, line.is_proven))
+            self._on_peer_clocks(peer, view, PeerClocks(report, line.is_proven))
             if mine.root == line.root:
                 return RootResult(view.partition, RootComparison.SAME, mine.is_proven, b"")
         verdict = RootComparison.FLOORS if mine.root == line.root else RootComparison.DIFFER
@@ -365,7 +365,7 @@ class ExchangeResponder(Service):
             return
         # The message may have been delayed. Ignore it if this node has restarted or lost records
         # since the comparison, because the comparison then says nothing about the current data.
-        compared = (request.roots_id, self._holdings.floors.drops_of(view.partition))
+        compared = (request.roots_id, self._holdings.node_clock.drops_of(view.partition))
         if self._compared.get((peer, view.partition)) != compared:
             return
         try:
@@ -373,7 +373,7 @@ class ExchangeResponder(Service):
         except BadClockReport as exc:
             self.alarms.append(f"node {peer} sent an invalid node clock: {exc}")
             return
-        self._on_peer_floors(peer, view, PeerClocks(request.report, request.is_proven))
+        self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven))
 
 
 def page_of(

@@ -99,7 +99,7 @@ class ExchangeSchedule(Service):
     """The initiating side of all anti-entropy comparisons on one node."""
 
     __slots__ = (
-        "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_floors", "_out",
+        "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_clocks", "_out",
         "_peers", "_sources", "_wakes_at", "exchanges", "former", "on_proven", "progress",
         "repairer",
     )  # fmt: skip
@@ -133,7 +133,7 @@ class ExchangeSchedule(Service):
         super().__init__(registry)
         self._holdings = holdings
         self._limits = limits
-        self._on_peer_floors = on_peer_floors
+        self._on_peer_clocks = on_peer_floors
         self._changed_after = changed_after
         self._hints_for = hints_for
         self._peers: dict[NodeNumber, _Peer] = {}
@@ -162,7 +162,7 @@ class ExchangeSchedule(Service):
         The peer may have restarted, so earlier exchanges with it are aborted.
         """
         self.exchanges.on_down(peer)
-        wait = _SETTLE_US if self._holdings.proving.is_whole else 0
+        wait = _SETTLE_US if self._holdings.proofs.is_whole else 0
         at = Instant(tick.now + wait)
         self._peers[peer] = _Peer(at, at)
         self._wakes_at = tick.now
@@ -238,7 +238,7 @@ class ExchangeSchedule(Service):
             # node that has lost data is not throttled: catching up helps clients more than it slows
             # them.
             is_busy = tick.is_busy or now < self.exchanges.copies.yields_until
-            is_busy = is_busy and not self._holdings.proving.is_missed
+            is_busy = is_busy and not self._holdings.proofs.is_missed
             self.exchanges.on_time(now, out, is_busy=is_busy)
             self._wakes_at = self._earliest()
         self.repairer.on_time(now, out)
@@ -263,7 +263,7 @@ class ExchangeSchedule(Service):
 
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
         """Select the partitions for the next sweep with a peer."""
-        proving = self._holdings.proving
+        proofs = self._holdings.proofs
         self.former.search_if_due(self._now)
         is_for_all = self._now >= peer.all_at
         if is_for_all and self._gets_hints(number, peer):
@@ -272,7 +272,7 @@ class ExchangeSchedule(Service):
             peer.all_at = Instant(self._now + 1_000 * self._limits.exchange_interval_ms)
             peer.hints = None
         initiates = is_for_all and self._holdings.number < number
-        peer.left.extend(proving.owned() if initiates else self._wanting())
+        peer.left.extend(proofs.owned() if initiates else self._wanting())
         peer.left.extend(self.former.wanted(number))
         soon = Instant(self._now + _RETRY_US) if self._in_a_hurry(number) else peer.all_at
         peer.next_at = min(peer.all_at, soon)
@@ -289,8 +289,8 @@ class ExchangeSchedule(Service):
         effect.
         """
         holdings = self._holdings
-        more = () if holdings.topology().is_paused else holdings.proving.comparisons.left
-        return dict.fromkeys((*holdings.proving.unproven, *more))
+        more = () if holdings.topology().is_paused else holdings.proofs.comparisons.left
+        return dict.fromkeys((*holdings.proofs.unproven, *more))
 
     def _gets_hints(self, number: NodeNumber, peer: _Peer) -> bool:
         """Return whether hints are being delivered to a peer: some exist, and their number is
@@ -312,12 +312,12 @@ class ExchangeSchedule(Service):
             view = holdings.compared(number, partition)
             if view is None or view.guest == number:
                 continue
-            report = holdings.floors.report(partition)
-            doubt = holdings.proving.doubt_of(partition)
+            report = holdings.node_clock.report(partition)
+            doubt = holdings.proofs.doubt_of(partition)
             nothing = PeerClocks(b"", is_proven=False)
-            drops = holdings.floors.drops_of(partition)
+            drops = holdings.node_clock.drops_of(partition)
             root = self.former.root(partition) if view.guest else 0
-            comparisons = holdings.proving.comparisons
+            comparisons = holdings.proofs.comparisons
             is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
             since = comparisons.since if is_awaited else 0
             begun = ExchangeStart(
@@ -361,7 +361,7 @@ class ExchangeSchedule(Service):
                     self.exchanges.add(begun)
             case RootComparison.DIFFER:
                 # Use the peer's node clock now: it is valid whether or not the exchange completes.
-                self._on_peer_floors(begun.peer, begun.view, begun.peer_floors)
+                self._on_peer_clocks(begun.peer, begun.view, begun.peer_floors)
                 # If only the peer is still catching up (unproven), the peer starts the exchange
                 # itself and has whole records streamed to it.
                 is_left_to_it = not answer.is_proven and not begun.doubt
@@ -375,7 +375,7 @@ class ExchangeSchedule(Service):
 
     def _exchange(self, begun: ExchangeStart) -> None:
         partition = begun.view.partition
-        is_new = self._holdings.proving.may_lack_most(partition)
+        is_new = self._holdings.proofs.may_lack_most(partition)
         may_copy = is_new and self._sources.may_copy(partition, begun.peer)
         self.progress.on_begin(begun.peer, partition)
         self.exchanges.add(begun._replace(may_copy=may_copy))
@@ -386,7 +386,7 @@ class ExchangeSchedule(Service):
         A partition that is mostly missing is exchanged with one owner at a time, so that its
         records are streamed only once.
         """
-        others = self._peers if self._holdings.proving.may_lack_most(partition) else (peer,)
+        others = self._peers if self._holdings.proofs.may_lack_most(partition) else (peer,)
         return any(self.exchanges.is_in_flight(other, partition) for other in others)
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
@@ -440,15 +440,15 @@ class ExchangeSchedule(Service):
             except BadClockReport:
                 self.progress.on_refused(begun.peer, view.partition)
                 return
-            is_proven = holdings.proving.is_proven(view.partition)
+            is_proven = holdings.proofs.is_proven(view.partition)
             over = TakeOver(begun.roots_id, view.partition, begun.report, is_proven)
             self._out.send(begun.peer, over, durable=True)
-        self._on_peer_floors(begun.peer, view, theirs)
+        self._on_peer_clocks(begun.peer, view, theirs)
         self.progress.on_complete(begun.peer, view.partition, self._now)
-        holdings.proving.comparisons.on_complete(
+        holdings.proofs.comparisons.on_complete(
             view.partition, begun.peer, since=begun.since, is_peer_proven=theirs.is_proven
         )
-        if holdings.proving.on_complete(
+        if holdings.proofs.on_complete(
             view.partition, begun.peer, doubt=begun.doubt, is_peer_proven=theirs.is_proven
         ):
             self.on_proven(view.partition)

@@ -153,7 +153,7 @@ class Pruner(Service):
         if keyspace.resolve is Resolve.SIBLINGS:
             return None  # The keyspace was switched to keeping siblings after the requester began.
         is_owner = replica.number in topology.current_replicas(partition, keyspace.n)
-        if not is_owner or not replica.proving.is_proven(partition):
+        if not is_owner or not replica.proofs.is_proven(partition):
             return None
         try:
             return replica.held(key) or b""

@@ -161,7 +161,7 @@ class Fallback:
         return ReplicaReadReply(request.id, Status.DONE, data, False)
 
     def _take(self, request: ReplicaWrite) -> ReplicaWriteReply:
-        key, owner = request.key, request.stand_in_for
+        key, owner = request.key, request.fallback_for
         if self._replica.is_dropped(key):
             # The keyspace is dropped, so acknowledge the write without storing it.
             return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)

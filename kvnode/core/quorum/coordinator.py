@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvnode.core.constants import CORE_WILL_DO_BYTES
+from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -115,7 +115,7 @@ class Coordinator:
         """Return whether a node is this one, or is reachable and not suspected."""
         return self._ops.is_healthy(node)
 
-    def asked_by(self, op_id: int) -> tuple[int, int] | None:
+    def origin_of(self, op_id: int) -> tuple[int, int] | None:
         """Return the origin of an operation in flight and its id there, or None if it has ended."""
         op = self._ops.table.get(op_id)
         if isinstance(op, WriteOp):
@@ -132,7 +132,7 @@ class Coordinator:
         """Return whether this node is one of the key's n replicas, or a pending one."""
         return self._replica.number in self._ops.holders(key, n)
 
-    def may_stand_in(self, key: StorageKey, n: int) -> bool:
+    def may_be_fallback(self, key: StorageKey, n: int) -> bool:
         """Return whether this node may have to coordinate a write of the key as a fallback node."""
         return not any(map(self._ops.is_healthy, self._ops.holders(key, n)))
 
@@ -242,7 +242,7 @@ class Coordinator:
                     op.on_repaired(node, reply, ops.now, self)
             first += 1
 
-    def hear_acks(
+    def on_plain_acks(
         self,
         node: NodeNumber,
         replies: Sequence[ReplicaWriteReply],
@@ -304,11 +304,11 @@ class Coordinator:
             if isinstance(op, WriteOp):
                 self._writes.replication.on_reconnected(op, node)
 
-    def on_peer_heard(self, node: NodeNumber) -> None:
+    def on_peer_responsive(self, node: NodeNumber) -> None:
         """Handle a suspected node that is responding again."""
         self._ops.suspects.discard(node)
 
-    def on_peer_silent(self, node: NodeNumber) -> None:
+    def on_peer_suspect(self, node: NodeNumber) -> None:
         """Send the outstanding requests of a node that is now suspected to other nodes too."""
         self._ops.suspects.add(node)
         for op_id, op in self._awaiting(node):
@@ -342,8 +342,8 @@ class Coordinator:
         request, is_owner = op.request, node in op.holders
         read = ReplicaRead(op.id, request.key, request.deadline_us, request.watermark, not is_owner)
         is_own = node == self._replica.number
-        if self._replica.size_of(request.key) > CORE_WILL_DO_BYTES and is_owner and not is_own:
-            read = read._replace(core_will_do=not op.needs_payloads)
+        if self._replica.size_of(request.key) > METADATA_ONLY_BYTES and is_owner and not is_own:
+            read = read._replace(metadata_only=not op.needs_payloads)
         if is_own and is_owner and self._replica.has_fetched(request.key):
             self._own_reads.append(read)
         else:

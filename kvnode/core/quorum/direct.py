@@ -121,7 +121,7 @@ class DirectReader:
     def _is_authoritative(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:
         """Return whether a coordinator would count this node's record towards r."""
         replica = self._replica
-        topology, proving = replica.topology, replica.proving
+        topology, proofs = replica.topology, replica.proofs
         if epoch != topology.epoch or keyspace.other is not None or not self.has_met:
             return False
         partition = partition_of_key(key, topology.partition_bits)
@@ -129,11 +129,11 @@ class DirectReader:
             return False
         if topology.transfers and topology.transfer(partition) is not None:
             return False
-        return proving.is_whole or proving.is_proven(partition)
+        return proofs.is_whole or proofs.is_proven(partition)
 
     def _has_passed(self, get: ClientGet) -> bool:
         """Return whether this node has seen every write in the request's watermark, which
         summarizes the writes that the client's session has seen.
         """
         partition = partition_of_key(get.key, self._replica.topology.partition_bits)
-        return self._replica.floors.has_passed(partition, open_watermark(get.watermark))
+        return self._replica.node_clock.has_passed(partition, open_watermark(get.watermark))

@@ -90,7 +90,7 @@ class ReapProof:
         self, node: NodeNumber, partition: Partition, record: Record
     ) -> ReapBlocker | None:
         if node == self._replica.number:
-            lacks = self._holdings.floors.lacks(partition, record.context)
+            lacks = self._holdings.node_clock.lacks(partition, record.context)
         elif (node, partition) not in self._reports:
             return ReapBlocker(node, has_reported=False, is_proven=False, lacks=())
         else:
@@ -101,7 +101,7 @@ class ReapProof:
     def _is_proven(self, node: NodeNumber, partition: Partition) -> bool:
         """Return whether an owner has reported its node clock and has caught up (is proven)."""
         if node == self._replica.number:
-            return self._holdings.proving.is_proven(partition)
+            return self._holdings.proofs.is_proven(partition)
         clocks = self._reports.get((node, partition))
         return clocks is not None and clocks.is_proven
 
@@ -146,7 +146,7 @@ class ReapProof:
         if not actor or not self._is_proven(node, partition):
             return self._is_proven(node, partition)
         if node == self._replica.number:
-            return self._holdings.floors.floor(partition, actor) >= counter
+            return self._holdings.node_clock.floor(partition, actor) >= counter
         return self._seen_by(node, partition).floors.get(actor, 0) >= counter
 
     def is_owner(self, key: StorageKey) -> bool:

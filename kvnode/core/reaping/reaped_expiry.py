@@ -71,7 +71,7 @@ class ReapedExpiry:
         """Invalidate the members' earlier "no hints" replies for partitions whose owners have
         changed.
         """
-        self._changed.update(dict.fromkeys(sorted(changed), self._replica.questions.last))
+        self._changed.update(dict.fromkeys(sorted(changed), self._replica.request_ids.last))
 
     def is_nothing_kept(self, partition: Partition) -> bool:
         """Return whether every other member has replied to the latest request that it holds no
@@ -130,7 +130,7 @@ class ReapedExpiry:
 
     def _is_forgettable(self, partition: Partition, reaped: ReapedRecord) -> bool:
         """Return whether no member can still hold a hint from before the record was reaped."""
-        kept, last = self._nothing_kept, self._replica.questions.last
+        kept, last = self._nothing_kept, self._replica.request_ids.last
         changed = self._changed.get(partition, 0)
         return all(
             # Keep the trace if the record was reaped after the member's last "no hints" reply was

@@ -251,7 +251,7 @@ class Reaper(Service):
         """Request every member's node clocks, and whether it holds hints for this node."""
         request_id = self._new_id()
         self._request, self._unanswered = request_id, 0
-        self.expiry.on_requested(self._replica.questions.last)
+        self.expiry.on_requested(self._replica.request_ids.last)
         holdings = self._holdings
         for member in self._replica.topology.members:
             if member.number == self._replica.number:
@@ -259,7 +259,7 @@ class Reaper(Service):
             # A digest of 0 requests the member's node clock without starting an anti-entropy
             # comparison.
             lines = [
-                PartitionRoot(each, 0, 0, holdings.proving.is_proven(each))
+                PartitionRoot(each, 0, 0, holdings.proofs.is_proven(each))
                 for each in due
                 if holdings.shared(member.number, each) is not None
             ]

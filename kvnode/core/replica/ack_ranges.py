@@ -34,7 +34,7 @@ def apply_ordinary_puts(
     """
     ranges: list[list[int]] = []  # The first id, the last id, and whether any record is dirty.
     for write in event.writes:
-        is_due = write.id and not write.stand_in_for and now <= write.deadline_us
+        is_due = write.id and not write.fallback_for and now <= write.deadline_us
         if not (is_due and replica.accept_without_decoding(write)):
             yield write
         elif ranges and as_ranges and write.id == ranges[-1][1] + 1:

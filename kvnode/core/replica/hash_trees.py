@@ -138,7 +138,7 @@ class HashTrees:
         if topology.dropped:  # A dropped keyspace's last n may be one that this node never saw.
             since = max(since, topology.dropped[-1].epoch)
         for partition in self._misplaced(sizes, since):
-            self.doubt(partition)
+            self.mark_unknown(partition)
         if since > self._sorted_at:
             self._sorted_at = since
             self._unwritten.append((_SORTED, since.to_bytes(8, "little")))
@@ -267,7 +267,7 @@ class HashTrees:
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> bool:
         """Load the stored trees at startup, and return whether they cover all records.
 
-        If they do not, the caller must call `doubt` for every partition that may have records.
+        Otherwise the caller must call `mark_unknown` for every partition that may have records.
         """
         ring: list[tuple[int, bytes]] = []
         taken: dict[int, int] = {}
@@ -309,7 +309,7 @@ class HashTrees:
         """Load the record count that was stored with the trees. Call this after `load`."""
         self.census.load(kept, self._number, estimate=estimate)
 
-    def doubt(self, partition: Partition) -> None:
+    def mark_unknown(self, partition: Partition) -> None:
         """Invalidate a partition's trees, which may not match its records, until they are
         rebuilt.
         """
@@ -328,7 +328,7 @@ class HashTrees:
         if any(filled) or not self.is_known(partition):
             parts = sum(tree & _N_MAX != _N_MAX for tree in self._roots)
             self.census.strike(filled, LEAVES, parts=parts)
-            self.doubt(partition)
+            self.mark_unknown(partition)
 
     def know(
         self, partition: Partition, leaves: Mapping[int, Sequence[int]], batch: WriteBatch

@@ -116,7 +116,7 @@ class UnprovenPartitions:
         """Return all partitions that this node owns."""
         return [Partition(each) for each in self._topology.partitions_of(self._number)]
 
-    def doubt(self, partitions: Iterable[Partition]) -> None:
+    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
         """Mark partitions as possibly lacking acknowledged writes (unproven).
 
         The caller must discard their node clocks in the same write batch.
@@ -182,7 +182,7 @@ class UnprovenPartitions:
             return
         bits = int.from_bytes(data, "little")
         owned = self.owned()
-        self.doubt(each for each in owned if not data or bits >> each & 1)
+        self.mark_unproven(each for each in owned if not data or bits >> each & 1)
 
     def save(self, batch: WriteBatch) -> None:
         """Add the bitmap of unproven partitions (those still catching up) to the batch if it has

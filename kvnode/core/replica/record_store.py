@@ -63,27 +63,43 @@ class RecordStore:
     """The records of one node during a turn, and the indexes that depend on them."""
 
     __slots__ = (
-        "_dropped", "_periodic", "_reaped", "_records", "_unreadable", "_unsynced", "ahead",
-        "alarms", "batch", "conflicts", "damaged", "disputed", "floors", "proving", "questions",
-        "tombstones", "trees", "turn", "wall_ms",
+        "_dropped",
+        "_periodic",
+        "_reaped",
+        "_records",
+        "_unreadable",
+        "_unsynced",
+        "alarms",
+        "batch",
+        "conflicts",
+        "damaged",
+        "disputed",
+        "node_clock",
+        "precomputed",
+        "proofs",
+        "request_ids",
+        "tombstones",
+        "trees",
+        "turn",
+        "wall_ms",
     )  # fmt: skip
 
     def __init__(
         self,
         topology: Topology,
-        floors: NodeClock,
+        node_clock: NodeClock,
         trees: HashTrees,
-        proving: UnprovenPartitions,
+        proofs: UnprovenPartitions,
         conflicts: ConflictLog,
-        questions: RequestIdAllocator,
+        request_ids: RequestIdAllocator,
     ) -> None:
-        self.floors = floors
+        self.node_clock = node_clock
         self.trees = trees
-        self.proving = proving
+        self.proofs = proofs
         self.conflicts = conflicts
-        self.questions = questions
+        self.request_ids = request_ids
         self.tombstones = Tombstones(topology.partition_bits)
-        self.ahead = Precomputed()
+        self.precomputed = Precomputed()
         self.turn = 0
         self.wall_ms = 0
         """The physical time of this turn."""
@@ -110,19 +126,19 @@ class RecordStore:
         self._periodic = frozenset(periodic)
         self._dropped = dropped_in(topology)
         self.trees.follow(topology)
-        self.proving.follow(topology)
+        self.proofs.follow(topology)
         began = [
             (partition, epoch)
-            for partition, epoch in self.proving.terms(topology)
-            if epoch > self.floors.term(partition)
+            for partition, epoch in self.proofs.terms(topology)
+            if epoch > self.node_clock.term(partition)
         ]
         if began:
             self._begin_terms(began)
-        for partition, epoch in self.proving.gains(topology):
+        for partition, epoch in self.proofs.gains(topology):
             # The node now replicates another keyspace in this partition. Its node clock describes
             # only the other keyspaces, so it must start again.
-            if epoch > self.floors.term(partition):
-                self.floors.begin_term(partition, epoch)
+            if epoch > self.node_clock.term(partition):
+                self.node_clock.begin_term(partition, epoch)
 
     def _begin_terms(self, began: Iterable[tuple[Partition, int]]) -> None:
         """Mark partitions that this node has just come to own as unproven.
@@ -132,8 +148,8 @@ class RecordStore:
         still lack them.
         """
         for partition, epoch in began:
-            self.floors.begin_term(partition, epoch)
-        self.proving.doubt(partition for partition, _ in began)
+            self.node_clock.begin_term(partition, epoch)
+        self.proofs.mark_unproven(partition for partition, _ in began)
 
     # ---- turns ---------------------------------------------------------------------------
 
@@ -148,8 +164,8 @@ class RecordStore:
         """Start a turn with the records and tombstone entries that were fetched for it."""
         self.turn += 1
         self.wall_ms = wall_ms
-        if self.ahead.done:
-            self.ahead.begin_turn()
+        if self.precomputed.done:
+            self.precomputed.begin_turn()
         self._records = dict(records)
         self._reaped = dict(tombstones) if tombstones else {}
         self._unreadable = unreadable
@@ -163,9 +179,9 @@ class RecordStore:
 
     def save(self, batch: WriteBatch) -> None:
         """Add the changes of the node clock, the hash trees and the proofs to a batch."""
-        self.floors.save(batch)
+        self.node_clock.save(batch)
         self.trees.save(batch)
-        self.proving.save(batch)
+        self.proofs.save(batch)
 
     def on_synced(self, turn: int) -> None:
         """Record that the write-ahead log is durable up to and including this turn."""
@@ -208,7 +224,7 @@ class RecordStore:
         """Return whether this node has never stored the key, and has never seen this version."""
         if key in self._unreadable or self._records[key] or self.reaped(key):
             return False
-        return not self.floors.has_seen(self.trees.partition_of(key), dot)
+        return not self.node_clock.has_seen(self.trees.partition_of(key), dot)
 
     def peek(self, key: StorageKey) -> Record:
         """Return the key's record, which is empty if the key is absent.
@@ -229,7 +245,9 @@ class RecordStore:
         data = self._read_raw(key)
         if data:
             try:
-                self.ahead.call(verify, key, data) if self.ahead.done else verify(key, data)
+                self.precomputed.call(verify, key, data) if self.precomputed.done else verify(
+                    key, data
+                )
             except DamagedRecord as exc:
                 raise self._note_damage(key, exc) from exc
         return data
@@ -243,16 +261,24 @@ class RecordStore:
         data = self._read_raw(key)
         if not data:
             return None
-        ahead = self.ahead
-        return ahead.call(visible_value, key, data) if ahead.done else visible_value(key, data)
+        precomputed = self.precomputed
+        return (
+            precomputed.call(visible_value, key, data)
+            if precomputed.done
+            else visible_value(key, data)
+        )
 
     def digest(self, key: StorageKey) -> int | None:
         """Return the digest of the key's record, or None if it is absent. Raises as `peek` does."""
         data = self._read_raw(key)
         if not data:
             return None
-        ahead = self.ahead
-        found = ahead.call(verified_digest, key, data) if ahead.done else verified_digest(key, data)
+        precomputed = self.precomputed
+        found = (
+            precomputed.call(verified_digest, key, data)
+            if precomputed.done
+            else verified_digest(key, data)
+        )
         return digest_of(self.held(key) or b"") if found is None else found
 
     def reaped(self, key: StorageKey) -> ReapedRecord | None:
@@ -265,7 +291,9 @@ class RecordStore:
         Raises:
             DamagedRecord: The bytes fail their checksums.
         """
-        return self.ahead.call(decode, key, data) if self.ahead.done else decode(key, data)
+        return (
+            self.precomputed.call(decode, key, data) if self.precomputed.done else decode(key, data)
+        )
 
     def _read_raw(self, key: StorageKey) -> bytes | None:
         if self._dropped and self.is_dropped(key):
@@ -344,7 +372,7 @@ class RecordStore:
     def _leave_trace(self, key: StorageKey) -> None:
         if not (old := self._records[key]):
             return
-        trace = memory_of(decode(key, old), self.questions.last, self.reaped(key))
+        trace = memory_of(decode(key, old), self.request_ids.last, self.reaped(key))
         self._reaped[key] = trace
         self.batch.put(Family.TOMBSTONES, key, trace)
         self.tombstones.remembered[self.trees.partition_of(key)] = None
@@ -373,7 +401,7 @@ class RecordStore:
             self.trees.note(key, data, None)
         except DamagedRecord:
             was_open = True  # It may have been.
-            self.trees.doubt(self.trees.partition_of(key))
+            self.trees.mark_unknown(self.trees.partition_of(key))
             self.trees.census.change(-1)
         self.tombstones.note(key, data, None, self.batch)
         self.batch.delete(Family.RECORDS, key)
@@ -388,7 +416,7 @@ class RecordStore:
         start, end = self.trees.leaf_bounds(partition, 0, LEAVES - 1)
         for family in _PARTITIONED:
             self.batch.delete_range(family, start, end)
-        self.floors.end_term(partition)
+        self.node_clock.end_term(partition)
         self.trees.clear(partition)
         self.tombstones.clear(partition)
 
@@ -408,20 +436,20 @@ class RecordStore:
 
     # ---- damage --------------------------------------------------------------------------
 
-    def doubt(self, partitions: Iterable[Partition]) -> None:
+    def mark_unproven(self, partitions: Iterable[Partition]) -> None:
         """Mark partitions as unproven and drop their node clocks, because records may be lost.
 
         This is saved with the next turn's batch. Anti-entropy proves the partitions again.
         """
         doubted = list(partitions)
-        owned = frozenset(self.proving.owned())
+        owned = frozenset(self.proofs.owned())
         for partition in doubted:
-            self.floors.drop(partition)
-        self.proving.doubt(partition for partition in doubted if partition in owned)
+            self.node_clock.drop(partition)
+        self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
 
     def note_lost(self, key: StorageKey) -> None:
         """Drop the node clock of a damaged record's partition, which may claim writes now lost."""
-        self.floors.drop(self.trees.partition_of(key))
+        self.node_clock.drop(self.trees.partition_of(key))
 
     def replace_damaged(self, key: StorageKey, state: Record) -> None:
         """Replace a damaged record with the other replicas' state. A valid record is left alone.
@@ -435,7 +463,7 @@ class RecordStore:
             raise RecordLimitExceeded(measure(state))
         self.note_lost(key)
         # The damaged record's fingerprint is unknown, so the partition's tree must be rebuilt.
-        self.trees.doubt(self.trees.partition_of(key))
+        self.trees.mark_unknown(self.trees.partition_of(key))
         self.trees.census.change(-1)
         self._records[key] = None
         # It is also unknown whether it was an open conflict. Settling recounts those periodically.

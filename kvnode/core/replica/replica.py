@@ -38,7 +38,7 @@ from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.record_store import RecordLimitExceeded as RecordLimitExceeded
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecord
-from kvnode.core.replica.sibling_limit import log_given_up, make_room
+from kvnode.core.replica.sibling_limit import limit_siblings, log_given_up
 from kvnode.core.replica.tombstones import superseded
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Topology
@@ -117,20 +117,20 @@ class Replica(RecordStore):
         actor: int,
         topology: Topology,
         clock: HybridClock,
-        floors: NodeClock,
+        node_clock: NodeClock,
         *,
         trees: HashTrees | None = None,
-        proving: UnprovenPartitions | None = None,
+        proofs: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
         peer_levels: PeerLevels | None = None,
     ) -> None:
         """Start with the state that earlier runs saved. The defaults describe an empty store."""
-        trees, proving = (
+        trees, proofs = (
             trees or trees_of(topology),
-            proving or UnprovenPartitions(number, topology),
+            proofs or UnprovenPartitions(number, topology),
         )
         conflicts = conflicts or ConflictLog(bytes_max=0)
-        super().__init__(topology, floors, trees, proving, conflicts, RequestIdAllocator(actor))
+        super().__init__(topology, node_clock, trees, proofs, conflicts, RequestIdAllocator(actor))
         self.number = number
         self.clock = clock
         self.peer_levels = peer_levels or PeerLevels(number)
@@ -152,7 +152,7 @@ class Replica(RecordStore):
     @property
     def is_proven(self) -> bool:
         """Whether all of this node's partitions are proven."""
-        return self.proving.is_whole
+        return self.proofs.is_whole
 
     def last_own(self, partition: Partition) -> Dot:
         """Return the last dot that this process issued in a partition. Its counter is 0 if none."""
@@ -167,7 +167,7 @@ class Replica(RecordStore):
         """The stored names of the keyspaces that have fewer replicas than others."""
         self._partition_shift = 64 - topology.partition_bits
 
-    def is_stray(self, key: StorageKey) -> bool:
+    def is_misrouted(self, key: StorageKey) -> bool:
         """Return whether this node owns the key's partition, but not for the key's keyspace."""
         name, topology = keyspace_of(key), self.topology
         keyspace = topology.stored(name) if name in self.narrow else None
@@ -179,7 +179,7 @@ class Replica(RecordStore):
             partition, keyspace.copies
         )
 
-    def note_room(self, *, is_full: bool, is_exhausted: bool) -> None:
+    def note_disk_space(self, *, is_full: bool, is_exhausted: bool) -> None:
         """Record whether the disk is full, and whether its reserve is used up too."""
         self.has_reserve = not is_exhausted
         self.refuses = Status.REFUSED_FULL if is_full or is_exhausted else None
@@ -204,12 +204,12 @@ class Replica(RecordStore):
         if now < write.deadline_us and self._may_skip_decoding(key):
             partition = self._partition(key)
             apply, dot = operation.apply_encoded, self._issuer.next(partition)
-            if self.ahead.done:
-                encoded = self.ahead.call(apply, write, self._records[key], dot, self.number)
+            if self.precomputed.done:
+                encoded = self.precomputed.call(apply, write, self._records[key], dot, self.number)
             else:
                 encoded = apply(write, self._records[key], dot, self.number)
             if encoded is not None:
-                self.floors.add(partition, dot)
+                self.node_clock.add(partition, dot)
                 self._issuer.spend(partition, dot)
                 self._commit_encoded(key, encoded)
                 return _new(AppliedWrite, (encoded[0], _WRITE, 0, None))
@@ -246,7 +246,7 @@ class Replica(RecordStore):
         key, record, version = write.key, change.record, change.version
         if now < write.deadline_us:
             record = with_vote(record, Vote(self.number, version.dot))
-        kept = make_room(self, key, record, version)
+        kept = limit_siblings(self, key, record, version)
         encoded = self.store(key, kept, was_open=was_open)
         if kept is not record:
             encoded = encode(key, record)  # The other replicas must log the excess siblings too.
@@ -286,12 +286,12 @@ class Replica(RecordStore):
             data = self.held(request.key)
         except UnreadableRecord:
             return ReplicaReadReply(request.id, Status.ABSTAINED, _NOTHING, False)
-        passed = bool(request.watermark) and self.floors.has_passed(
+        passed = bool(request.watermark) and self.node_clock.has_passed(
             self._partition(request.key), open_watermark(request.watermark)
         )
-        is_proven = self.proving.is_proven(self._partition(request.key))
+        is_proven = self.proofs.is_proven(self._partition(request.key))
         status = Status.DONE if is_proven else Status.UNPROVEN
-        if data and request.core_will_do:
+        if data and request.metadata_only:
             data = metadata_of(data)
         return ReplicaReadReply(request.id, status, Encoded(data or b""), passed)
 
@@ -312,7 +312,7 @@ class Replica(RecordStore):
         log_given_up(self, key, held, theirs, merged)
         kept = merged
         if request.kind is WriteKind.WRITE:
-            kept = make_room(self, key, merged, theirs.versions[request.version])
+            kept = limit_siblings(self, key, merged, theirs.versions[request.version])
         if kept == held and held.versions:
             encoded = encode(key, kept)
         else:
@@ -339,7 +339,7 @@ class Replica(RecordStore):
         node that issued them.
         """
         for dot in sorted(context.dots):
-            self.floors.add(self._partition(key), dot)
+            self.node_clock.add(self._partition(key), dot)
 
     def refusal_of(self, request: ReplicaWrite, theirs: Record) -> Status | None:
         """Return why another node's write is refused now, or None.
@@ -382,7 +382,7 @@ class Replica(RecordStore):
             for version in theirs.versions
             if not covers(mine.context, version.dot) and find(mine, version.dot) is None
         ]
-        gone = [version for version in unknown if self.floors.has_seen(partition, version.dot)]
+        gone = [version for version in unknown if self.node_clock.has_seen(partition, version.dot)]
         if len(gone) < len(unknown) and request.kind is not WriteKind.WRITE:
             past_ms = self.clock.past_ms(self.wall_ms)
             gone = superseded(mine.versions, unknown, gone, self.reaped(request.key), past_ms)
@@ -406,12 +406,12 @@ class Replica(RecordStore):
             if not covers(theirs.context, version.dot) or find(theirs, version.dot) is not None:
                 return False
         partition, vector = self._partition(request.key), theirs.context.vector
-        return bool(self.floors.lacks(partition, Context(vector)))
+        return bool(self.node_clock.lacks(partition, Context(vector)))
 
     def _note_version(self, key: StorageKey, version: Version) -> None:
         """Add a stored version to the node clock, and advance the hybrid clock to its timestamp."""
         partition = self._partition(key)
-        self.floors.add(partition, version.dot)
+        self.node_clock.add(partition, version.dot)
         self._issuer.spend(partition, version.dot)
         self.clock.observe(version.timestamp, self.wall_ms)
 
@@ -421,20 +421,20 @@ class Replica(RecordStore):
 
     # ---- single-version records, which the C extension edits without decoding them -------
 
-    def foresee_put(self, write: ClientWrite, stored: bytes | None) -> None:
+    def precompute_put(self, write: ClientWrite, stored: bytes | None) -> None:
         """Precompute a client's write for this stored record. Any thread may call this."""
         dot = self._issuer.next(self._partition(write.key))
-        self.ahead.work(write.operation.apply_encoded, write, stored, dot, self.number)
+        self.precomputed.work(write.operation.apply_encoded, write, stored, dot, self.number)
 
-    def foresee_write(self, write: ReplicaWrite, stored: bytes | None) -> None:
+    def precompute_write(self, write: ReplicaWrite, stored: bytes | None) -> None:
         """Precompute a peer's write for this stored record. Any thread may call this."""
         arguments = (stored, write.record, self.number, CONTEXT_ENTRIES_MAX)
-        is_direct = not (write.kind or write.version or write.stand_in_for)
-        if is_direct and self.ahead.work(_accept_encoded, write.key, *arguments):
+        is_direct = not (write.kind or write.version or write.fallback_for)
+        if is_direct and self.precomputed.work(_accept_encoded, write.key, *arguments):
             return
         with suppress(DamagedRecord):  # The turn will find the damage too.
             for data in filter(None, (write.record, stored)):
-                self.ahead.work(decode, write.key, data)
+                self.precomputed.work(decode, write.key, data)
 
     def _may_skip_decoding(self, key: StorageKey) -> bool:
         """Return whether a write of this key depends on nothing but the stored bytes."""
@@ -451,13 +451,13 @@ class Replica(RecordStore):
             return False
         arguments = (key, self._records[key], request.record, self.number, CONTEXT_ENTRIES_MAX)
         change: EncodedChange | None = (
-            self.ahead.call(_accept_encoded, *arguments)
-            if self.ahead.done
+            self.precomputed.call(_accept_encoded, *arguments)
+            if self.precomputed.done
             else _accept_encoded(*arguments)
         )
         if change is None or self.clock.is_too_far(change[3], self.wall_ms):
             return False
-        if not self.floors.add_new(self._partition(key), _new(Dot, change[1:3])):
+        if not self.node_clock.add_new(self._partition(key), _new(Dot, change[1:3])):
             return False
         self._commit_encoded(key, change)
         return True

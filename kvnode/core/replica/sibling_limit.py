@@ -42,7 +42,7 @@ class Owner(Protocol):
     batch: WriteBatch
 
 
-def make_room(owner: Owner, key: StorageKey, record: Record, written: Version) -> Record:
+def limit_siblings(owner: Owner, key: StorageKey, record: Record, written: Version) -> Record:
     """Return the record to store for a write, after logging and removing any excess siblings.
 
     Returns the same object if all siblings are kept.

@@ -15,7 +15,7 @@ from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.record import DamagedRecord, Encoded
 
 
-def take_copy(replica: Replica, key: StorageKey, record: Encoded) -> bool:
+def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
     """Store a streamed record. Return False if the disk is full."""
     version = _only_version(replica, key, record)
     if version is None or not replica.is_new(key, version.dot):

@@ -211,7 +211,7 @@ class ScanCoordinator:
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
-            part.id = self._replica.questions.next(CLIENT_SCAN_TAG)
+            part.id = self._replica.request_ids.next(CLIENT_SCAN_TAG)
             self._parts[part.id] = (page, part)
         for part in page.parts:
             self._advance_part(page, part)

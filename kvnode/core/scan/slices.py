@@ -75,7 +75,7 @@ class SliceReader:
         if event.pairs is None:
             out.send(peer, refuse_slice(request, Status.ABSTAINED))
             return
-        is_proven = self._replica.proving.is_proven(request.partition)
+        is_proven = self._replica.proofs.is_proven(request.partition)
         status = Status.DONE if is_proven else Status.UNPROVEN
         is_whole = not event.is_cut and is_end(event.pairs, min(request.limit, SLICE_STEP))
         response = slice_of(request, event.pairs, status, is_whole=is_whole)
@@ -99,7 +99,7 @@ class SliceReader:
     def _scan(
         self, peer: NodeNumber, request: SliceRequest, before: SliceResponse | None, out: Outbox
     ) -> None:
-        number, span = self._replica.questions.next(CLIENT_SCAN_TAG), request.span
+        number, span = self._replica.request_ids.next(CLIENT_SCAN_TAG), request.span
         self._in_flight[number] = (peer, request, before)
         limit, end = min(request.limit, SLICE_STEP), span.end or None
         # The keyspace index skips whole tokens, so it cannot help within one collection.

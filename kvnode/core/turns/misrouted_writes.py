@@ -26,7 +26,7 @@ def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> Peer
     misrouted = {
         at: write
         for at, write in enumerate(event.writes)
-        if not write.stand_in_for and replica.is_stray(write.key)
+        if not write.fallback_for and replica.is_misrouted(write.key)
     }
     if event.epoch > replica.topology.epoch:
         replica.early += len(misrouted)

@@ -49,11 +49,11 @@ def precompute(
         if isinstance(event, ClientOps | PeerRequests):
             for put in event.puts if isinstance(event, ClientOps) else event.forwards:
                 if put.key == key and max(size, len(put.operation.value)) >= least:
-                    replica.foresee_put(put, held)
+                    replica.precompute_put(put, held)
         if isinstance(event, PeerRequests):
             for write in event.writes:
                 if write.key == key and max(size, len(write.record)) >= least:
-                    replica.foresee_write(write, held)
+                    replica.precompute_write(write, held)
         elif isinstance(event, BackgroundResponses):
             _precompute_streamed(replica, event, key, least)
 
@@ -67,16 +67,16 @@ def _precompute_streamed(
             is_there = at < len(response.records) and response.keys[at] == key
             if is_there and len(response.records[at]) >= least:
                 with suppress(DamagedRecord):
-                    replica.ahead.work(decode, key, response.records[at])
+                    replica.precomputed.work(decode, key, response.records[at])
 
 
 def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: bytes) -> None:
-    ahead = replica.ahead
+    precomputed = replica.precomputed
     if isinstance(event, ClientOps):
         if any(get.key == key and get.epoch for get in event.gets):
-            ahead.work(visible_value, key, held)
+            precomputed.work(visible_value, key, held)
         if any(digest.key == key for digest in event.digests):
-            ahead.work(verified_digest, key, held)
+            precomputed.work(verified_digest, key, held)
     elif isinstance(event, PeerRequests) and any(read.key == key for read in event.reads):
         with suppress(DamagedRecord):  # The turn will find the damage and report it.
-            ahead.work(verify, key, held)
+            precomputed.work(verify, key, held)

@@ -93,7 +93,7 @@ class PrefetchPlanner:
         for put in event.puts:
             if owns(put.key, put.keyspace.copies):
                 keys[put.key] = None
-            elif self._coordinator.may_stand_in(put.key, put.keyspace.copies):
+            elif self._coordinator.may_be_fallback(put.key, put.keyspace.copies):
                 hints.update(dict.fromkeys(self._fallback.names_of(put.key)))
 
     def _plan_requests(
@@ -104,14 +104,14 @@ class PrefetchPlanner:
         tombstones: dict[StorageKey, None],
     ) -> None:
         for write in event.writes:
-            if write.stand_in_for:
-                hints[hint_key(write.stand_in_for, write.key)] = None
+            if write.fallback_for:
+                hints[hint_key(write.fallback_for, write.key)] = None
             else:
                 keys[write.key] = None
                 if write.kind is not WriteKind.WRITE:
                     tombstones[write.key] = None
         for read in event.reads:
-            if read.is_stand_in:
+            if read.is_fallback:
                 hints.update(dict.fromkeys(self._fallback.names_of(read.key)))
             else:
                 keys[read.key] = None

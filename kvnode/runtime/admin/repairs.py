@@ -203,7 +203,7 @@ class RepairCalls:
     def metrics(self) -> Iterable[Metric]:
         """Yield the anti-entropy and cleanup metrics. This runs outside the node's thread."""
         background = self._node.background
-        progress, proving = background.schedule.progress, background.holdings.proving
+        progress, proofs = background.schedule.progress, background.holdings.proofs
         under_way = background.schedule.exchanges.in_flight
         yield (
             "gauge",
@@ -236,7 +236,7 @@ class RepairCalls:
             ("Digest comparisons of large collections during anti-entropy."),
             narrowed,
         )
-        unproven = float(len(proving.unproven))
+        unproven = float(len(proofs.unproven))
         yield (
             "gauge",
             "partitions_unproven",

@@ -116,7 +116,7 @@ class ClusterService:
             wall_ms=wall_ms(),
             pending_hints=self._node.hints.pending,
             holds_unread=self._node.background.schedule.former.holds_unread,
-            unproven_partitions=len(self._node.background.holdings.proving.unproven),
+            unproven_partitions=len(self._node.background.holdings.proofs.unproven),
             failed_jobs=failed_jobs(self._node.jobs.failures, now_us()),
             limits=self._node.limits.overrides(),
         )

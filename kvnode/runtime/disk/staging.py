@@ -87,8 +87,8 @@ def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
 
 def _end_of(write: ReplicaWrite) -> End:
     payload = _payload(write.record)
-    if write.stand_in_for:
-        return Family.HINTS, hint_key(write.stand_in_for, write.key), payload
+    if write.fallback_for:
+        return Family.HINTS, hint_key(write.fallback_for, write.key), payload
     return Family.RECORDS, write.key, payload
 
 

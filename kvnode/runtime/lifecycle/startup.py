@@ -150,7 +150,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         topology=topology,
         limits=limits,
         cluster_key=start.cluster_key,
-        floors=_known_floors(engine),
+        node_clock=_known_node_clock(engine),
         hints=_known_hints(engine, limits.hint_bytes),
         trees=trees,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
@@ -204,15 +204,15 @@ def _mark_unproven(
     """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
     replica = node.replica
     if mark == b"":
-        replica.doubt(Partition(each) for each in range(node.topology.partitions))
+        replica.mark_unproven(Partition(each) for each in range(node.topology.partitions))
     else:
-        replica.proving.load(mark)
+        replica.proofs.load(mark)
     # Check the trees too, because damage can destroy records and leave their trees.
     if not are_trees_whole and (_has(engine, Family.RECORDS) or _has(engine, Family.TREES)):
         for each in range(node.topology.partitions):
-            replica.trees.doubt(Partition(each))
+            replica.trees.mark_unknown(Partition(each))
     if not replica.is_proven:
-        log.warning("partitions_in_doubt count=%d", len(replica.proving.unproven))
+        log.warning("partitions_in_doubt count=%d", len(replica.proofs.unproven))
     batch = WriteBatch()
     replica.save(batch)
     engine.write(batch)
@@ -223,10 +223,10 @@ def _has(engine: Engine, family: Family) -> bool:
     return bool(engine.scan(family, b"", None, 1))
 
 
-def _known_floors(engine: Engine) -> NodeClock:
-    floors = NodeClock()
-    floors.load(scan_all(engine, Family.FLOORS))
-    return floors
+def _known_node_clock(engine: Engine) -> NodeClock:
+    node_clock = NodeClock()
+    node_clock.load(scan_all(engine, Family.FLOORS))
+    return node_clock
 
 
 def _known_hints(engine: Engine, bytes_max: int) -> Hints:

@@ -75,12 +75,12 @@ _MOMENT_MS_MAX = 253_402_300_799_999
 """The latest valid timestamp, in ms since 1970: the end of the year 9999."""
 _WRITES = (
     ("key", None), ("record", None), ("timeout_ms", None), ("kind", 0), ("version", 0),
-    ("stand_in_for", 0),
+    ("fallback_for", 0),
 )  # fmt: skip
 """The columns of a message after its ids, as `columns_of` expects them."""
 _WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0))
 _READS = (
-    ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("core_will_do", 0),
+    ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("metadata_only", 0),
 )  # fmt: skip
 _READ_REPLIES = (("status", 0), ("record", None), ("covers", 0))
 _RESULTS = (("context", None), ("acked", None), ("newer", 0), ("latest", 0), ("number", b""))
@@ -316,7 +316,7 @@ def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Insta
     if any(versions):
         columns.version.extend(versions)
     if any(owners):
-        columns.stand_in_for.extend(owners)
+        columns.fallback_for.extend(owners)
 
 
 def _decode_writes(columns: peer_pb2.ReplicaWrites, now: Instant) -> list[ReplicaWrite]:
@@ -356,7 +356,7 @@ def _encode_reads(columns: peer_pb2.ReplicaReads, group: list[Any], now: Instant
     if any(are_fallbacks):
         columns.stand_in.extend(map(int, are_fallbacks))
     if any(are_metadata_only):
-        columns.core_will_do.extend(map(int, are_metadata_only))
+        columns.metadata_only.extend(map(int, are_metadata_only))
 
 
 def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaRead]:

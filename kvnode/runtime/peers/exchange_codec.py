@@ -55,7 +55,7 @@ def encode_exchange_requests(
                     id=number,
                     partition=[line.partition for line in lines],
                     root=[line.root for line in lines],
-                    floors=[line.digest for line in lines],
+                    node_clock=[line.digest for line in lines],
                     proven=[line.is_proven for line in lines],
                 )
             case HashesRequest(number, partition, groups):
@@ -83,8 +83,10 @@ def decode_exchange_requests(
     """
     requests: list[ExchangeRequest | SliceRequest] = []
     for roots in columns.roots:
-        rows = _rows(roots.partition, roots.root, roots.floors, roots.proven)
-        lines = tuple(PartitionRoot(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
+        rows = _rows(roots.partition, roots.root, roots.node_clock, roots.proven)
+        lines = tuple(
+            PartitionRoot(Partition(p), root, node_clock, ok) for p, root, node_clock, ok in rows
+        )
         requests.append(RootsRequest(roots.id, lines))
     requests += [
         HashesRequest(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes

@@ -365,7 +365,7 @@ class NodeIdentity:
         batch = WriteBatch()
         # This batch marks the whole store as unproven. The main loop's next write records the
         # individual partitions.
-        self._replica.doubt(self._replica.proving.owned())
+        self._replica.mark_unproven(self._replica.proofs.owned())
         self._node.proposer.reset(self.incarnation, batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
@@ -603,7 +603,7 @@ class NodeIdentity:
             self.pump.submit(TopologyChanged(topology))
         self.follow()
         if has_forgotten:
-            self._replica.doubt(self._replica.proving.owned())
+            self._replica.mark_unproven(self._replica.proofs.owned())
 
     def _has_forgotten(self, topology: Topology) -> bool:
         """Return whether this node has lost its data: it is an existing member, but its store is

@@ -50,7 +50,7 @@ def _pending_replicas_trusted() -> Sequence[Place]:
 
     def broken(self: RecordStore, began: Iterable[tuple[Partition, int]]) -> None:
         for partition, epoch in began:
-            self.floors.begin_term(partition, epoch)
+            self.node_clock.begin_term(partition, epoch)
 
     return [(RecordStore, "_begin_terms", broken)]
 

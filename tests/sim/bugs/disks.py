@@ -54,7 +54,7 @@ def _hint_acknowledged_early() -> Sequence[Place]:
             self.out.send(target, message, durable=durable and not is_early)
 
     def broken(self: Node, event: Any, out: Outbox, now: Instant) -> None:
-        early = frozenset(write.id for write in event.writes if write.stand_in_for)
+        early = frozenset(write.id for write in event.writes if write.fallback_for)
         on_requests(self, event, Early(out, early), now)  # type: ignore[arg-type]
 
     return [(Node, "_on_requests", broken)]
@@ -108,7 +108,7 @@ def _never_unproven() -> Sequence[Place]:
     """A node whose store was restored, wiped or damaged does not mark its partitions as possibly
     missing writes (unproven).
     """
-    return [(RecordStore, "doubt", lambda self, partitions: None)]
+    return [(RecordStore, "mark_unproven", lambda self, partitions: None)]
 
 
 @mutant("an unproven replica counts towards r", breaks="5-unproven-says-so", seed=2)

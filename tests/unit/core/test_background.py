@@ -120,8 +120,8 @@ def test_unknown_trees_are_rebuilt_one_at_a_time_and_tombstones_are_indexed() ->
     each = Jobs()
     trees, place = each.trees, each.trees.partition_of(KEY)
     other = Partition((place + 1) % TOPOLOGY.partitions)
-    trees.doubt(place)
-    trees.doubt(other)
+    trees.mark_unknown(place)
+    trees.mark_unknown(other)
     dead = encode(KEY, record(tombstone("a1")))
     put = []
     for number in range(2):
@@ -139,7 +139,7 @@ def test_unknown_trees_are_rebuilt_one_at_a_time_and_tombstones_are_indexed() ->
 def test_rebuild_of_an_unreadable_range_is_retried_after_a_minute() -> None:
     each = Jobs()
     place = each.trees.partition_of(KEY)
-    each.trees.doubt(place)
+    each.trees.mark_unknown(place)
     (scan,) = each.rebuild_scans(due(each))
     each.life.turn(Scanned(scan.id, None))
     assert not each.trees.is_known(place)
@@ -155,5 +155,5 @@ def test_background_status_reports_roots_and_unproven_partitions() -> None:
     assert standing.unproven == standing.unknown == ()
     assert standing.in_flight == 0
     assert standing.roots[2, place] == standing.roots[3, place] != 0
-    each.replica.doubt([place])
+    each.replica.mark_unproven([place])
     assert each.background.convergence().unproven == (place,)

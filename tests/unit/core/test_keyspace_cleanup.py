@@ -54,13 +54,13 @@ class Store:
         self.start_incarnation(at)
 
     def start_incarnation(self, at: Topology) -> None:
-        floors, trees = NodeClock(), trees_of(at)
-        floors.load(scan_all(self.engine, Family.FLOORS))
+        node_clock, trees = NodeClock(), trees_of(at)
+        node_clock.load(scan_all(self.engine, Family.FLOORS))
         trees.load(scan_all(self.engine, Family.TREES))
         log = ConflictLog(bytes_max=1 << 20)
         log.load(len(self.names(Family.CONFLICTS)), scan_all(self.engine, Family.CONFLICT_LOG))
         clock = HybridClock(max_skew_ms=60_000)
-        self.replica = Replica(1, 9, at, clock, floors, trees=trees, conflicts=log)
+        self.replica = Replica(1, 9, at, clock, node_clock, trees=trees, conflicts=log)
         self.cleanup = KeyspaceCleanup(registry(), self.replica)
 
     def hold(self, name: StorageKey, state: Record) -> None:
@@ -194,7 +194,7 @@ def test_cleanup_resumes_after_a_restart_but_starts_over_if_the_node_is_unproven
         store.engine.write(store.replica.end())
         store.start_incarnation(DROPPED)
         if is_in_doubt:
-            store.replica.doubt([store.replica.trees.partition_of(place)])
+            store.replica.mark_unproven([store.replica.trees.partition_of(place)])
         store.clean()
         assert len(store.names(Family.RECORDS)) == (0 if is_in_doubt else 1)
 
@@ -225,7 +225,7 @@ def test_concurrently_removed_records_are_not_counted_twice() -> None:
     store.replica.follow(DROPPED)
     (asked,) = store.turn(*store.turn())
     store.replica.begin({}, frozenset(), WALL_MS)
-    store.replica.floors.drop(Partition(0))  # as when a partition is dropped
+    store.replica.node_clock.drop(Partition(0))  # as when a partition is dropped
     store.engine.write(store.replica.end())
     again = store.turn(asked)
     assert store.cleanup.cleaned == 0

@@ -83,7 +83,7 @@ class Life:
             topology=topology(members),
             limits=Limits(),
             cluster_key=CLUSTER_KEY,
-            floors=NodeClock(),
+            node_clock=NodeClock(),
             hints=Hints(bytes_max=1 << 20),
             job_failures=job_failures,
         )
@@ -438,7 +438,7 @@ def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
     partition = life.node.replica.trees.partition_of(KEY)
     (ask,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
     (line,) = [line for line in ask.lines if line.partition == partition]
-    assert line.digest == life.node.replica.floors.digest(partition)
+    assert line.digest == life.node.replica.node_clock.digest(partition)
     assert line.root == fingerprint(KEY, life.store[KEY])
 
 

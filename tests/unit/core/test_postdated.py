@@ -43,7 +43,7 @@ class Owner:
 
     def sees(self, *dots: Dot) -> Owner:
         for each in dots:
-            self.replica.floors.add(self.replica.trees.partition_of(KEY), each)
+            self.replica.node_clock.add(self.replica.trees.partition_of(KEY), each)
         return self
 
     def merge(self, state: Record, kind: WriteKind) -> Record:

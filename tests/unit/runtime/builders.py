@@ -48,7 +48,7 @@ def node(cluster: Topology | None = None, *, number: int = 1, **limits: Any) -> 
         topology=cluster or topology(),
         limits=Limits(**limits),
         cluster_key=CLUSTER_KEY,
-        floors=NodeClock(),
+        node_clock=NodeClock(),
         hints=Hints(bytes_max=1 << 20),
     )
 

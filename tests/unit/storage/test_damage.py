@@ -167,9 +167,9 @@ def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
         flip_bit(log, log.stat().st_size // 2)
     with opened(copy) as engine:
         assert engine.damage
-        floors = engine.scan(Family.FLOORS, b"", None, 1_000)
-        assert 40 < len(floors) < 60
-        assert [name for name, _ in floors] == sorted(records(engine))
+        node_clock = engine.scan(Family.FLOORS, b"", None, 1_000)
+        assert 40 < len(node_clock) < 60
+        assert [name for name, _ in node_clock] == sorted(records(engine))
 
 
 # --- damaged tables -------------------------------------------------------------------------------

@@ -55,7 +55,7 @@ def assert_equal(*sides: Side) -> None:
         assert all(other.state(key) == first.state(key) for key in first.records)
         for partition in map(Partition, range(2)):
             assert other.trees.root(partition, 1) == first.trees.root(partition, 1)
-            assert other.floors.report(partition) == first.floors.report(partition)
+            assert other.node_clock.report(partition) == first.node_clock.report(partition)
 
 
 def settle(sides: Sides, seconds: float = 3 * SWEEP_S) -> None:
@@ -118,7 +118,7 @@ def test_tombstone_reaped_on_one_replica_is_removed_from_the_other(reaper: int) 
     sides, one, two = pair()
     for side in (one, two):
         side.hold(K, record(tombstone("a2", key=K), seen=context("a2")))
-        side.floors.add(P, dot("a1"))
+        side.node_clock.add(P, dot("a1"))
     sides[reaper].keep(K, EMPTY)
     settle(sides)
     assert one.records == two.records == {}
@@ -128,8 +128,8 @@ def test_tombstone_reaped_on_one_replica_is_removed_from_the_other(reaper: int) 
 def test_version_that_the_peer_never_saw_is_not_treated_as_reaped() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
-    one.floors.add(P, dot("b7"))
-    two.floors.add(P, dot("b7"))
+    one.node_clock.add(P, dot("b7"))
+    two.node_clock.add(P, dot("b7"))
     settle(sides)
     assert two.state(K) == of(K, "a1")
 
@@ -174,9 +174,9 @@ def test_exchange_closes_node_clock_gap_left_by_a_superseded_version() -> None:
     one.hold(K, of(K, "a1"))
     one.hold(K, of(K, "a2"))
     two.hold(K, of(K, "a2"))
-    assert two.floors.floor(P, 1) == 0
+    assert two.node_clock.floor(P, 1) == 0
     settle(sides)
-    assert two.floors.floor(P, 1) == 2
+    assert two.node_clock.floor(P, 1) == 2
     assert_equal(one, two)
     # The records were equal, so no hash tree was traversed.
     assert one.schedule.progress.exchanges == 0
@@ -196,9 +196,9 @@ def test_dots_seen_after_the_exchange_began_are_not_merged_into_the_node_clock()
     sides.lost = write
     sides.run(2 * GRACE_S + 2)
     assert one.schedule.progress.line(2, P).completed == 1
-    assert two.floors.floor(P, 3) == 1
+    assert two.node_clock.floor(P, 3) == 1
     assert one.state(late) == EMPTY
-    assert one.floors.floor(P, 3) == 0
+    assert one.node_clock.floor(P, 3) == 0
     settle(sides)
     assert_equal(one, two)
 
@@ -220,7 +220,7 @@ def test_write_in_flight_is_not_repaired() -> None:
 
 def test_constantly_changing_key_is_skipped_and_leaves_the_exchange_incomplete() -> None:
     sides, one, two = pair()
-    one.floors.add(P, dot("z9"))
+    one.node_clock.add(P, dot("z9"))
     one.hold(K, of(K, "a1"))
     counter = iter(range(2, 100_000))
 
@@ -233,7 +233,7 @@ def test_constantly_changing_key_is_skipped_and_leaves_the_exchange_incomplete()
     assert one.writes == two.writes == 0
     line = one.schedule.progress.line(2, P)
     assert (line.completed, line.broken_off) == (0, 1)
-    assert not two.floors.has_seen(P, dot("z9"))
+    assert not two.node_clock.has_seen(P, dot("z9"))
     sides.on_turn = lambda: None
     settle(sides)
     assert_equal(one, two)
@@ -316,7 +316,7 @@ def test_lost_partition_is_streamed_in_slices_of_whole_records() -> None:
     one.lose(P)
     sides.run(4)  # The first round starts after two seconds.
     assert_equal(one, two)
-    assert one.proving.is_whole
+    assert one.proofs.is_whole
     assert sides.asked["KeysRequest"] == 3
     assert sides.asked["ReplicaRead"] == 0
 
@@ -345,8 +345,8 @@ def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> No
     fill(keys, one, two)
     for key in keys[::50]:
         one.keep(key, EMPTY)
-    one.floors.drop(P)
-    one.proving.doubt([P])
+    one.node_clock.drop(P)
+    one.proofs.mark_unproven([P])
     sides.run(10)
     assert_equal(one, two)
     assert one.schedule.exchanges.copies.records == 0
@@ -447,12 +447,12 @@ def test_lost_response_only_delays_convergence(kind: str) -> None:
 def test_losing_the_peer_aborts_the_exchange_without_merging_node_clocks() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
-    two.floors.add(P, dot("z9"))
+    two.node_clock.add(P, dot("z9"))
     sides.run(2.5)
     assert one.schedule.exchanges.in_flight == 1
     sides.part(1, 2)
     settle(sides, 30)
-    assert not one.floors.has_seen(P, dot("z9"))
+    assert not one.node_clock.has_seen(P, dot("z9"))
     assert two.records == {}
 
 
@@ -472,7 +472,7 @@ def test_damaged_record_leaves_the_exchange_incomplete_but_other_keys_are_repair
 def test_unknown_hash_trees_are_not_compared_until_rebuilt() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
-    two.trees.doubt(P)
+    two.trees.mark_unknown(P)
     settle(sides)
     assert two.records == {}
     assert one.schedule.progress.line(2, P).refused > 0

@@ -99,7 +99,7 @@ def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_dura
 def in_doubt() -> Ended:
     """Return a runner whose node is a pending replica of all partitions and serves no reads."""
     ended = Ended()
-    ended.side.proving.doubt(map(Partition, range(32)))
+    ended.side.proofs.mark_unproven(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
         ended.runs._queue[name] = begun._replace(doubt=1, may_copy=True)
     return ended
@@ -312,7 +312,7 @@ def test_queued_exchange_wakes_the_node_immediately_if_a_slot_is_free() -> None:
 
 def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
-    ended.side.proving.doubt([Partition(0)])
+    ended.side.proofs.mark_unproven([Partition(0)])
     requests = ended.time(0)
     assert len(requests) == 8
     assert ended.complete == {Partition(0): False}
@@ -321,7 +321,7 @@ def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
 def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
-    ended.side.proving.doubt([Partition(0)])
+    ended.side.proofs.mark_unproven([Partition(0)])
     out = Outbox()
     ended.runs.on_response(2, HashesResponse(ask.id, True, tuple(range(32))), Instant(1), out)
     assert ended.complete == {Partition(0): False}

@@ -52,7 +52,7 @@ def move(sides: Sides) -> None:
     """Run the transfer in which D replaces A."""
     sides.follow(FILLING)
     sides.run(5)
-    assert sides[D].proving.is_proven(P)
+    assert sides[D].proofs.is_proven(P)
     sides.follow(HANDING_OVER)
     sides.run(1)
     assert sides[A].records, "it is written to still"
@@ -94,7 +94,7 @@ def test_former_replica_drops_its_data_once_the_new_replicas_have_it() -> None:
     assert sides[A].schedule.former.keeps_any
     sides.run(3)
     assert sides[A].records == {}
-    assert not sides[A].floors.knows(P)
+    assert not sides[A].node_clock.knows(P)
     assert not sides[A].schedule.former.keeps_any
     assert len(sides[D].records) == len(KEYS)
     assert sides[B].records == sides[C].records == sides[D].records
@@ -159,7 +159,7 @@ def test_former_replica_keeps_its_data_if_it_becomes_a_replica_again() -> None:
     sides.follow(replace(again, terms=(*again.terms, OwnerTerm(P, A, 5))))
     sides.run(12)
     assert len(sides[A].records) == len(KEYS)
-    assert not sides[A].proving.is_proven(P)
+    assert not sides[A].proofs.is_proven(P)
     assert not sides[A].schedule.former.keeps_any
 
 

@@ -117,6 +117,6 @@ def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
     sides.link(1, 2)
     sides.run(SWEEP_S)
     assert_equal(one, two)
-    assert one.proving.is_whole
+    assert one.proofs.is_whole
     # Only the page in which streaming had stopped is repaired key by key.
     assert one.schedule.progress.repaired < PAGE

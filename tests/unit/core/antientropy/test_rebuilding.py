@@ -62,7 +62,7 @@ def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
     [scan] = desk.due(NOW)
     desk.read(scan, NOW)
     other = next(p for p in range(8) if p != trees.partition_of(StorageKey(ROOM)))
-    trees.doubt(other)  # type: ignore[arg-type]
+    trees.mark_unknown(other)  # type: ignore[arg-type]
     now, starts = NOW, []
     while (at := desk.each.next_wake()) is not None:
         now = max(now, at)

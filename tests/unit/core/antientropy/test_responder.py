@@ -68,27 +68,27 @@ def filled() -> Side:
 def test_equal_summaries_return_same_and_record_the_requesters_node_clock() -> None:
     side = filled()
     assert compared(side, line(side, is_proven=False)) == (RootComparison.SAME, b"")
-    assert side.peer_clocks[ASKER, P] == (side.floors.report(P), False)
+    assert side.peer_clocks[ASKER, P] == (side.node_clock.report(P), False)
 
 
 def test_differing_node_clocks_return_the_local_node_clock() -> None:
     side = filled()
     summary = line(side)
-    side.floors.add(P, dot("b1"))
-    assert compared(side, summary) == (RootComparison.FLOORS, side.floors.report(P))
+    side.node_clock.add(P, dot("b1"))
+    assert compared(side, summary) == (RootComparison.FLOORS, side.node_clock.report(P))
     assert side.peer_clocks == {}
 
 
 def test_differing_roots_return_the_local_node_clock() -> None:
     side = filled()
-    assert compared(side, line(side, root=1)) == (RootComparison.DIFFER, side.floors.report(P))
+    assert compared(side, line(side, root=1)) == (RootComparison.DIFFER, side.node_clock.report(P))
 
 
 def test_response_reports_whether_the_responder_is_proven() -> None:
     side = filled()
     for is_proven in (True, False):
         if not is_proven:
-            side.proving.doubt([P])
+            side.proofs.mark_unproven([P])
         (told,), _ = asked(side, RootsRequest(9, (line(side),)))
         assert isinstance(told, RootsResponse)
         assert told.answers[0].is_proven is is_proven
@@ -117,11 +117,11 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
         )
         assert isinstance(told, RootsResponse)
         assert told.answers[0][1:] == (verdict, True, b"")
-    before = side.floors.report(P)
+    before = side.node_clock.report(P)
     other = one()
-    other.floors.add(P, dot("b1"))
-    asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True), asker=7)
-    assert side.floors.report(P) == before
+    other.node_clock.add(P, dot("b1"))
+    asked(side, TakeOver(9, P, other.node_clock.report(P), is_proven=True), asker=7)
+    assert side.node_clock.report(P) == before
     assert side.peer_clocks == {}
 
 
@@ -138,7 +138,7 @@ def test_two_non_replicas_do_not_compare() -> None:
 def test_unknown_trees_are_not_compared() -> None:
     side = filled()
     summary = line(side)
-    side.trees.doubt(P)
+    side.trees.mark_unknown(P)
     assert compared(side, summary) == (RootComparison.NOT_NOW, b"")
 
 
@@ -230,42 +230,42 @@ def test_concurrent_scans_for_peers_are_bounded() -> None:
 
 def test_node_clock_is_merged_after_a_complete_exchange() -> None:
     side, other = filled(), filled()
-    other.floors.add(P, dot("b1"))
+    other.node_clock.add(P, dot("b1"))
     compared(side, line(other))
-    asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True))
-    assert side.floors.floor(P, 2) == 1
-    assert side.peer_clocks[ASKER, P] == (other.floors.report(P), True)
+    asked(side, TakeOver(9, P, other.node_clock.report(P), is_proven=True))
+    assert side.node_clock.floor(P, 2) == 1
+    assert side.peer_clocks[ASKER, P] == (other.node_clock.report(P), True)
 
 
 def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison() -> None:
     before, other, wiped = filled(), filled(), one()
-    other.floors.add(P, dot("b1"))
+    other.node_clock.add(P, dot("b1"))
     compared(before, line(other))
-    over = TakeOver(9, P, other.floors.report(P), is_proven=True)
+    over = TakeOver(9, P, other.node_clock.report(P), is_proven=True)
     asked(wiped, over)
-    assert wiped.floors.report(P) == b""
+    assert wiped.node_clock.report(P) == b""
     assert wiped.peer_clocks == {}
     (told,), _ = asked(wiped, RootsRequest(10, (line(other),)))
     asked(wiped, over)  # The node has answered a different request since.
     assert isinstance(told, RootsResponse)
-    assert wiped.floors.report(P) == b""
+    assert wiped.node_clock.report(P) == b""
 
 
 def test_node_clock_is_not_merged_if_records_were_lost_after_the_comparison() -> None:
     side, other = filled(), filled()
-    other.floors.add(P, dot("b1"))
+    other.node_clock.add(P, dot("b1"))
     compared(side, line(other))
     side.lose(P)
-    asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True))
-    assert side.floors.report(P) == b""
+    asked(side, TakeOver(9, P, other.node_clock.report(P), is_proven=True))
+    assert side.node_clock.report(P) == b""
 
 
 def test_malformed_node_clock_raises_an_alarm_and_changes_nothing() -> None:
     side = filled()
-    before = side.floors.report(P)
+    before = side.node_clock.report(P)
     compared(side, line(side, digest=1))
     asked(side, TakeOver(9, P, b"nonsense", is_proven=True))
-    assert side.floors.report(P) == before
+    assert side.node_clock.report(P) == before
     assert len(side.answers.alarms) == 1
     assert side.peer_clocks == {}
 
@@ -292,7 +292,7 @@ def test_unrequested_scan_result_is_ignored() -> None:
 
 def test_node_clock_of_a_non_replica_is_not_merged() -> None:
     side, other = filled(), filled()
-    other.floors.add(P, dot("b1"))
-    asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True), asker=7)
-    assert side.floors.floor(P, 2) == 0
+    other.node_clock.add(P, dot("b1"))
+    asked(side, TakeOver(9, P, other.node_clock.report(P), is_proven=True), asker=7)
+    assert side.node_clock.floor(P, 2) == 0
     assert side.peer_clocks == {}

@@ -104,9 +104,9 @@ def test_unproven_replica_contacts_all_peers_immediately_and_is_proven_per_parti
         sides.link(3, peer)
     sides.run(0.5)
     assert proven == [P]
-    assert sides[3].proving.is_whole
+    assert sides[3].proofs.is_whole
     assert sides[3].records == sides[1].records
-    assert sides[3].floors.report(P) == sides[1].floors.report(P)
+    assert sides[3].node_clock.report(P) == sides[1].node_clock.report(P)
 
 
 def test_exchange_with_only_one_of_two_peers_does_not_prove_a_replica() -> None:
@@ -116,10 +116,10 @@ def test_exchange_with_only_one_of_two_peers_does_not_prove_a_replica() -> None:
     sides[3].lose(P)
     sides.run(60)
     assert sides[3].records == sides[1].records
-    assert not sides[3].proving.is_proven(P)
+    assert not sides[3].proofs.is_proven(P)
     sides.link(3, 2)
     sides.run(30)
-    assert sides[3].proving.is_proven(P)
+    assert sides[3].proofs.is_proven(P)
 
 
 def test_replicas_that_are_all_unproven_prove_each_other() -> None:
@@ -129,12 +129,12 @@ def test_replicas_that_are_all_unproven_prove_each_other() -> None:
         for number in (1 + at % 3, 1 + (at + 1) % 3):
             sides[number].hold(key, record(version(f"a{at + 1}", key=key)))
     for side in sides.sides.values():
-        side.proving.doubt([P])
+        side.proofs.mark_unproven([P])
     for a, b in ((1, 2), (1, 3), (2, 3)):
         sides.link(a, b)
     sides.run(30)
     for side in sides.sides.values():
-        assert side.proving.is_whole
+        assert side.proofs.is_whole
         assert side.records.keys() == set(keys)
 
 
@@ -145,7 +145,7 @@ def test_exchange_started_before_the_partition_became_unproven_is_aborted() -> N
     sides.run(2.5)
     assert sides[1].schedule.exchanges.in_flight == 1
     sides[1].lose(P)
-    sides[2].floors.add(P, dot("c1"))
+    sides[2].node_clock.add(P, dot("c1"))
     assert sides[1].schedule.progress.line(2, P).completed == 0
     sides.run(0.8)  # The grace period is over, and the next round is not yet due.
     assert sides[1].schedule.progress.line(2, P).broken_off == 1
@@ -179,7 +179,7 @@ def test_peer_node_clock_is_recorded_even_if_the_exchange_never_completes() -> N
     sides.on_turn = write
     sides.run(8)
     assert sides[1].schedule.progress.line(2, P).completed == 0
-    assert sides[1].peer_clocks[2, P].report == sides[2].floors.report(P)
+    assert sides[1].peer_clocks[2, P].report == sides[2].node_clock.report(P)
 
 
 # ---- responses -----------------------------------------------------------------------------------
@@ -271,10 +271,10 @@ def test_results_for_unrequested_partitions_are_ignored() -> None:
 def test_partition_that_became_unproven_after_the_request_is_not_completed() -> None:
     asking = Asking()
     (ask,) = asking.requests()
-    asking.side.proving.doubt([P])
+    asking.side.proofs.mark_unproven([P])
     asking.tell(ask, answer())
     assert asking.schedule.progress.line(2, P).completed == 0
-    assert not asking.side.proving.is_proven(P)
+    assert not asking.side.proofs.is_proven(P)
 
 
 def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven() -> None:
@@ -285,7 +285,7 @@ def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven
     asking.tell(ask, lacking)
     assert asking.schedule.exchanges.in_flight == 0
     asking.tell(*asking.requests())  # the remaining partitions
-    asking.side.proving.doubt([P])
+    asking.side.proofs.mark_unproven([P])
     asking.schedule.kick(asking.now)
     (ask,) = asking.requests()
     asking.tell(ask, lacking)
@@ -298,7 +298,7 @@ def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -
     out = asking.tell(ask, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
-    assert asking.side.floors.report(P) == b""
+    assert asking.side.node_clock.report(P) == b""
     assert out.held_peers == {}
 
 
@@ -339,7 +339,7 @@ def test_kicked_exchange_does_not_wait_for_hints() -> None:
 
 def test_unproven_node_does_not_wait_for_hints() -> None:
     asking = returned(hints=100)
-    asking.side.proving.doubt([P])
+    asking.side.proofs.mark_unproven([P])
     assert len(asking.asks_at_next_wake()) == 1
 
 
@@ -366,14 +366,14 @@ def test_pending_replica_streams_from_the_node_it_replaces_even_if_others_answer
     asked = asked_for_records(sides)
     sides.run(1)
     assert {*asked} == {A}
-    assert sides[D].proving.is_proven(P)
+    assert sides[D].proofs.is_proven(P)
 
 
 def test_pending_replica_does_not_wait_for_a_predecessor_that_is_down() -> None:
     sides = cluster(B, C, D)
     asked_for_records(sides)
     sides.run(1)
-    assert sides[D].proving.is_proven(P)
+    assert sides[D].proofs.is_proven(P)
 
 
 def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() -> None:
@@ -383,7 +383,7 @@ def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() ->
     assert asked == []
     sides.run(2)
     assert sides[D].records == sides[A].records
-    assert sides[D].proving.is_proven(P)
+    assert sides[D].proofs.is_proven(P)
 
 
 # ---- streaming that would add nothing ------------------------------------------------------------
@@ -395,9 +395,9 @@ def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> 
         sides[1].hold(key, record(version(f"a{at + 1}", key=key)))
         if at % 4 == 0:
             sides[2].hold(key, record(version(f"b{at + 1}", key=key)))
-    sides[1].proving.doubt([P])
+    sides[1].proofs.mark_unproven([P])
     sides.run(10)
-    assert sides[1].proving.is_proven(P)
+    assert sides[1].proofs.is_proven(P)
     assert sides[1].schedule.exchanges.copies.records == 0
 
 
@@ -405,18 +405,18 @@ def test_streaming_locally_superseded_records_is_followed_by_a_comparison() -> N
     sides = linked(2)
     for at, key in enumerate(keys_of(0, 3)):
         sides[2].hold(key, record(version(f"a{at + 1}", key=key)))
-        sides[1].floors.add(P, dot(f"a{at + 1}"))
-    sides[1].proving.doubt([P])
+        sides[1].node_clock.add(P, dot(f"a{at + 1}"))
+    sides[1].proofs.mark_unproven([P])
     sides.run(10)
-    assert sides[1].proving.is_proven(P)
+    assert sides[1].proofs.is_proven(P)
     assert sides[1].records == sides[2].records == {}
 
 
 def test_exchange_for_an_altered_keyspace_skips_the_grace_period() -> None:
     sides, key = linked(), keys_of(0, 1)[0]
     sides.follow(changed(sides.topology, [AlterKeyspace("default", {"r": 1, "w": 3})], b""))
-    assert P in sides[1].proving.comparisons.left
+    assert P in sides[1].proofs.comparisons.left
     sides[2].hold(key, record(version("b1", key=key)))
     sides[1].schedule.kick(sides.now)
     sides.run(sides.limits.exchange_grace_ms / 2_000)
-    assert P not in sides[1].proving.comparisons.left
+    assert P not in sides[1].proofs.comparisons.left

@@ -29,7 +29,7 @@ def fresh(records: dict[StorageKey, bytes]) -> list[int]:
 
 def begin() -> tuple[HashTrees, TreeRebuild]:
     trees = HashTrees(BITS, ALIKE)
-    trees.doubt(PLACE)
+    trees.mark_unknown(PLACE)
     return trees, TreeRebuild(trees, PLACE)
 
 
@@ -103,7 +103,7 @@ def test_records_removed_and_added_while_a_slice_is_in_flight_are_counted() -> N
 def test_writes_to_other_unknown_partitions_do_not_affect_the_rebuild() -> None:
     trees, regrowth = begin()
     other = next(key_of(str(n)) for n in range(99) if partition(key_of(str(n))) != PLACE)
-    trees.doubt(partition(other))
+    trees.mark_unknown(partition(other))
     regrowth.next_range()
     trees.note(other, None, state(other, "a1"))
     regrowth.on_slice([], WriteBatch(), is_last=True)

@@ -107,7 +107,7 @@ def test_state_is_unknown_on_epoch_mismatch_damaged_record_or_unproven_replica()
     owned.owner.store[name] = owned.owner.store[name][:-1] + b"?"
     assert not owned.state().is_known
     owned = Owned()
-    owned.owner.replica.doubt(owned.owner.replica.proving.owned())
+    owned.owner.replica.mark_unproven(owned.owner.replica.proofs.owned())
     assert not owned.state().is_known
 
 
@@ -170,7 +170,7 @@ def test_mismatch_in_any_fence_field_refuses_logging_and_pruning(broken: Fence) 
 
 def test_unproven_replica_neither_logs_nor_prunes() -> None:
     owned = Owned()
-    owned.owner.replica.doubt(owned.owner.replica.proving.owned())
+    owned.owner.replica.mark_unproven(owned.owner.replica.proofs.owned())
     assert not owned.log()
     assert not owned.prune()
 

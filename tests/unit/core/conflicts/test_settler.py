@@ -208,7 +208,7 @@ def test_conflict_stays_open_while_a_replica_is_unproven() -> None:
         settlers = Settlers()
         settlers.hold(BOTH)
         replica = settlers.owners[doubtful].replica
-        replica.doubt(replica.proving.owned())
+        replica.mark_unproven(replica.proofs.owned())
         settlers.run(A_WHILE_US)
         assert not asked(settlers, LogLosers)
         assert settlers.settler.settling.in_flight == 0

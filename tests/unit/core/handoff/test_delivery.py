@@ -193,7 +193,7 @@ def test_handoff_is_idle_without_hints() -> None:
 def test_hint_for_a_reachable_replica_is_sent_as_a_handoff_write() -> None:
     keeper, write = delivering()
     assert (write.key, write.record) == (KEY, encode(KEY, STATE))
-    assert (write.kind, write.stand_in_for) == (WriteKind.HANDOFF, 0)
+    assert (write.kind, write.fallback_for) == (WriteKind.HANDOFF, 0)
     assert write.deadline_us == keeper.now + TIMEOUT_US
     assert keeper.handoff.in_flight == 1
 
@@ -619,7 +619,7 @@ def aged(*, up: Sequence[NodeNumber] = (1, 3), w: int = 2) -> Keeper:
 def test_expired_hint_is_checked_against_the_other_replicas() -> None:
     keeper = aged()
     assert [node for node, _ in keeper.reads] == [1, 3]
-    assert {(read.key, read.is_stand_in, read.watermark) for _, read in keeper.reads} == {
+    assert {(read.key, read.is_fallback, read.watermark) for _, read in keeper.reads} == {
         (KEY, False, b"")
     }
     assert (len(keeper.store), keeper.writes) == (1, [])

@@ -92,7 +92,7 @@ class FallbackRig:
         self, state: Record, written: str | None = None, *, slot: int = 0, **changes: Any
     ) -> ReplicaWriteReply:
         now = changes.pop("now", NOW)
-        fields = {"key": THEIRS, "stand_in_for": self.owners[slot]} | changes
+        fields = {"key": THEIRS, "fallback_for": self.owners[slot]} | changes
         request = replica_write(state, written, **({"record": encode(THEIRS, state)} | fields))
         self.begin()
         reply = self.stand_in.on_write(request, now)
@@ -158,7 +158,7 @@ def test_storing_hints_changes_neither_records_nor_the_node_clock() -> None:
     fallback.coordinate("mine", ms=5)
     assert {family for family, _, _ in fallback.changes} == {Family.HINTS}
     partition = partition_of_key(THEIRS, CLUSTER.partition_bits)
-    seen = [fallback.replica.floors.has_seen(partition, dot(name)) for name in ("a1", "b1")]
+    seen = [fallback.replica.node_clock.has_seen(partition, dot(name)) for name in ("a1", "b1")]
     assert seen == [False, False]
 
 
@@ -253,7 +253,7 @@ def test_hint_for_a_non_replica_is_refused_as_an_epoch_mismatch(
     owner: int,
 ) -> None:
     fallback = FallbackRig()
-    reply = fallback.write(record(a("b1")), "b1", stand_in_for=owner)
+    reply = fallback.write(record(a("b1")), "b1", fallback_for=owner)
     assert refused(fallback, reply) is Status.REFUSED_EPOCH
     assert fallback.replica.alarms == []
 
@@ -448,7 +448,7 @@ def test_fallback_neither_stores_nor_returns_data_of_a_dropped_keyspace() -> Non
     fallback = FallbackRig()
     fallback.replica.follow(made)
     slot = fallback.stand_in.owners_of(name)[0]
-    asked = replica_write(state, "b1", key=name, record=encode(name, state), stand_in_for=slot)
+    asked = replica_write(state, "b1", key=name, record=encode(name, state), fallback_for=slot)
     for known, kept in ((made, 1), (dropped, 0)):
         fallback.replica.follow(known)
         fallback.begin()

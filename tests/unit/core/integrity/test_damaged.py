@@ -116,10 +116,10 @@ def test_damaged_record_found_by_a_read_is_replaced_from_the_other_replicas() ->
 def test_partition_node_clock_is_dropped_as_soon_as_damage_is_found() -> None:
     rig = Rig()
     partition = rig.replica._partition(KEY)
-    rig.turn(lambda: rig.replica.floors.add(partition, dot("a1")))
-    assert rig.replica.floors.has_seen(partition, dot("a1"))
+    rig.turn(lambda: rig.replica.node_clock.add(partition, dot("a1")))
+    assert rig.replica.node_clock.has_seen(partition, dot("a1"))
     rig.turn(lambda: rig.read())
-    assert not rig.replica.floors.has_seen(partition, dot("a1"))
+    assert not rig.replica.node_clock.has_seen(partition, dot("a1"))
     assert [(family, value) for family, _, value in rig.batch] == [(Family.FLOORS, None)]
 
 
@@ -127,10 +127,10 @@ def test_damage_in_an_unreplicated_record_keeps_the_node_clock() -> None:
     rig = Rig()
     rig.replica.follow(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)]))
     partition = rig.replica._partition(KEY)
-    rig.turn(lambda: rig.replica.floors.add(partition, dot("a1")))
+    rig.turn(lambda: rig.replica.node_clock.add(partition, dot("a1")))
     for _ in range(2):
         assert rig.turn(lambda: rig.read()) == []
-    assert rig.replica.floors.has_seen(partition, dot("a1"))
+    assert rig.replica.node_clock.has_seen(partition, dot("a1"))
 
 
 def test_node_clock_regained_during_recovery_does_not_supersede_the_recovered_record() -> None:
@@ -138,13 +138,13 @@ def test_node_clock_regained_during_recovery_does_not_supersede_the_recovered_re
     partition = rig.replica._partition(KEY)
     sent = rig.turn(lambda: rig.read())
     ids = [each.id for _, each in sent if isinstance(each, ReplicaRead)]
-    rig.turn(lambda: rig.replica.floors.add(partition, dot("b1")))
+    rig.turn(lambda: rig.replica.node_clock.add(partition, dot("b1")))
     rig.turn(lambda: rig.reply(2, ids[0], OTHERS))
     rig.turn(lambda: rig.reply(3, ids[1], OTHERS))
     data = rig.disk[KEY]
     assert data is not None
     assert decode(KEY, data) == OTHERS
-    assert not rig.replica.floors.has_seen(partition, dot("b1"))
+    assert not rig.replica.node_clock.has_seen(partition, dot("b1"))
 
 
 def test_record_that_became_valid_during_recovery_is_not_replaced() -> None:

@@ -107,7 +107,7 @@ def test_registry_has_ids_for_many_more_than_sixteen_services():
 
 def test_late_result_for_an_earlier_process_is_ignored():
     def first_scan(life):
-        life.node.replica.trees.doubt(life.node.replica.trees.partition_of(KEY))
+        life.node.replica.trees.mark_unknown(life.node.replica.trees.partition_of(KEY))
         (scan,) = [each for each in life.turn().out.scans if each.family is Family.RECORDS]
         return scan
 
@@ -173,7 +173,7 @@ def test_services_run_shortly_after_a_write_stores_a_hint():
     key = owned_by(life.node.topology, ME, is_owner=False)
     owner = life.node.fallback.owners_of(key)[0]
     state = record(version("b1", key=key))
-    write = replica_write(state, "b1", key=key, record=encode(key, state), stand_in_for=owner)
+    write = replica_write(state, "b1", key=key, record=encode(key, state), fallback_for=owner)
     turn = life.turn(PeerRequests(2, [write]))
     assert Family.HINTS in [family for family, _, _ in turn.batch.changes]
     assert life.node.next_wake() == at(SERVICE_DELAY_US)

@@ -598,7 +598,7 @@ def test_read_of_a_large_local_record_requests_only_metadata_from_other_replicas
     desk.held[KEY] = encode(KEY, record(version("b1", bytes(size))))
     desk.get(explain=explain)
     asks = [ask for asks in desk.out.peers.values() for ask in asks]
-    assert {ask.core_will_do for ask in asks if isinstance(ask, ReplicaRead)} == {will_do}
+    assert {ask.metadata_only for ask in asks if isinstance(ask, ReplicaRead)} == {will_do}
 
 
 def test_read_with_r_of_one_completes_within_the_turn() -> None:

@@ -139,7 +139,7 @@ def test_read_is_coordinated_if_the_local_record_is_not_sufficient(
 
 def doubted(desk: Desk) -> None:
     desk.replica.begin({}, frozenset(), WALL_MS)
-    desk.replica.doubt([partition_of_key(KEY, 4)])
+    desk.replica.mark_unproven([partition_of_key(KEY, 4)])
 
 
 def met_nobody(desk: Desk) -> None:

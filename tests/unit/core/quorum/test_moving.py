@@ -214,7 +214,7 @@ def test_write_is_uncertain_once_either_quorum_becomes_impossible() -> None:
 def test_fallback_counts_for_its_replica_in_both_quorums() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[3, 4, 5])
     stand_ins = {
-        one.stand_in_for: node
+        one.fallback_for: node
         for node, box in desk.out.peers.items()
         for one in box
         if isinstance(one, ReplicaWrite)
@@ -227,13 +227,13 @@ def test_fallback_counts_for_its_replica_in_both_quorums() -> None:
 def test_scarce_fallback_is_assigned_to_the_replica_in_both_preference_lists() -> None:
     desk = writing(filling((ME, 4, 3), (ME, 5, 3)), away=[2, 3, 4, 5, 6])
     [message] = [one for one in desk.out.peers[7] if isinstance(one, ReplicaWrite)]
-    assert message.stand_in_for == 3
+    assert message.fallback_for == 3
 
 
 def test_current_or_pending_replica_is_never_used_as_a_fallback() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[2, 3, 6, 7], w=1)
     sent = [one for box in desk.out.peers.values() for one in box if isinstance(one, ReplicaWrite)]
-    assert {one.stand_in_for for one in sent} == {0}
+    assert {one.fallback_for for one in sent} == {0}
 
 
 # ---- choice of coordinator -----------------------------------------------------------------------
@@ -313,14 +313,14 @@ def test_fallback_that_becomes_a_replica_is_sent_the_write_again_as_a_replica() 
         (node, one)
         for node, box in desk.out.peers.items()
         for one in box
-        if isinstance(one, ReplicaWrite) and one.stand_in_for
+        if isinstance(one, ReplicaWrite) and one.fallback_for
     ]
-    assert message.stand_in_for == 3
+    assert message.fallback_for == 3
     desk.took(stand_in)
     desk.follow(filling(MINE, (ME, 3, stand_in)))
     [own] = desk.out.peers[stand_in]
     assert isinstance(own, ReplicaWrite)
-    assert own.stand_in_for == 0
+    assert own.fallback_for == 0
 
 
 def test_write_is_not_resent_if_a_new_epoch_keeps_its_replicas() -> None:

@@ -148,7 +148,7 @@ def test_refusal_fails_only_the_refused_put_of_a_batch() -> None:
     assert [result.id for result in desk.hear(2, FIRST + 1, 2)] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("event", ["on_peer_down", "on_peer_silent", "on_peer_up"])
+@pytest.mark.parametrize("event", ["on_peer_down", "on_peer_suspect", "on_peer_up"])
 def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None:
     desk = Desk()
     desk.write(puts())
@@ -215,7 +215,7 @@ def test_writes_beyond_the_limit_are_refused_within_one_frame() -> None:
 def test_batched_put_can_be_traced_to_its_session_and_request() -> None:
     desk = Desk()
     desk.write(puts())
-    asked = [desk.desk.asked_by(FIRST + number) for number in range(5)]
+    asked = [desk.desk.origin_of(FIRST + number) for number in range(5)]
     assert asked == [*((SESSION, number) for number in range(4)), None]
 
 

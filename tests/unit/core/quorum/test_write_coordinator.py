@@ -95,7 +95,7 @@ class Desk:
             if node not in away:
                 self.desk.on_peer_up(node)
         for node in silent:
-            self.desk.on_peer_silent(node)
+            self.desk.on_peer_suspect(node)
 
     def turn(self, act: Callable[[Coordinator], object], after_us: int = 10) -> None:
         self.out = Outbox()
@@ -122,7 +122,7 @@ class Desk:
         self.turn(lambda desk: desk.on_forward_reply(node, reply))
 
     def silence(self, node: NodeNumber) -> None:
-        self.turn(lambda desk: desk.on_peer_silent(node))
+        self.turn(lambda desk: desk.on_peer_suspect(node))
 
     def lose(self, node: NodeNumber) -> None:
         self.turn(lambda desk: desk.on_peer_down(node))
@@ -137,7 +137,7 @@ class Desk:
     def slots(self) -> dict[NodeNumber, NodeNumber]:
         """For each node that was sent the write, the replica it substitutes for, or 0 for none."""
         return {
-            node: message.stand_in_for
+            node: message.fallback_for
             for node, messages in self.out.peers.items()
             for message in messages
             if isinstance(message, ReplicaWrite) and node != ME
@@ -196,7 +196,7 @@ def test_fallback_is_sent_the_same_write_as_the_replica() -> None:
     desk.put()
     [to_owner], [to_stand_in] = desk.sent(desk.others[1]), desk.sent(desk.spare[0])
     assert isinstance(to_owner, ReplicaWrite)
-    assert to_stand_in == to_owner._replace(stand_in_for=desk.others[0])
+    assert to_stand_in == to_owner._replace(fallback_for=desk.others[0])
 
 
 def test_down_or_suspect_fallbacks_are_skipped() -> None:
@@ -470,7 +470,7 @@ def test_coordinating_fallback_merges_returned_state_into_its_hint() -> None:
     desk.hear(desk.spare[0], state=state)
     [merge] = desk.sent(ME)
     assert isinstance(merge, ReplicaWrite)
-    assert (merge.kind, merge.stand_in_for) == (WriteKind.REPAIR, desk.owners[0])
+    assert (merge.kind, merge.fallback_for) == (WriteKind.REPAIR, desk.owners[0])
     assert merge.record == encode(THEIRS, state)
 
 
@@ -480,7 +480,7 @@ def test_coordinating_replica_merges_returned_state_into_its_record() -> None:
     desk.hear(desk.spare[0], state=record(version("b1", ms=9, key=OURS)))
     [merge] = desk.sent(ME)
     assert isinstance(merge, ReplicaWrite)
-    assert merge.stand_in_for == 0
+    assert merge.fallback_for == 0
 
 
 @pytest.mark.parametrize(
@@ -655,7 +655,7 @@ def test_write_that_depends_only_on_suspect_nodes_fails_after_a_short_grace_peri
 
 def test_renewed_suspicion_does_not_extend_the_grace_period() -> None:
     desk = left_alone(0, 1)
-    for act in (desk.desk.on_peer_heard, desk.desk.on_peer_silent):
+    for act in (desk.desk.on_peer_responsive, desk.desk.on_peer_suspect):
         desk.turn(lambda _, act=act: act(desk.others[1]), LATE_US // 2)  # type: ignore[misc]
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
@@ -721,7 +721,7 @@ def test_forwarded_write_does_not_fail_early_while_a_healthy_target_may_answer()
     desk.put(keyspace=STRICT, w=1)
     [first] = desk.passed_on
     desk.silence(first)
-    desk.turn(lambda at_desk: at_desk.on_peer_heard(first))
+    desk.turn(lambda at_desk: at_desk.on_peer_responsive(first))
     desk.silence(first)
     desk.turn(lambda _: None, LATE_US)
     assert desk.answers == []
@@ -733,7 +733,7 @@ def test_forwarded_write_keeps_waiting_if_its_target_responds_again() -> None:
     desk = Desk(THEIRS, away=owners[1:])
     desk.put(keyspace=STRICT, w=1)
     desk.silence(owners[0])
-    desk.turn(lambda each: each.on_peer_heard(owners[0]))
+    desk.turn(lambda each: each.on_peer_responsive(owners[0]))
     desk.turn(lambda _: None, LATE_US)
     assert desk.answers == []
 

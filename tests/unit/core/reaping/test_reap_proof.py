@@ -24,10 +24,10 @@ DEAD = record(tombstone("b1"), seen=context("b1"))
 
 def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[ReapBlocker]:
     """Return the reap blockers on an up-to-date node, given the reports of the other two."""
-    floors = NodeClock()
-    replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), floors)
+    node_clock = NodeClock()
+    replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), node_clock)
     partition = replica.trees.partition_of(KEY)
-    floors.add(partition, dot("b1"))
+    node_clock.add(partition, dot("b1"))
     witnesses = Reaper(registry(), replica, Holdings.of(replica), LIMITS)
     for node, report in ((B, b), (C, c)):
         view = shared(TOPOLOGY, ME, node, partition)
@@ -38,10 +38,10 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
 
 
 def seen(*names: str) -> bytes:
-    floors = NodeClock()
+    node_clock = NodeClock()
     for name in names:
-        floors.add(PLACE, dot(name))
-    return floors.report(PLACE)
+        node_clock.add(PLACE, dot(name))
+    return node_clock.report(PLACE)
 
 
 def test_nothing_blocks_reaping_once_all_replicas_have_seen_the_tombstone() -> None:

@@ -20,10 +20,10 @@ def known_after(*answers: tuple[int, ...]) -> int:
     replica = Replica(ME, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     expiry = ReapedExpiry(replica)
     partition = replica.trees.partition_of(KEY)
-    memory = memory_of(record(tombstone("a1")), replica.questions.last)
+    memory = memory_of(record(tombstone("a1")), replica.request_ids.last)
     for members in answers:
-        replica.questions.next(0)
-        expiry.on_requested(replica.questions.last)
+        replica.request_ids.next(0)
+        expiry.on_requested(replica.request_ids.last)
         for member in members:
             expiry.on_nothing_kept(member)
     replica.begin({}, frozenset(), WALL_MS)

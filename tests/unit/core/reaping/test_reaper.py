@@ -48,9 +48,9 @@ class Grave:
     """Node 1, with one stored record and the node clocks that its peers have reported."""
 
     def __init__(self, held: Record = DEAD) -> None:
-        self.floors = NodeClock()
-        self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.floors)
-        services = Registry(self.replica.questions)
+        self.node_clock = NodeClock()
+        self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.node_clock)
+        services = Registry(self.replica.request_ids)
         self.reaping = Reaper(services, self.replica, Holdings.of(self.replica), LIMITS)
         self.partition = self.replica.trees.partition_of(KEY)
         self.engine = MemoryEngine()
@@ -72,7 +72,7 @@ class Grave:
 
     def sees(self, *names: str) -> Grave:
         for name in names:
-            self.floors.add(self.partition, dot(name))
+            self.node_clock.add(self.partition, dot(name))
         return self
 
     def hears(self, node: int, *names: str, is_proven: bool = True) -> Grave:
@@ -212,7 +212,7 @@ def test_local_node_clock_is_checked_without_building_a_report(
 def test_unproven_replica_blocks_reaping_regardless_of_its_report() -> None:
     assert Grave().sees(*ALL).hears(B, *ALL).hears(C, *ALL, is_proven=False).walk()
     node = ripe()
-    node.replica.proving.doubt([node.partition])
+    node.replica.proofs.mark_unproven([node.partition])
     assert node.walk()
 
 
@@ -297,7 +297,7 @@ def test_reaped_record_is_remembered_until_no_member_has_hints_for_this_node() -
 
 def test_hint_check_sent_before_the_reap_does_not_expire_the_reaped_record() -> None:
     node = ripe()
-    node.remember(node.replica.questions.last + 1)  # the request id of the next pass
+    node.remember(node.replica.request_ids.last + 1)  # the request id of the next pass
     node.walk()
     assert node.entries == [KEY]
     node.walk_again()

@@ -51,7 +51,7 @@ def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> No
 
 
 def test_late_write_and_hint_are_left_to_the_caller_and_split_the_range() -> None:
-    late, hint = write(1, deadline_us=at(-1)), write(3, stand_in_for=3)
+    late, hint = write(1, deadline_us=at(-1)), write(3, fallback_for=3)
     left, answers = applied(write(0), late, write(2), hint)
     assert left == [late, hint]
     assert answers == [done(10), done(12)]

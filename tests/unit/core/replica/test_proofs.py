@@ -17,13 +17,13 @@ P, Q = Partition(0), Partition(1)
 ME, B, C = 1, 2, 3
 
 
-def proving(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
+def proofs(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
     return UnprovenPartitions(ME, three_owners(*keyspaces, nodes=nodes))
 
 
 def in_doubt(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
-    found = proving(*keyspaces, nodes=nodes)
-    found.doubt([P, Q])
+    found = proofs(*keyspaces, nodes=nodes)
+    found.mark_unproven([P, Q])
     return found
 
 
@@ -42,7 +42,7 @@ def saved(each: UnprovenPartitions) -> dict[bytes, bytes | None]:
 
 
 def test_all_partitions_are_proven_initially() -> None:
-    each = proving()
+    each = proofs()
     assert each.is_whole
     assert each.is_proven(P)
     assert saved(each) == {}
@@ -98,7 +98,7 @@ def test_exchange_started_before_the_partition_became_unproven_does_not_count() 
     each = in_doubt()
     before = each.doubt_of(P)
     complete(each, B)
-    each.doubt([P])
+    each.mark_unproven([P])
     assert not each.on_complete(P, B, doubt=before, is_peer_proven=True)
     assert not each.on_complete(P, C, doubt=before, is_peer_proven=True)
     assert each.waits_for(P) == tuple(n for n in each._topology.owner_numbers[P] if n != ME)
@@ -107,7 +107,7 @@ def test_exchange_started_before_the_partition_became_unproven_does_not_count() 
 def test_becoming_unproven_again_discards_completed_exchanges() -> None:
     each = in_doubt()
     complete(each, B)
-    each.doubt([P])
+    each.mark_unproven([P])
     assert not complete(each, C)
     assert complete(each, B)
 
@@ -129,9 +129,9 @@ def test_waits_for_lists_the_peers_that_are_still_needed() -> None:
 
 @pytest.mark.parametrize("partitions", [[P], [Q], [P, Q]])
 def test_unproven_partitions_survive_a_restart(partitions: list[Partition]) -> None:
-    each = proving()
-    each.doubt(partitions)
-    again = proving()
+    each = proofs()
+    each.mark_unproven(partitions)
+    again = proofs()
     again.load(saved(each)[UNPROVEN])
     assert again.unproven == tuple(partitions)
     assert all(again.doubt_of(partition) for partition in partitions)
@@ -142,7 +142,7 @@ def test_proven_partition_stays_proven_after_a_restart() -> None:
     saved(each)
     for peer in (B, C):
         complete(each, peer)
-    again = proving()
+    again = proofs()
     again.load(saved(each)[UNPROVEN])
     assert again.unproven == (Q,)
 
@@ -157,13 +157,13 @@ def test_unproven_marker_is_deleted_once_when_the_last_partition_is_proven() -> 
 
 
 def test_empty_marker_makes_all_partitions_unproven() -> None:
-    each = proving()
+    each = proofs()
     each.load(b"")
     assert each.unproven == (P, Q)
 
 
 def test_all_partitions_are_proven_without_a_marker() -> None:
-    each = proving()
+    each = proofs()
     each.load(None)
     assert each.is_whole
 
@@ -175,7 +175,7 @@ def test_only_partitions_shared_with_an_uncompared_peer_stay_unproven() -> None:
     topology = three_owners(nodes=4)
     each = UnprovenPartitions(ME, topology)
     owned = each.owned()
-    each.doubt(owned)
+    each.mark_unproven(owned)
     for partition in owned:
         for peer in topology.owner_numbers[partition]:
             if peer not in (ME, 4):
@@ -187,7 +187,7 @@ def test_only_partitions_shared_with_an_uncompared_peer_stay_unproven() -> None:
 def test_partition_that_is_no_longer_replicated_is_no_longer_unproven() -> None:
     topology = three_owners(nodes=3)
     each = UnprovenPartitions(ME, topology)
-    each.doubt([P, Q])
+    each.mark_unproven([P, Q])
     each.follow(topology.with_members(topology.members[1:]))
     assert each.is_whole
 
@@ -216,7 +216,7 @@ FILLING = moving(TransferStage.FILLING, read=(ME, B, C), other=(D, B, C), terms=
 
 def newcomer(topology: Topology = FILLING) -> UnprovenPartitions:
     each = UnprovenPartitions(D, topology)
-    each.doubt([P])
+    each.mark_unproven([P])
     return each
 
 
@@ -255,5 +255,5 @@ def test_unproven_partition_affects_reads_only_on_a_current_replica() -> None:
     assert not newcomer().is_missed
     each = UnprovenPartitions(B, FILLING)
     assert not each.is_missed
-    each.doubt([P])
+    each.mark_unproven([P])
     assert each.is_missed

@@ -41,7 +41,7 @@ def test_a_key_counts_once_however_often_it_is_written() -> None:
 def test_records_are_counted_while_their_trees_are_not_known() -> None:
     trees = HashTrees(1, {"default": 3})
     for partition in range(2):
-        trees.doubt(partition)  # type: ignore[arg-type]
+        trees.mark_unknown(partition)  # type: ignore[arg-type]
     for key in KEYS:
         trees.note(key, None, state(1, key))
     assert trees.census.records == 5

@@ -192,8 +192,8 @@ def test_node_clock_trees_and_unproven_marks_share_the_batch_with_the_records() 
     each = shelf()
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each.store(KEY, ALIVE, was_open=False)
-    each.floors.add(each.trees.partition_of(KEY), ALIVE.versions[0].dot)
-    each.proving.doubt([each.trees.partition_of(KEY)])
+    each.node_clock.add(each.trees.partition_of(KEY), ALIVE.versions[0].dot)
+    each.proofs.mark_unproven([each.trees.partition_of(KEY)])
     families = {family for family, _, _ in each.end().changes}
     assert families == {Family.RECORDS, Family.FLOORS, Family.TREES, Family.META}
 
@@ -241,11 +241,11 @@ def moved(epoch: int, *, to: int = 1) -> Topology:
 
 def reopened(engine: MemoryEngine, followed: Topology) -> RecordStore:
     """Simulate a restart with the topology that the node last applied."""
-    floors, proving = NodeClock(), UnprovenPartitions(1, followed)
-    floors.load(scan_all(engine, Family.FLOORS))
+    node_clock, proofs = NodeClock(), UnprovenPartitions(1, followed)
+    node_clock.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
-    each = RecordStore(followed, floors, trees, proving, log, RequestIdAllocator(10))
-    proving.load(dict(scan_all(engine, Family.META)).get(UNPROVEN))
+    each = RecordStore(followed, node_clock, trees, proofs, log, RequestIdAllocator(10))
+    proofs.load(dict(scan_all(engine, Family.META)).get(UNPROVEN))
     return each
 
 
@@ -254,34 +254,34 @@ def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each.store(KEY, ALIVE, was_open=False)
-    each.floors.add(partition, dot("a1"))
+    each.node_clock.add(partition, dot("a1"))
     engine.write(each.end())
 
     each.follow(moved(4, to=2))
-    assert each.proving.is_whole, "another one's term"
+    assert each.proofs.is_whole, "another one's term"
     for _ in range(2):  # once before the turn and once in it
         each.follow(moved(7))
-    assert each.proving.unproven == (partition,)
-    assert not each.floors.has_seen(partition, dot("a1"))
-    assert each.floors.drops_of(partition) == 1
+    assert each.proofs.unproven == (partition,)
+    assert not each.node_clock.has_seen(partition, dot("a1"))
+    assert each.node_clock.drops_of(partition) == 1
     each.begin({KEY: encode(KEY, ALIVE)}, frozenset(), WALL_MS)
     assert each.peek(KEY) == ALIVE
     engine.write(each.end())
 
     again = reopened(engine, moved(7))
-    assert again.proving.unproven == (partition,)
-    assert again.floors.drops == 0, "it is of this term already"
+    assert again.proofs.unproven == (partition,)
+    assert again.node_clock.drops == 0, "it is of this term already"
 
 
 def test_new_term_is_detected_after_a_crash_before_it_was_stored() -> None:
     each, engine = shelf(), MemoryEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
-    each.floors.add(partition, dot("a1"))
+    each.node_clock.add(partition, dot("a1"))
     engine.write(each.end())
     again = reopened(engine, moved(7))
-    assert again.proving.unproven == (partition,)
-    assert not again.floors.has_seen(partition, dot("a1"))
+    assert again.proofs.unproven == (partition,)
+    assert not again.node_clock.has_seen(partition, dot("a1"))
 
 
 # ---- dropped partitions --------------------------------------------------------------------------
@@ -307,7 +307,7 @@ def test_clearing_a_partition_removes_all_its_data_but_keeps_later_writes() -> N
     each.store(BESIDE, record(tombstone("a2", key=BESIDE)), was_open=False)
     each.store(OTHER, record(version("a1", key=OTHER)), was_open=False)
     for name in ("a1", "b1"):
-        each.floors.add(partition, dot(name))
+        each.node_clock.add(partition, dot(name))
     engine.write(each.end())
     held = {KEY: encode(KEY, twins), BESIDE: encode(BESIDE, record(tombstone("a2", key=BESIDE)))}
 
@@ -316,7 +316,7 @@ def test_clearing_a_partition_removes_all_its_data_but_keeps_later_writes() -> N
     each.clear(partition)
     assert each.peek(KEY) == EMPTY
     assert each.reaped(KEY) is None
-    assert not each.floors.has_seen(partition, dot("a1"))
+    assert not each.node_clock.has_seen(partition, dot("a1"))
     each.store(BESIDE, record(version("c1", key=BESIDE)), was_open=False)
     engine.write(each.end())
 
@@ -349,19 +349,19 @@ def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven
     each.follow(before)
     each.begin({}, frozenset(), WALL_MS)
     for partition in (first, second):
-        each.floors.add(partition, dot("a1"))
+        each.node_clock.add(partition, dot("a1"))
     engine.write(each.end())
     for _ in range(2):
         each.follow(filling)
-    assert each.proving.is_whole
-    assert each.floors.has_seen(first, dot("a1")), "it has had that keyspace there all the time"
-    assert not each.floors.has_seen(second, dot("a1"))
+    assert each.proofs.is_whole
+    assert each.node_clock.has_seen(first, dot("a1")), "it has had that keyspace there all the time"
+    assert not each.node_clock.has_seen(second, dot("a1"))
     each.begin({}, frozenset(), WALL_MS)
     engine.write(each.end())
     again = reopened(engine, filling)
-    assert (again.floors.drops, again.proving.is_whole) == (0, True)
+    assert (again.node_clock.drops, again.proofs.is_whole) == (0, True)
     again.follow(replace(filling, keyspaces=before.keyspaces, epoch=8))
-    assert again.proving.is_whole
+    assert again.proofs.is_whole
 
 
 def test_damaged_record_is_reported_once_and_only_for_its_turn() -> None:

@@ -349,7 +349,7 @@ def test_refused_write_is_not_added_to_the_node_clock() -> None:
     owner = Owner().holding(crowd())
     refused = record(version("c1", ms=200, is_explicit=True))
     owner.write(refused, "c1")
-    assert not owner.replica.floors.has_seen(PARTITION, dot("c1"))
+    assert not owner.replica.node_clock.has_seen(PARTITION, dot("c1"))
     owner.holding(record(seen=crowd().context))
     assert owner.write(refused).status is Status.DONE
     assert names(owner.held()) == ["c1"]
@@ -383,7 +383,7 @@ def test_replicated_write_equals_accept_plus_vote_for_any_stored_state(theirs: R
         assert owner.store.get(KEY) == (encode(KEY, expected) if expected.versions else None)
         brought_back = decode(KEY, reply.record) if reply.record else None
         assert brought_back == (None if is_same_state(expected, theirs) else expected)
-        assert all(owner.replica.floors.has_seen(PARTITION, v.dot) for v in theirs.versions)
+        assert all(owner.replica.node_clock.has_seen(PARTITION, v.dot) for v in theirs.versions)
 
 
 @pytest.mark.parametrize("mine", STATES, ids=names)
@@ -481,9 +481,9 @@ def test_deletes_are_refused_under_overload() -> None:
 def test_stored_dots_are_saved_to_the_node_clock_in_the_same_batch() -> None:
     owner = Owner()
     owner.write(record(version("b1"), version("c4", ms=9)), "b1")
-    floors = owner.replica.floors
-    assert floors.has_seen(PARTITION, dot("b1"))
-    assert floors.has_seen(PARTITION, dot("c4"))
+    node_clock = owner.replica.node_clock
+    assert node_clock.has_seen(PARTITION, dot("b1"))
+    assert node_clock.has_seen(PARTITION, dot("c4"))
     assert len(owner.changed(Family.FLOORS)) == 2
     assert len(owner.changed(Family.RECORDS)) == 1
 
@@ -493,7 +493,7 @@ def test_dot_that_was_seen_but_is_no_longer_stored_is_treated_as_superseded(
     written: str | None,
 ) -> None:
     owner = Owner()
-    owner.replica.floors.add(PARTITION, dot("b1"))
+    owner.replica.node_clock.add(PARTITION, dot("b1"))
     reply = owner.write(record(version("b1")), written)
     assert reply.status is Status.DONE
     assert decode(KEY, reply.record) == Record(context("b1"), (), ())
@@ -531,7 +531,7 @@ def test_read_returns_only_metadata_if_the_request_allows_it() -> None:
     state = record(version("b1"), version("c1"))
     owner = Owner().holding(state)
     owner.begin()
-    ask = ReplicaRead(5, KEY, at(1), b"", core_will_do=True)
+    ask = ReplicaRead(5, KEY, at(1), b"", metadata_only=True)
     assert owner.replica.on_read(ask, NOW).record == metadata_of(encode(KEY, state))
 
 
@@ -552,7 +552,7 @@ def test_read_past_its_deadline_is_refused() -> None:
 
 def test_unproven_replica_returns_its_record_with_unproven_status() -> None:
     owner = Owner().holding(record(version("b1")))
-    owner.replica.doubt(owner.replica.proving.owned())
+    owner.replica.mark_unproven(owner.replica.proofs.owned())
     reply = owner.read()
     assert (reply.status, reply.record) == (Status.UNPROVEN, owner.store[KEY])
 
@@ -670,7 +670,7 @@ def test_write_to_a_dropped_keyspace_is_acknowledged_but_not_stored() -> None:
     assert not owner.batch.ranges
     partition = owner.replica.trees.partition_of(key)
     # Otherwise the dot would be a permanent gap.
-    assert owner.replica.floors.has_seen(partition, dot("c1"))
+    assert owner.replica.node_clock.has_seen(partition, dot("c1"))
     assert owner.replica.is_dirty(key)  # The sender discards its copy on acknowledgement.
     assert owner.read(key).record == b""
     assert owner.read(key).status is Status.DONE

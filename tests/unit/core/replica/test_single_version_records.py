@@ -97,7 +97,7 @@ def test_replica_does_not_decode_a_put_that_c_has_applied() -> None:
     owner.begin()
     assert owner.replica.coordinate(put(), NOW).change is None
     partition = owner.replica.trees.partition_of(KEY)
-    assert owner.replica.floors.has_seen(partition, Dot(1, 1))
+    assert owner.replica.node_clock.has_seen(partition, Dot(1, 1))
     assert owner.replica.trees.root(partition, 3) != 0
     assert owner.replica.is_dirty(KEY)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.messages import Status, WriteKind
-from kvnode.core.replica.streamed_records import take_copy
+from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import KEY, context, dot, names, record, tombstone, version
@@ -18,7 +18,7 @@ DELETED = record(tombstone("b2"), seen=context("b2"))
 
 def copy(owner: Owner, data: Encoded) -> bool:
     owner.begin()
-    has_room = take_copy(owner.replica, KEY, data)
+    has_room = store_streamed(owner.replica, KEY, data)
     owner.end()
     return has_room
 
@@ -34,7 +34,7 @@ def test_streamed_record_has_the_same_effect_as_a_repair(
         if held.versions:
             owner.holding(held)
         if seen:
-            owner.replica.floors.add(PARTITION, dot(seen))
+            owner.replica.node_clock.add(PARTITION, dot(seen))
     assert copy(copied, encode(KEY, sent))
     assert repaired.write(sent, kind=WriteKind.REPAIR).status is Status.DONE
     assert copied.held() == repaired.held()

@@ -204,9 +204,9 @@ def test_scan_returns_available_keys_then_fails_naming_the_missing_nodes() -> No
 
 def test_unproven_replica_does_not_count_towards_r() -> None:
     cluster = cores()
-    cluster.nodes[2].replica.proving.doubt(range(16))  # type: ignore[arg-type]
+    cluster.nodes[2].replica.proofs.mark_unproven(range(16))  # type: ignore[arg-type]
     assert len(cluster.listed(EVERY)) == 300
-    cluster.nodes[3].replica.proving.doubt(range(16))  # type: ignore[arg-type]
+    cluster.nodes[3].replica.proofs.mark_unproven(range(16))  # type: ignore[arg-type]
     cluster.page(EVERY)
     assert {"unproven", "listed"} == {reply.answer for reply in failure(cluster).replies}
 

@@ -37,9 +37,9 @@ def replica_at(members: Topology) -> Replica:
     return Replica(1, 9, members, HybridClock(max_skew_ms=60_000), NodeClock())
 
 
-def write(number: int, key: StorageKey, *, stand_in_for: int = 0) -> ReplicaWrite:
+def write(number: int, key: StorageKey, *, fallback_for: int = 0) -> ReplicaWrite:
     sent = replica_write(record(version("a1", key=key)), id=number, key=key)
-    return sent._replace(stand_in_for=stand_in_for)
+    return sent._replace(fallback_for=fallback_for)
 
 
 def heard(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
@@ -61,7 +61,7 @@ def test_only_the_misrouted_write_is_refused() -> None:
 
 
 def test_hinted_write_is_not_treated_as_misrouted() -> None:
-    kept = write(1, at_place(1), stand_in_for=3)
+    kept = write(1, at_place(1), fallback_for=3)
     assert heard(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
 
 
@@ -73,6 +73,6 @@ def test_write_from_a_newer_epoch_is_accepted_and_counted() -> None:
 
 def test_no_write_is_misrouted_with_uniform_n_or_for_a_dropped_keyspace() -> None:
     gone = at_place(1)
-    assert replica_at(MADE).is_stray(gone)
-    assert not replica_at(DROPPED).is_stray(gone)
-    assert not replica_at(topology(5)).is_stray(KEY)
+    assert replica_at(MADE).is_misrouted(gone)
+    assert not replica_at(DROPPED).is_misrouted(gone)
+    assert not replica_at(topology(5)).is_misrouted(KEY)

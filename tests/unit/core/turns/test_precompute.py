@@ -22,7 +22,7 @@ from kvnode.core.replica import record_store
 from kvnode.core.replica import replica as replicas
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.replica.streamed_records import take_copy
+from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.turns import precompute as precomputing
 from kvnode.core.turns.precompute import PRECOMPUTE_FROM, precompute
 from kvnode.core.versions.hlc import HybridClock
@@ -111,7 +111,7 @@ def test_turn_does_not_repeat_precomputed_work(
     found = act(replica)
     assert found
     assert len(called) == 1
-    assert not replica.ahead.done
+    assert not replica.precomputed.done
 
 
 REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
@@ -122,13 +122,13 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
     [
         (PeerRequests(2, writes=[REPAIR]), KEY, HELD, lambda it: it.on_write(REPAIR, NOW), 2),
         (
-            PeerRequests(2, writes=[REPAIR._replace(stand_in_for=3)]), KEY, None,
+            PeerRequests(2, writes=[REPAIR._replace(fallback_for=3)]), KEY, None,
             lambda it: it.decoded(KEY, REPAIR.record), 1,
         ),
         (
             BackgroundResponses(2, [KeysResponse(1, True, (OTHER,), (), True, b"", (COPIED,))]),
             OTHER, None,
-            lambda it: take_copy(it, OTHER, COPIED), 1,
+            lambda it: store_streamed(it, OTHER, COPIED), 1,
         ),
     ],
 )  # fmt: skip
@@ -142,9 +142,9 @@ def test_repairs_hints_and_streamed_records_are_precomputed_too(
 ) -> None:
     replica.begin({KEY: HELD, OTHER: None}, frozenset(), WALL_MS, tombstones={KEY: None})
     precompute(replica, [event], key, held)
-    assert len(replica.ahead.done) == requests
+    assert len(replica.precomputed.done) == requests
     assert act(replica)
-    assert not replica.ahead.done
+    assert not replica.precomputed.done
 
 
 def test_precomputed_result_is_redone_after_an_intervening_write(
@@ -170,4 +170,4 @@ def test_small_records_are_not_precomputed(replica: Replica, brought: list[Clien
     events: list[Event] = [ClientOps(SESSION, [get(epoch=1)], [one]) for one in brought]
     precompute(replica, [*events, *events], KEY, HELD[:9])
     precompute(replica, events[:1], KEY, HELD[:9])
-    assert not replica.ahead.done
+    assert not replica.precomputed.done

@@ -95,8 +95,8 @@ def test_convergence_reports_pending_hints_unproven_partitions_and_unknown_trees
     desk = Desk()
     keep(desk.node, 2)
     desk.node.hints.ledgers[3] = type(desk.node.hints.ledgers[2])(delivered=9)
-    desk.node.background.holdings.proving.doubt([Partition(3)])
-    desk.node.background.holdings.trees.doubt(Partition(5))
+    desk.node.background.holdings.proofs.mark_unproven([Partition(3)])
+    desk.node.background.holdings.trees.mark_unknown(Partition(5))
     said = desk.convergence()
     assert [(each.owner, each.pending) for each in said.hints] == [("n2", 1)]
     assert list(said.unproven) == [3]
@@ -179,9 +179,9 @@ def test_tombstone_waits_for_replicas_without_a_recent_exchange() -> None:
 def test_unproven_replica_is_reported_as_blocking_the_tombstone() -> None:
     desk = Desk()
     desk.hold(record(tombstone("a1")))
-    desk.node.background.holdings.floors.add(P, dot("a1"))
+    desk.node.background.holdings.node_clock.add(P, dot("a1"))
     assert {each.node for each in desk.why().waits_for} == {"n2", "n3"}
-    desk.node.background.holdings.proving.doubt([P])
+    desk.node.background.holdings.proofs.mark_unproven([P])
     assert [(e.node, e.why) for e in desk.why().waits_for if e.node == "n1"] == [("n1", "unproven")]
 
 
@@ -216,7 +216,7 @@ def test_wrong_keys_and_keyspaces_are_refused() -> None:
 
 def test_metrics_report_anti_entropy_state() -> None:
     desk = Desk()
-    desk.node.background.holdings.proving.doubt([P])
+    desk.node.background.holdings.proofs.mark_unproven([P])
     shown = {name: value for _, name, _, value in desk.standing.metrics()}
     assert shown["partitions_unproven"] == 1
     assert shown["exchanges_under_way"] == shown["exchanges"] == shown["reaped"] == 0

@@ -70,7 +70,7 @@ def test_small_values_are_not_staged(event: Event) -> None:
 def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
     """This holds for writes from peers and clients, also among many small writes."""
     few = [replica_write(record(version("a1")), "a1")] * 20
-    write = sent()._replace(stand_in_for=3)
+    write = sent()._replace(fallback_for=3)
     event = PeerRequests(1, writes=[*few, write])
     assert has_large([event])
     ((family, key, end),) = ends_of(event, PrefetchKeys([], [hint_key(3, KEY)], []))
@@ -165,7 +165,7 @@ def test_large_hinted_write_is_submitted_after_staging() -> None:
         cold_reads = ColdReads(
             engine, lambda _: needs, LoopClock(), submit=heard.extend, on_crash=unexpected
         )
-        event = PeerRequests(1, writes=[sent()._replace(stand_in_for=3)])
+        event = PeerRequests(1, writes=[sent()._replace(fallback_for=3)])
         assert cold_reads.without_cold([event], []) == []
         assert cold_reads.readers.waiting == 1
         while not heard:

@@ -467,7 +467,7 @@ def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
             )
             async with cluster.node(1) as node:
                 replica = node.server.node.replica
-                replica.doubt(replica.proving.owned())
+                replica.mark_unproven(replica.proofs.owned())
                 assert node.server._cluster.status().state == "unproven"
                 proven = asyncio.Event()
                 node.server.node.background.schedule.on_proven = lambda _: (

@@ -55,7 +55,7 @@ def test_frame_carries_format_cluster_epoch_and_clock() -> None:
 
 def test_requests_round_trip() -> None:
     writes = [write(), write(0, kind=WriteKind.REPAIR), write(7, version=3, deadline_us=at(5_000))]
-    reads = [read(4), read(5, watermark=bytes(16)), read(6, core_will_do=True)]
+    reads = [read(4), read(5, watermark=bytes(16)), read(6, metadata_only=True)]
     forwards = [put("one"), put("two", seen=context("a2"), is_explicit=True)]
     found, failures = codec().requests(2, sent(*writes, *reads, *forwards))
     assert failures == []
@@ -83,17 +83,17 @@ def test_replies_round_trip() -> None:
 
 
 def test_hinted_writes_and_fallback_reads_round_trip() -> None:
-    writes = [write(1), write(2, stand_in_for=3), write(3, stand_in_for=1, kind=WriteKind.HANDOFF)]
-    reads = [read(4, is_stand_in=True), read(5)]
+    writes = [write(1), write(2, fallback_for=3), write(3, fallback_for=1, kind=WriteKind.HANDOFF)]
+    reads = [read(4, is_fallback=True), read(5)]
     found, failures = codec().requests(2, sent(*writes, *reads))
     assert (found.writes, found.reads, failures) == (writes, reads, [])
-    assert [one.is_stand_in for one in found.reads] == [True, False]
+    assert [one.is_fallback for one in found.reads] == [True, False]
 
 
 def test_fallback_columns_are_omitted_when_unused() -> None:
     frame = sent(write(), read())
-    assert (len(frame.writes.stand_in_for), len(frame.reads.stand_in)) == (0, 0)
-    assert len(frame.reads.core_will_do) == 0
+    assert (len(frame.writes.fallback_for), len(frame.reads.stand_in)) == (0, 0)
+    assert len(frame.reads.metadata_only) == 0
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def overfill(frame: peer_pb2.PeerFrame) -> None:
 
 
 def add_owner(frame: peer_pb2.PeerFrame) -> None:
-    frame.writes.stand_in_for.extend([2, 3])
+    frame.writes.fallback_for.extend([2, 3])
 
 
 def add_stand_in(frame: peer_pb2.PeerFrame) -> None:

@@ -106,7 +106,7 @@ def test_a_frame_without_exchanges_has_none() -> None:
 
 def test_columns_of_different_lengths_are_refused() -> None:
     asks = asks_of(ASKS[0])
-    asks.roots[0].floors.append(3)
+    asks.roots[0].node_clock.append(3)
     with pytest.raises(BadExchange):
         decode_exchange_requests(asks)
     tells = tells_of(TELLS[0])
@@ -162,7 +162,7 @@ def test_oversized_key_list_is_rejected() -> None:
 
 def test_malformed_exchange_makes_a_bad_frame() -> None:
     frame = sent(*ASKS, *TELLS)
-    frame.exchange_asks.roots[0].floors.append(3)
+    frame.exchange_asks.roots[0].node_clock.append(3)
     frame.exchange_tells.roots[0].verdict[0] = 9
     with pytest.raises(BadFrame, match="background requests: "):
         codec().background_requests(2, frame)

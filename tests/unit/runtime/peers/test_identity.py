@@ -156,9 +156,9 @@ def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None
     engine = MemoryEngine()
     wiped = start(engine, 12)
     meet(wiped, others[0])
-    doubts = wiped._node.replica.proving._generation
+    doubts = wiped._node.replica.proofs._generation
     meet(wiped, others[1])
-    assert wiped._node.replica.proving._generation == doubts
+    assert wiped._node.replica.proofs._generation == doubts
     again = start(engine, 13)
     for other in others:
         meet(again, other)
