@@ -1,1 +1,1 @@
-"""The replica role: the records that this node stores, and their clocks, trees and indexes."""
+"""The replica role: this node's records, with their node clocks, hash trees and indexes."""

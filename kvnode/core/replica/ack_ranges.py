@@ -1,8 +1,9 @@
-"""Applies the ordinary puts in a coordinator's frame, and acknowledges them in ranges.
+"""Applies the ordinary puts in a batch from a coordinator, and acknowledges ranges of their ids.
 
-A coordinator gives the writes of a batch consecutive ids, so one reply can acknowledge them all.
-A range contains only writes that replace one ordinary version. Version 0.2.0 relies on that, and
-can crash if a range includes a write to a counter.
+A coordinator gives the writes of a batch consecutive ids, so one reply can acknowledge them all. A
+range contains only ordinary puts: writes that leave the key with a single version that is not a
+counter. Nodes of release 0.2.0 rely on this, and can crash if a range includes a write to a
+counter.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ _new = tuple.__new__  # Creates a named tuple twice as fast as its own construct
 def apply_ordinary_puts(
     replica: Replica, event: PeerRequests, now: Instant, out: Outbox, *, as_ranges: bool
 ) -> Iterator[ReplicaWrite]:
-    """Apply and acknowledge the frame's ordinary puts. Yield all other writes, in their order.
+    """Apply and acknowledge the puts that can take the fast path, which decodes no record.
 
-    Without `as_ranges`, each write gets a reply of its own, as version 0.1.0 requires.
+    All other writes are yielded in order, for the caller to apply. Without `as_ranges`, each put
+    gets a reply of its own, as nodes of release 0.1.0 require.
     """
-    ranges: list[list[int]] = []  # The first id, the last id, and whether any record is dirty.
+    # Each range is [first id, last id, whether any of its records is not yet synced to disk].
+    ranges: list[list[int]] = []
     for write in event.writes:
         is_due = write.id and not write.fallback_for and now <= write.deadline_us
         if not (is_due and replica.accept_without_decoding(write)):

@@ -1,9 +1,9 @@
 """Chunk digests, with which two owners compare a large collection without listing it.
 
 All entries of a collection have the same token and therefore share one leaf of the hash tree. When
-an exchange meets a large collection, its records are divided into chunks, and each chunk's digest
-is the XOR of its fingerprints. The digests are computed in the background and then kept current as
-records change.
+anti-entropy meets a large collection, the collection's records are divided into chunks, and each
+chunk's digest is the XOR of its records' hashes. The digests are computed in the background and
+then kept current as records change.
 
 A record starts a chunk if the hash of its key is a multiple of `RUN`, so both owners find the same
 boundaries independently, as in rsync and in Merkle search trees (SRDS 2019). An existing chunk is
@@ -38,25 +38,29 @@ Runs = Mapping[StorageKey, int]
 
 
 class CollectionDigests:
-    """The chunk digests of one collection, either complete or still being computed."""
+    """The hashes (digests) of the consecutive chunks of one collection's records.
+
+    Two replicas compare these digests to find the chunks that differ. A background scan computes
+    them.
+    """
 
     __slots__ = (
         "_changed", "_is_requested", "_last", "_starts", "_sums", "_unparted", "at", "end", "start",
     )  # fmt: skip
 
     def __init__(self, start: StorageKey) -> None:
-        """Start with the collection whose storage keys begin with these bytes."""
+        """Create empty digests for the collection whose storage keys have the prefix `start`."""
         self.start = start
         self.end = end_of(start)
         self.at: bytes = start
-        """The key up to which the records have been read."""
+        """The key at which the background scan of the collection continues."""
         self._starts = [start]
         self._sums = [0]
         self._last: bytes = start
         """The greatest key that the collection has ever had."""
         self._changed: dict[StorageKey, int] = {}
-        """The new record hashes of keys that the scan has not reached yet and that were written
-        while a batch of records was being read.
+        """The new record hashes of keys that were written while the background scan had a read in
+        flight, and that lie ahead of the scan's position.
         """
         self._is_requested = False
         self._unparted = 0
@@ -79,7 +83,7 @@ class CollectionDigests:
         return len(self._starts) < RUNS_MAX and self._unparted > len(self._starts)
 
     def digests(self) -> Runs:
-        """Return the digest of each chunk."""
+        """Map the first key of each chunk of the collection to the hash of the chunk's records."""
         return dict(zip(self._starts, self._sums, strict=True))
 
     def next_range(self) -> tuple[bytes, bytes]:
@@ -98,10 +102,10 @@ class CollectionDigests:
             self._changed[key] = after
 
     def on_slice(self, prints: Mapping[StorageKey, int], *, covered: bytes | None) -> None:
-        """Add the hashes of a batch of records that was read from the range that `ask` returned.
+        """Add the hashes of a batch of records that was read from the range given by `next_range`.
 
-        `covered` is the batch's last key, or None at the end of the collection. Writes since the
-        batch was requested take precedence over it.
+        `covered` is the batch's last key, or None at the end of the collection. If a key was
+        written while the batch was being read, the hash from that write is used instead.
         """
         changed = {
             key: after for key, after in self._changed.items() if covered is None or key <= covered
@@ -126,7 +130,9 @@ class CollectionDigests:
 
 
 class ChunkDigests:
-    """The chunk digests that one node keeps, and the queue of those to compute."""
+    """The hashes (digests) of the chunks of large collections, which anti-entropy compares, and the
+    queue of collections whose digests are still to be computed.
+    """
 
     __slots__ = ("_by_token", "_wanted", "are_any", "growing")
 
@@ -161,7 +167,7 @@ class ChunkDigests:
         return found.digests()
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """Update the digests that include a changed record."""
+        """Update the chunk digests of a record's collection after the record's hash has changed."""
         for summed in (self._by_token.get(key[:_TOKEN_BYTES]), self.growing):
             if summed is not None and key.startswith(summed.start):
                 summed.on_change(key, before, after)
@@ -178,7 +184,11 @@ class ChunkDigests:
         return self.growing
 
     def finish(self) -> None:
-        """Store the digests that have just been completed."""
+        """Keep the completed digests of the collection that was being scanned.
+
+        If too many collections then have digests, the least recently used collection's are
+        discarded.
+        """
         grown = self.growing
         assert grown is not None
         assert grown.is_known
@@ -226,12 +236,15 @@ def end_of(room: StorageKey) -> bytes:
 
 
 def begins_run(key: StorageKey) -> bool:
-    """Return whether this key starts a chunk."""
+    """Return whether this key starts a new chunk of its collection.
+
+    The answer depends only on the key's hash, so all replicas choose the same boundaries.
+    """
     return mmh3.hash(key, _SEED, signed=False) % RUN == 0
 
 
 def differing(ours: Runs, theirs: Runs, end: bytes) -> Sequence[tuple[StorageKey, bytes]]:
-    """Return the key ranges [start, end) in which two owners' digests differ."""
+    """Compare two replicas' chunk digests, and return the key ranges [start, end) that differ."""
     found: list[tuple[StorageKey, bytes]] = []
     since, xor = next(iter(ours)), 0
     for key in sorted({**ours, **theirs}):

@@ -1,15 +1,16 @@
-"""The conflict log, which keeps the losing versions of settled conflicts for a limited time.
+"""The conflict log, which keeps the losing versions of resolved conflicts for a limited time.
 
     key: u64 time in ms since 1970 | storage key | u64 actor, u64 counter (all big-endian)
     value: u8 format = 1 | u64 actor, counter and timestamp of the winner | u16 length of the rule |
         rule in UTF-8 | the loser as a record of its own, with its votes
 
-The time is chosen by the settler and is the same on all owners. An entry shows which value lost to
-which, and is enough to put the value back. It is written before the loser is pruned, so a conflict
-that is still open after a crash can have entries too.
+The node that resolves the conflict chooses the time, so the time is the same on all replicas. An
+entry shows which value lost to which, and is enough to restore the losing value. The entry is
+written before the loser is removed from its record, so after a crash a conflict that is still
+unresolved can have entries too.
 
-The log never exceeds `conflict_log_bytes`. Its counters are exact, except that an entry can be
-counted twice if it is logged again much later.
+The conflict log never exceeds `conflict_log_bytes`. Its counts of entries and bytes are exact,
+except that an entry can be counted twice if it is logged again much later.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class ConflictLogEntry(NamedTuple):
     """One version that lost a conflict."""
 
     time_ms: int
-    """When the conflict was settled, in ms since 1970 by the clock of the node that settled it."""
+    """When the conflict was resolved, in ms since 1970 by the clock of the node that resolved
+    it.
+    """
     key: StorageKey
     winner: Dot
     winner_timestamp: Timestamp
@@ -52,7 +55,10 @@ class ConflictLogEntry(NamedTuple):
 def entry_of(
     record: Record, key: StorageKey, *, time_ms: int, winner: Dot, loser: Dot, rule: str
 ) -> ConflictLogEntry:
-    """Return the log entry for one loser of a record that also contains the winner."""
+    """Return the conflict log entry for the sibling `loser`, which lost to the sibling `winner`.
+
+    `record` must contain both versions.
+    """
     won, lost = find(record, winner), find(record, loser)
     assert won is not None and lost is not None
     votes = tuple(vote for vote in record.votes if vote.dot == loser)
@@ -65,7 +71,7 @@ def alone(version: Version, votes: tuple[Vote, ...] = ()) -> Record:
 
 
 def encode_entry(entry: ConflictLogEntry) -> tuple[bytes, bytes]:
-    """Return the entry's key and value."""
+    """Return the key and the value under which a conflict log entry is stored."""
     (loser,) = entry.loser.versions
     rule = entry.rule.encode()
     head = _HEAD.pack(FORMAT, *entry.winner, entry.winner_timestamp, len(rule))
@@ -74,7 +80,7 @@ def encode_entry(entry: ConflictLogEntry) -> tuple[bytes, bytes]:
 
 
 def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
-    """Decode a stored entry.
+    """Decode a conflict log entry from its stored key (`name`) and value.
 
     Raises:
         DamagedEntry: The entry is malformed, has an unknown format or fails its checksum.
@@ -95,41 +101,48 @@ def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
 
 
 def key_of(name: bytes) -> StorageKey:
-    """Return the storage key within the key of a log entry."""
+    """Extract the record's storage key from the key of a conflict log entry."""
     return StorageKey(name[_TIME.size : -_DOT.size])
 
 
 def end_before(time_ms: int) -> bytes:
-    """Return the exclusive end of the range of entries that are older than this time."""
+    """Return the conflict log key below which all entries are older than `time_ms`."""
     return _TIME.pack(max(0, time_ms))
 
 
 class ConflictLog:
-    """Counts this node's open conflicts, and adds entries to and removes them from its log."""
+    """Maintains this node's log of siblings that lost a conflict, and counts the conflicts that are
+    still unresolved (open).
+    """
 
     __slots__ = ("_bytes_max", "_recent", "bytes", "changes", "entries", "open", "removed")
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._recent: dict[bytes, None] = {}
-        """The keys of recent entries, so that a repeated entry is counted once."""
+        """The keys of recent conflict log entries, so that an entry logged twice is counted
+        once.
+        """
         self.open = 0
         """The number of local records whose siblings differ in value."""
         self.changes = 0
-        """How often the number of open conflicts (`open`) has changed. A recount of the conflicts
-        is valid only if this value did not change while it ran.
+        """How often the number of unresolved conflicts (`open`) has changed. A recount of the
+        conflicts is valid only if `changes` stayed the same during the recount.
         """
         self.entries = 0
         self.bytes = 0
-        """The total size of the entries' keys and values."""
+        """The total size in bytes of the keys and values in the conflict log."""
         self.removed = 0
-        """The number of log entries removed since startup. A change in it shows that the result of
-        an earlier scan of the log may be outdated.
+        """The number of conflict log entries removed since startup. If this number has changed
+        since a scan of the conflict log, the scan's result may be outdated.
         """
 
     def load(self, conflicts: int, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Initialise the counters at startup from the number of open conflicts and the stored
-        log.
+        """Initialise the counters at startup.
+
+        Args:
+            conflicts: The number of unresolved conflicts in the store.
+            entries: The stored keys and values of the conflict log.
         """
         self.open = conflicts
         for name, value in entries:
@@ -138,19 +151,20 @@ class ConflictLog:
             self._remember(name)
 
     def note_open(self, change: int) -> None:
-        """Count a conflict as opened (1) or closed (-1)."""
+        """Adjust the number of unresolved conflicts: 1 for a new one, -1 for a resolved one."""
         if change:
             self.changes += 1
             self.open = max(0, self.open + change)
 
     def add(self, batch: WriteBatch, entries: Iterable[ConflictLogEntry]) -> bool:
-        """Add entries to the batch if all of them fit into the log. Return whether they did."""
+        """Add conflict log entries to a write batch, and return True.
+
+        If the entries would exceed the conflict log's size limit, add none and return False.
+        """
         return self.add_encoded(batch, map(encode_entry, entries))
 
     def add_encoded(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Add entries in their stored form if all of them fit into the log. Return whether they
-        did.
-        """
+        """Do the same as `add`, for entries that are already encoded as (key, value)."""
         new = {name: value for name, value in pairs if name not in self._recent}
         size = sum(len(name) + len(value) for name, value in new.items())
         if self.bytes + size > self._bytes_max:
@@ -164,13 +178,14 @@ class ConflictLog:
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether the log is more than three quarters full."""
+        """Whether the conflict log has used more than three quarters of its size limit."""
         return 4 * self.bytes > 3 * self._bytes_max
 
     def purge(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]], *, end: bytes) -> int:
-        """Remove the entries before `end`, and later ones while the log is nearly full.
+        """Delete the conflict log entries in `pairs` whose keys sort before `end`.
 
-        Returns the number of entries removed.
+        Later entries are deleted too for as long as the conflict log is nearly full. Returns the
+        number of entries deleted.
         """
         count = 0
         for name, value in pairs:
@@ -181,7 +196,9 @@ class ConflictLog:
         return count
 
     def remove(self, batch: WriteBatch, name: bytes, value: bytes) -> None:
-        """Remove an entry."""
+        """Delete one conflict log entry in the write batch, and subtract it from the size
+        counters.
+        """
         batch.delete(Family.CONFLICT_LOG, name)
         self.bytes -= len(name) + len(value)
         self.entries -= 1

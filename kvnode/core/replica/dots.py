@@ -14,7 +14,7 @@ _new = tuple.__new__  # Creates a named tuple twice as fast as its own construct
 
 
 def new_actor(wall_ms: int, chance: int) -> int:
-    """Return a unique 63-bit actor id, under which a newly started process issues its writes.
+    """Return a unique 63-bit actor id, which identifies a newly started process in version vectors.
 
     The top bits are the current minute, so that a causal context that has reached its size limit
     can drop the oldest actors first. `chance` must contain at least 37 random bits.
@@ -23,7 +23,10 @@ def new_actor(wall_ms: int, chance: int) -> int:
 
 
 class DotIssuer:
-    """Issues one actor's version ids (dots), by tracking its last counter in each partition."""
+    """Issues the ids (dots) of the versions that this process writes.
+
+    A dot is this process's actor id and a counter. Each partition has its own counter.
+    """
 
     __slots__ = ("_counters", "actor")
 

@@ -1,8 +1,9 @@
 """Recognises the records of dropped keyspaces by the name that they are stored under.
 
-A topology names only the latest `DROPPED_MAX` dropped keyspaces. A node that was down during more
-drops than that holds records of a keyspace that no topology names any more. It must remove them
-too. Anti-entropy would do that only where another replica knows them to be superseded.
+A topology lists only the latest `DROPPED_MAX` dropped keyspaces. A node that was down while more
+keyspaces than that were dropped can hold records of a keyspace that no topology lists any more. The
+node must recognise and remove those records itself, because anti-entropy removes a record only if
+another replica knows it to be superseded.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from kvnode.core.ring.topology import Topology
 
 
 class DroppedKeyspaces:
-    """The stored names of all dropped keyspaces."""
+    """The set of dropped keyspaces, identified by the names that their storage keys contain."""
 
     __slots__ = ("_current", "_forgotten_before", "_named")
 

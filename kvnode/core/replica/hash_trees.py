@@ -15,9 +15,10 @@ The trees are stored in Family.TREES as snapshots and a ring buffer of changes:
     'x' | u32 partition -> empty; present if the partition's trees must be rebuilt
     'n' -> u64 epoch whose replication factors were used to sort records into trees
 
-A turn writes one ring entry, whatever it changed. A snapshot includes every change up to its
-number. Before the ring would overwrite an entry that a tree still needs, that tree's snapshot is
-renewed, a few trees per turn. The data on disk, and the work at startup, are therefore bounded.
+Each iteration of the main loop writes all its changes as one ring buffer entry, with a sequence
+number. A snapshot includes every change up to its own number. A tree's snapshot is rewritten before
+the ring buffer would overwrite an entry that the snapshot lacks, a few trees per iteration. The
+data on disk, and the work at startup, are therefore bounded.
 
 A tree always equals what a scan of its records would give, also after a restart. See Dynamo (SOSP
 2007), section 4.7.
@@ -47,8 +48,9 @@ GROUP_LEAVES = LEAVES // GROUPS
 
 _N_BITS = 16
 _N_MAX = (1 << _N_BITS) - 1
-"""The largest replication factor that a tree's key can hold. Records of keyspaces that this node
-does not know yet are filed under this n, so that every comparison includes them.
+"""The largest replication factor that a hash tree's key can hold. A record whose keyspace is not in
+this node's topology yet goes into the tree for this n, so that every anti-entropy comparison
+includes the record.
 """
 _RENEWALS_A_TURN = 2
 _TOKEN = struct.Struct(">Q").unpack_from
@@ -61,21 +63,23 @@ _SORTED = b"n"
 
 
 def sizes_of(topology: Topology) -> dict[str, int]:
-    """Return the replication factor of each keyspace by stored name, including dropped
-    keyspaces.
+    """Map the name of each keyspace, as it appears in storage keys, to its replication factor.
+
+    Dropped keyspaces are included.
     """
     gone = {each.stored: each.n for each in topology.dropped}
     return gone | {each.stored: each.copies for each in topology.keyspaces}
 
 
 def trees_of(topology: Topology) -> HashTrees:
-    """Return empty trees for the partitions and keyspaces of a topology."""
+    """Return empty hash trees for the partitions and keyspaces of a topology."""
     return HashTrees(topology.partition_bits, sizes_of(topology))
 
 
 class HashTrees:
-    """The hash trees of one node, in memory. `save` adds the accumulated changes to a write
-    batch.
+    """One node's in-memory hash trees, which anti-entropy compares to find differing records.
+
+    `save` adds the accumulated changes to a write batch.
     """
 
     __slots__ = (
@@ -85,11 +89,11 @@ class HashTrees:
     )  # fmt: skip
 
     def __init__(self, partition_bits: int, n_of: Mapping[str, int]) -> None:
-        """Create empty trees.
+        """Create empty hash trees.
 
         Args:
             partition_bits: The number of top bits of a token that select its partition.
-            n_of: The n of each stored keyspace name.
+            n_of: The replication factor of each keyspace, by its name in storage keys.
         """
         self._shift = 64 - partition_bits - LEAF_BITS
         self._ns: tuple[int, ...] = ()
@@ -130,9 +134,10 @@ class HashTrees:
     def follow(self, topology: Topology) -> None:
         """Apply a topology in which keyspaces may have been created, dropped or given another n.
 
-        If an n has changed, all trees are rebuilt. Otherwise only the partitions with records of a
-        previously unknown keyspace are. Records of a dropped keyspace stay in the trees until the
-        cleanup removes them, but are not listed to peers.
+        If a replication factor has changed, all hash trees are marked for a rebuild. Otherwise only
+        the partitions that hold records of a previously unknown keyspace are marked. Records of a
+        dropped keyspace stay in the trees until the background cleanup deletes them, but are not
+        listed to peers.
         """
         sizes, since = sizes_of(topology), max(keyspace.since for keyspace in topology.keyspaces)
         if topology.dropped:  # A dropped keyspace's last n may be one that this node never saw.
@@ -154,7 +159,7 @@ class HashTrees:
         before, is_loaded = self._n_of, self._is_loaded
         is_changed = is_loaded or any(before.get(name, n) != n for name, n in sizes.items())
         # A keyspace can also vanish from the topology without this node ever seeing it listed as
-        # dropped. Its replication factor is then no longer known, which counts as a change.
+        # dropped. The keyspace's replication factor is then unknown, so treat it as changed.
         is_changed |= any(
             name not in (self._dropped or ()) for name in before.keys() - sizes.keys()
         )
@@ -174,8 +179,9 @@ class HashTrees:
     # ---- changes ---------------------------------------------------------------------------
 
     def note(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
-        """Update the trees for a changed record. None or b"" means absent. Costs at most two
-        hashes.
+        """Update the hash trees after a key's encoded record has changed from `old` to `new`.
+
+        None or b"" means that the record is absent. The update computes at most two hashes.
         """
         self.change(key, fingerprint(key, old) if old else 0, fingerprint(key, new) if new else 0)
 
@@ -201,9 +207,10 @@ class HashTrees:
         self._changes.append(_ENTRY.pack(partition, n, leaf, xor))
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the tree changes since the last call, and the record count, to a write batch.
+        """Add the hash tree changes since the last call, and the record count, to a write batch.
 
-        It must be the batch that writes the changed records.
+        The same batch must write the changed records, so that trees and records agree after a
+        crash.
         """
         if self._unwritten:
             self._write_marks(batch)
@@ -229,10 +236,11 @@ class HashTrees:
         self._renew(batch)
 
     def _renew(self, batch: WriteBatch) -> None:
-        """Rewrite tree snapshots before the ring buffer overwrites changes that they lack.
+        """Rewrite the stored snapshots of hash trees that have fallen behind the on-disk ring
+        buffer of changes, before the buffer overwrites a change that a snapshot lacks.
 
-        A few snapshots are rewritten per call once they lag by half the buffer. All that lag by
-        three quarters are rewritten at once.
+        Each call rewrites a few of the snapshots that lag by half the buffer, and all that lag by
+        three quarters.
         """
         ripe, late = self._number - TREE_RING // 2, self._number - TREE_RING * 3 // 4
         renewed = 0
@@ -265,9 +273,10 @@ class HashTrees:
     # ---- loading and invalidating ----------------------------------------------------------
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Load the stored trees at startup, and return whether they cover all records.
+        """Load the stored hash trees at startup, and return whether they cover all records.
 
-        Otherwise the caller must call `mark_unknown` for every partition that may have records.
+        If the result is False, the caller must call `mark_unknown` for every partition that may
+        have records.
         """
         ring: list[tuple[int, bytes]] = []
         taken: dict[int, int] = {}
@@ -310,8 +319,9 @@ class HashTrees:
         self.census.load(kept, self._number, estimate=estimate)
 
     def mark_unknown(self, partition: Partition) -> None:
-        """Invalidate a partition's trees, which may not match its records, until they are
-        rebuilt.
+        """Mark a partition's hash trees for a rebuild, because they may not match its records.
+
+        Anti-entropy cannot compare the partition until the rebuild is complete.
         """
         self._unknown[partition] = None
         self._unwritten.append((_mark(partition), b""))
@@ -323,7 +333,7 @@ class HashTrees:
             self._due.pop(tree, None)
 
     def clear(self, partition: Partition) -> None:
-        """Account for the removal of all records of a partition at once."""
+        """Update the record count and the hash trees after a whole partition has been deleted."""
         filled = [LEAVES - self._leaves[tree].count(0) for tree in self._of(partition)]
         if any(filled) or not self.is_known(partition):
             parts = sum(tree & _N_MAX != _N_MAX for tree in self._roots)
@@ -348,17 +358,17 @@ class HashTrees:
         self._write_marks(batch)
 
     def n_of(self, key: StorageKey) -> int:
-        """Return the n of the key's keyspace."""
-        # Fast path: all keyspaces have the same n, and this key's keyspace was created with the
-        # cluster, so it cannot be unknown.
+        """Return the replication factor of the key's keyspace, or `_N_MAX` if that is unknown."""
+        # Fast path: all keyspaces have the same n, and this key's keyspace has existed since the
+        # cluster was created, so this node must know the keyspace.
         if self._only_n and LIFE_MARK not in key:
             return self._only_n
         return self._n_of.get(keyspace_of(key), _N_MAX)
 
     def is_shown(self, key: StorageKey, least_n: int) -> bool:
-        """Return whether a key takes part in a comparison of the keyspaces with n >= `least_n`.
+        """Return whether anti-entropy includes a key when comparing keyspaces with n >= `least_n`.
 
-        Keys of dropped keyspaces never do.
+        Keys of dropped keyspaces are never included.
         """
         if self._dropped and keyspace_of(key) in self._dropped:
             return False
@@ -419,16 +429,16 @@ class HashTrees:
         return start.to_bytes(8, "big"), end.to_bytes(8, "big") if end < 1 << 64 else None
 
     def partition_of(self, key: StorageKey) -> Partition:
-        """Return the partition of a key."""
+        """Return the partition of a storage key, which the top bits of the key's token select."""
         return Partition(int.from_bytes(key[:8], "big") >> self._shift >> LEAF_BITS)
 
     def leaf_of(self, key: StorageKey) -> int:
-        """Return the index of a key's leaf."""
+        """Return the index of the leaf that covers a key, within its partition's hash tree."""
         return int.from_bytes(key[:8], "big") >> self._shift & (LEAVES - 1)
 
     def check(self) -> None:
-        """Assert that the roots match the leaves, and that the ring buffer still holds every change
-        that a snapshot lacks.
+        """Assert that each hash tree's root matches its leaves, and that the on-disk ring buffer
+        still holds every change made since each tree's stored snapshot.
         """
         assert self._leaves.keys() == self._roots.keys()
         for tree, leaves in self._leaves.items():

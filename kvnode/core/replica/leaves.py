@@ -1,7 +1,7 @@
 """Computes record fingerprints, and encodes the leaves of a hash tree for storage.
 
-A fingerprint covers the key and the record's metadata: its dots, context, tombstone flags, expiry
-times and checksums. It excludes the votes, which may differ between owners.
+A fingerprint is a hash of the key and the record's metadata: its version ids, context, tombstone
+flags, expiry times and checksums. The hash excludes the votes, which may differ between replicas.
 
 A tree is stored as all 1,024 leaves, or as only the non-zero ones if those are few. The length of
 the stored value tells the two forms apart.
@@ -38,8 +38,9 @@ class Observer(Protocol):
         """Handle a change of a record's hash (fingerprint). A hash of 0 means an absent record."""
 
     def on_doubt(self, partition: Partition) -> None:
-        """Handle a partition's trees being invalidated again. The records that the rebuild has read
-        so far may then be wrong.
+        """Handle a partition's hash trees being invalidated during their rebuild.
+
+        The records that the rebuild has read so far may be outdated.
         """
 
 
@@ -67,7 +68,7 @@ def unpack(data: bytes) -> array[int]:
 
 def fingerprint(key: StorageKey, data: bytes) -> int:
     """Return the 64-bit hash of a key and its valid record, excluding the votes."""
-    # This is the fastest of the mmh3 functions that give this hash.
+    # Several mmh3 functions compute this hash; this one is the fastest.
     digest: int = mmh3.mmh3_x64_128_uintdigest(metadata_of(data) + key, SEED)
     return digest & _MASK
 

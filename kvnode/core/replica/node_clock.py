@@ -1,22 +1,26 @@
-"""The node clock, which records the dots that this node has seen in each partition.
+"""The node clock, which records the writes that this node has seen in each partition.
 
-An actor's counters within a partition have no gaps, so one number, the *floor*, says that every dot
-up to it has been seen, whether it is still live or superseded. Dots that arrive out of order are
-kept as intervals above the floor until the gap closes.
+Each write has an id, its *dot*: the actor (one run of the coordinating node) and a counter. An
+actor's counters within a partition have no gaps, so one number, the *floor*, says that every dot up
+to that number has been seen, whether the version is still live or superseded. Dots that arrive out
+of order are kept as intervals above the floor until the gap closes.
 
     key: u32 partition | u64 actor (big-endian)
     value: u8 format = 1 | u64 floor | the lowest 64 intervals as (u64 first, u64 last)
 
 It is always safe to forget an interval, because anti-entropy raises the floor later. A floor must
-be forgotten if the records that it covers are lost. It must never be higher than what was seen.
+be forgotten if the records that it covers are lost, because a floor must never claim a write that
+this node lacks.
 
-After a complete exchange, each owner may merge the clock that the other had at its start. This
-closes the gaps left by dots that were superseded before they reached this owner.
+After a complete anti-entropy comparison, each replica may merge the clock that the other replica
+had when the comparison began. This closes the gaps left by writes that were superseded before they
+reached this replica.
 
-A clock is valid for one *term* of ownership. It starts empty when the node becomes an owner again,
-or starts to replicate another keyspace in the partition, because it may then lack data that the
-clock would cover. The entry for actor 0 holds the epoch in which the term began, unless that is the
-first epoch.
+A clock is valid for one *term*: an unbroken period in which this node replicates the partition. A
+new term starts with an empty clock when the node becomes a replica again, or starts to replicate
+another keyspace in the partition, because the node may then lack data that the old clock covers.
+The entry for actor 0 holds the topology epoch in which the term began, and is omitted for the
+cluster's first epoch.
 
 `add` and `raise_to` are commutative and idempotent. See Gonçalves et al., "Concise Server-Wide
 Causality Management" (2015).
@@ -42,14 +46,16 @@ _VALUE = struct.Struct("<BQ")
 _REPORT = struct.Struct("<QQH")
 _FORMAT = 1
 _TERM = 0
-"""The reserved actor id whose entry stores the epoch in which this node became the partition's
-owner (its term). No real actor has this id.
+"""The reserved actor id whose node clock entry stores the topology epoch in which this node became
+a replica of the partition. No real actor has this id.
 """
 _SEED = 0x666C6F6F  # The hash seed: "floo" in ASCII.
 _MASK = (1 << 64) - 1
 
 Place = tuple[Partition, int]
-"""A (partition, actor) pair, which is the key of one entry of the node clock."""
+"""A (partition, actor) pair, which is the key of one entry of the node clock. An actor is one run
+of a node that coordinates writes.
+"""
 Run = tuple[int, int]
 """An interval of one actor's write counters that this node has seen, as (first, last)."""
 
@@ -71,7 +77,7 @@ class MissingDots(NamedTuple):
 
 
 class ClockReport:
-    """Another owner's decoded node clock: the writes that it has seen in one partition."""
+    """Another replica's decoded node clock: the writes that it has seen in one partition."""
 
     __slots__ = ("floors", "runs")
 
@@ -102,20 +108,21 @@ class ClockReport:
         return seen
 
     def has_seen(self, dot: Dot) -> bool:
-        """Return whether the owner has seen the write with this id (dot)."""
+        """Return whether the replica that sent this clock has seen the write with this id (dot)."""
         if dot.counter <= self.floors.get(dot.actor, 0):
             return True
         return any(first <= dot.counter <= last for first, last in self.runs.get(dot.actor, ()))
 
     def lacks(self, context: Context) -> list[MissingDots]:
-        """Return the writes in a causal context that the owner has not seen without gaps, by
-        actor.
+        """Return, for each actor (writing node) in `context`, the writes that the peer is missing.
+
+        A write counts as seen only if the peer has also seen all of that actor's earlier writes.
         """
         return _lacks(context, lambda actor: self.floors.get(actor, 0))
 
 
 class NodeClock:
-    """Records which writes this node has seen, for each partition and actor.
+    """Records which writes this node has seen, for each partition and actor (writing node).
 
     `save` adds the accumulated changes to a write batch.
     """
@@ -137,29 +144,35 @@ class NodeClock:
         self._terms: dict[Partition, int] = {}
 
     def term(self, partition: Partition) -> int:
-        """Return the epoch in which this node's current term as an owner of the partition began."""
+        """Return the topology epoch in which this node last became a replica of the partition, or
+        of another keyspace in it. The partition's node clock was reset in that epoch.
+        """
         return self._terms.get(partition, FIRST_EPOCH)
 
     def begin_term(self, partition: Partition, epoch: int) -> None:
-        """Start a new term of ownership with an empty clock."""
+        """Reset a partition's node clock, because this node became a replica of the partition, or
+        of another keyspace in it, in this topology epoch.
+        """
         self._terms[partition] = epoch
         self.drop(partition)
 
     def end_term(self, partition: Partition) -> None:
-        """Forget the clock and the term of a partition that this node no longer stores."""
+        """Forget the node clock of a partition that this node no longer stores, and the epoch in
+        which this node became its replica.
+        """
         self.drop(partition)
         self._terms.pop(partition, None)
 
     def drops_of(self, partition: Partition) -> int:
         """Return how often a partition's node clock has been discarded.
 
-        An anti-entropy comparison is invalid if this count changes while it runs.
+        An anti-entropy comparison is invalid if this count changes during the comparison.
         """
         return self._drops.get(partition, 0)
 
     def knows(self, partition: Partition) -> bool:
-        """Return whether any node clock entry or ownership epoch (term) is stored for a
-        partition.
+        """Return whether this node has a node clock entry for a partition, or has recorded the
+        epoch in which it became the partition's replica.
         """
         return partition in self._terms or bool(self._actors.get(partition))
 
@@ -181,8 +194,9 @@ class NodeClock:
         self._reports.pop(partition, None)
 
     def add_new(self, partition: Partition, dot: Dot) -> bool:
-        """Record that this node has seen the write with this id (dot), and return whether it is
-        new.
+        """Record that this node has seen the write with this id (dot).
+
+        Returns False if the write had been seen before.
         """
         place = (partition, dot.actor)
         if 0 < self._floor.get(place, 0) == dot.counter - 1 and place not in self._above:
@@ -210,20 +224,23 @@ class NodeClock:
         return runs is not None and any(first <= dot.counter <= last for first, last in runs)
 
     def has_passed(self, partition: Partition, watermark: Mapping[int, int]) -> bool:
-        """Return whether this node has seen each actor's writes up to its counter in
-        `watermark`.
+        """Return whether this node has seen all the writes that a client session requires.
+
+        `watermark` maps each actor (writing node) to the counter up to which its writes are
+        required.
         """
         return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
 
     def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
-        """Return the writes in a causal context that this node has not seen without gaps, by
-        actor.
+        """Return, for each actor (writing node) in `context`, the writes that this node is missing.
+
+        A write counts as seen only if this node has also seen all of that actor's earlier writes.
         """
         return _lacks(context, lambda actor: self.floor(partition, actor))
 
     def highest(self, partition: Partition, actor: int) -> int:
-        """Return the actor's highest counter that this node has seen, even if there are gaps below
-        it.
+        """Return the highest write counter that this node has seen from an actor (writing node),
+        even if some of the actor's earlier writes are missing.
         """
         runs = self._above.get((partition, actor))
         return runs[-1][1] if runs else self.floor(partition, actor)
@@ -240,10 +257,11 @@ class NodeClock:
         return digest_of(self.report(partition))
 
     def raise_to(self, partition: Partition, seen: ClockReport, *, own: Dot) -> None:
-        """Merge the node clock that a peer had at the start of a completed anti-entropy exchange.
+        """Merge the node clock that a peer had at the start of a completed anti-entropy comparison.
 
-        `own` is the id (dot) of the last write that this node has issued in the partition. The
-        peer's entry for that actor is capped at `own`, because no peer can have seen a later write.
+        `own` is the id (dot) of the last write that this process has issued in the partition. The
+        peer's entry for this process is capped at `own`, because no peer can have seen a later
+        write.
         """
         for actor, floor in seen.floors.items():
             place = (partition, actor)
@@ -257,8 +275,10 @@ class NodeClock:
         self._reports.pop(partition, None)
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the changes since the last call to the write batch of the records that caused
-        them.
+        """Add the node clock's changes since the last call to a write batch.
+
+        The same batch must write the changed records, so that clock and records agree after a
+        crash.
         """
         for place in self._changed:
             if place in self._floor or (place[1] == _TERM and place[0] in self._terms):
@@ -286,8 +306,8 @@ class NodeClock:
         self.drops += 1
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
-        # Store the ownership epoch (term) again, in case the data loss has destroyed that entry
-        # too.
+        # Store again the epoch in which this node became a replica, in case the data loss has
+        # destroyed that entry too.
         if partition in self._terms:
             self._changed[partition, _TERM] = None
         for actor in self._actors.pop(partition, ()):
@@ -300,8 +320,8 @@ class NodeClock:
         return iter(self._floor.items())
 
     def check(self) -> None:
-        """Assert that the intervals are sorted, disjoint and bounded, and the cached reports
-        current.
+        """Assert that each actor's intervals of seen counters are sorted, disjoint and limited in
+        number, and that the cached encodings of the clocks are current.
         """
         for place, runs in self._above.items():
             assert runs and len(runs) <= SEEN_INTERVALS_MAX
@@ -332,8 +352,7 @@ class NodeClock:
         self._actors.setdefault(place[0], {})[place[1]] = None
         self._floor[place] = floor
         if merged:
-            # Keep only the lowest intervals, since the gap-free prefix (floor) will reach them
-            # first.
+            # Keep only the lowest intervals, because the gaps below those will be filled first.
             self._above[place] = merged[:SEEN_INTERVALS_MAX]
         else:
             self._above.pop(place, None)
@@ -357,8 +376,8 @@ class NodeClock:
 
 
 def _lacks(context: Context, floor: Callable[[int], int]) -> list[MissingDots]:
-    # Even a write that the context lists singly must lie within the gap-free prefix (floor),
-    # because session watermarks are checked against floors only.
+    # A write counts as seen only if all of its actor's earlier writes were seen too, even if the
+    # context lists just that write. Reads check a session's requirements by the same rule.
     needed = (*sorted(context.vector.items()), *sorted(context.dots))
     return [MissingDots(*dot, reached) for dot in needed if (reached := floor(dot[0])) < dot[1]]
 

@@ -1,12 +1,12 @@
 """Tracks which of this node's partitions are unproven: they may lack acknowledged writes.
 
-A partition becomes unproven after a wiped disk, a restored data directory, a truncated log or
-damage, and when the node newly becomes its owner. The node still answers reads for it, but they do
-not count towards r. That state is stored in the same batch that discards the partition's node
-clock.
+A partition becomes unproven after a wiped disk, a restored data directory, a truncated write-ahead
+log or corruption, and when the node newly becomes its replica. The node still responds to reads of
+the partition, but its responses do not count towards r. The unproven state is stored in the same
+batch that discards the partition's node clock.
 
-The partition becomes proven again through exchanges that began after it became unproven. For each
-keyspace, they must be complete with either:
+The partition becomes proven again through anti-entropy comparisons that began after it became
+unproven. For each keyspace, the node must have completed a comparison with either:
 
 - n - w + 1 proven owners, which together hold every acknowledged write, or
 - all other owners, including the old ones during a handover. This lets owners that are all unproven
@@ -57,8 +57,8 @@ class UnprovenPartitions:
         whenever the partition is marked unproven again.
         """
         self._compared: dict[Partition, dict[NodeNumber, bool]] = {}
-        """For each partition that is catching up: the owners with which an anti-entropy exchange
-        has completed, and whether each of them had caught up (was proven) itself.
+        """For each partition that is catching up: the replicas with which an anti-entropy
+        comparison has completed, and whether each of those replicas had itself caught up.
         """
         self._generation = 0
         self._is_changed = False
@@ -79,13 +79,16 @@ class UnprovenPartitions:
         return not self._doubts
 
     def is_proven(self, partition: Partition) -> bool:
-        """Return whether this node's answers for the partition count towards r."""
+        """Return whether this node has caught up with all acknowledged writes in the partition, so
+        that its responses count towards the read quorum.
+        """
         return partition not in self._doubts
 
     @property
     def is_missed(self) -> bool:
-        """Whether this node is still catching up (unproven) in a partition that reads already use
-        it for, as opposed to one in which it is only a pending replica.
+        """Whether this node is still catching up in a partition for which it already serves reads.
+
+        Partitions in which this node is only a pending replica are ignored.
         """
         if self._is_missed is None:
             owners = self._topology.owner_numbers
@@ -93,8 +96,8 @@ class UnprovenPartitions:
         return self._is_missed
 
     def has_all(self, partition: Partition) -> bool:
-        """Return whether this node has caught up on a partition, including the comparisons that a
-        pending change of a keyspace's n, r or w requires.
+        """Return whether this node has caught up on a partition, and has also completed the
+        anti-entropy comparisons required by a pending change of a keyspace's n, r or w.
         """
         return partition not in self._doubts and self.comparisons.is_done(partition)
 
@@ -107,8 +110,9 @@ class UnprovenPartitions:
     def doubt_of(self, partition: Partition) -> int:
         """Return the generation number of a partition that is catching up (unproven), or else 0.
 
-        An exchange records this number at its start and passes it to `on_complete`. A different
-        number at that point means that the partition has become unproven again meanwhile.
+        An anti-entropy comparison records this number at its start and passes it to `on_complete`.
+        If the number has changed by then, the partition may have lost writes again, and the
+        comparison does not count.
         """
         return self._doubts.get(partition, 0)
 
@@ -130,14 +134,16 @@ class UnprovenPartitions:
         self._prove()
 
     def terms(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
-        """Yield each partition that this node acquired after the first epoch, with that epoch."""
+        """Yield (partition, epoch) for each partition of which this node became a replica after the
+        cluster was created. The epoch is that of the topology which made the change.
+        """
         for partition, owner, epoch in topology.terms:
             if owner == self._number:
                 yield Partition(partition), epoch
 
     def gains(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
-        """Yield each partition in which this node starts to replicate another keyspace, with the
-        epoch.
+        """Yield (partition, epoch) for each partition in which this node starts to replicate
+        another keyspace. The epoch is that of the topology which made the change.
         """
         for partition, epoch in new_to(topology, self._number):
             yield Partition(partition), epoch
@@ -156,10 +162,10 @@ class UnprovenPartitions:
     def on_complete(
         self, partition: Partition, peer: NodeNumber, *, doubt: int, is_peer_proven: bool
     ) -> bool:
-        """Record a completed anti-entropy exchange with a peer.
+        """Record a completed anti-entropy comparison of a partition with a peer.
 
-        `doubt` is the value of `doubt_of` when the exchange began. Returns whether the partition
-        has thereby caught up (become proven).
+        `doubt` is the value of `doubt_of` when the comparison began. Returns True if this
+        comparison was the last one that this node needed to catch up on the partition.
         """
         if not doubt or self._doubts.get(partition) != doubt:
             return False
@@ -167,8 +173,8 @@ class UnprovenPartitions:
         return self._prove_one(partition)
 
     def waits_for(self, partition: Partition) -> tuple[NodeNumber, ...]:
-        """Return the owners with which a partition that is catching up (unproven) has not completed
-        an anti-entropy exchange yet.
+        """Return the replicas with which this node has not yet completed an anti-entropy comparison
+        of a partition that is catching up. The result is empty if the partition has caught up.
         """
         if partition not in self._doubts:
             return ()
@@ -185,8 +191,8 @@ class UnprovenPartitions:
         self.mark_unproven(each for each in owned if not data or bits >> each & 1)
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the bitmap of unproven partitions (those still catching up) to the batch if it has
-        changed.
+        """Add the bitmap of unproven partitions (those still catching up) to a write batch, unless
+        the bitmap is unchanged.
         """
         if not self._is_changed:
             return

@@ -6,9 +6,10 @@ count is instead updated in the same batch as the records, and stored in Family.
 
     u64 number of the hash trees' newest ring entry | u64 count
 
-A stored count is used only if it matches the newest ring entry. Otherwise another version or a
-repair has changed records without counting. A whole partition is dropped without reading it, so the
-count is an estimate from then on, which the top bit of the first field indicates.
+A stored count is used only if its number matches the newest entry in the hash trees' ring buffer. A
+mismatch means that another release or a repair has changed records without counting them. A whole
+partition is deleted without being read, so after such a deletion the count is an estimate. The top
+bit of the first field marks an estimate.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _ESTIMATED = 1 << 63
 
 
 class RecordCount:
-    """The number of records on one node."""
+    """The number of records that one node stores, including tombstones and expired values."""
 
     __slots__ = ("_saved", "is_changed", "is_estimate", "records")
 
@@ -38,7 +39,9 @@ class RecordCount:
         self._saved = (0, 0)
 
     def change(self, by: int) -> None:
-        """Add to the count. It stops at 0, because an estimate can be too low."""
+        """Add `by` to the record count. The count stops at 0, because an estimate can be too
+        low.
+        """
         self.records = max(0, self.records + by)
         self.is_changed = True
 
@@ -57,10 +60,10 @@ class RecordCount:
             self.change(-self.records // max(1, parts))
 
     def save(self, batch: WriteBatch, number: int) -> None:
-        """Add the record count to a write batch if it has changed.
+        """Add the record count to a write batch, unless the stored count is already current.
 
-        It is stored with `number`, the sequence number of the hash trees' newest change, so that
-        `load` can tell whether the count is current.
+        The count is stored with `number`, the sequence number of the hash trees' newest change, so
+        that `load` can detect an outdated count.
         """
         self.is_changed = False
         now = (number | _ESTIMATED * self.is_estimate, self.records)
@@ -69,10 +72,10 @@ class RecordCount:
             batch.put(Family.META, RECORDS, _KEPT.pack(*now))
 
     def load(self, kept: bytes | None, number: int, *, estimate: int) -> None:
-        """Load the stored record count, or use `estimate` if that count is missing or outdated.
+        """Load the stored record count (`kept`), or use `estimate` if it is missing or outdated.
 
-        It is current if it was saved with `number`, the sequence number of the hash trees' newest
-        change.
+        The stored count is current if it was saved with `number`, the sequence number of the hash
+        trees' newest change.
         """
         self.records, self.is_estimate, self.is_changed = estimate, estimate > 0, True
         if kept is not None:

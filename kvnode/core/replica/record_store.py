@@ -1,17 +1,18 @@
-"""This node's records as one turn sees and changes them.
+"""This node's records, as read and changed during one iteration of the main loop (a *turn*).
 
 A turn starts with the records that the runtime has fetched for it. Every change goes through
-`commit`, which is visible to the rest of the turn, and adds the record to the turn's write batch
-together with everything that must agree with it: the hash trees, the tombstone index and the index
-of open conflicts. A record that is written but not yet synced is *dirty*.
+`commit`. Later reads in the same turn see the change, and the turn's write batch receives the
+record together with the matching updates of the hash trees, the tombstone index and the index of
+unresolved (open) conflicts. A record that is written but not yet synced to disk is *dirty*.
 
 Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
   for repair (kvnode.core.integrity.damaged).
 - Records, indexes, hash trees and the node clock change in one batch.
-- A record without versions is never stored. The node clock knows what it has superseded.
-- A dropped keyspace has no records, whatever the store still holds. A write to it is acknowledged
-  and enters the node clock, but is not stored.
+- A record without versions is never stored. The node clock still covers the superseded versions, so
+  they are not accepted again.
+- A dropped keyspace is treated as empty, whatever the store still holds. A write to such a keyspace
+  is acknowledged and added to the node clock, but is not stored.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ _PARTITIONED = (Family.RECORDS, Family.CONFLICTS, Family.TOMBSTONES)
 
 
 class UnreadableRecord(Exception):
-    """The key's record cannot be read, so this node must abstain."""
+    """The key's local record is damaged or could not be read from disk.
+
+    This node must then decline to respond for the key (abstain), rather than report it as absent.
+    """
 
 
 class RecordLimitExceeded(Exception):
@@ -60,7 +64,9 @@ class RecordLimitExceeded(Exception):
 
 
 class RecordStore:
-    """The records of one node during a turn, and the indexes that depend on them."""
+    """Reads and changes this node's records during one iteration of the main loop (a turn), and
+    keeps the hash trees and indexes consistent with them.
+    """
 
     __slots__ = (
         "_dropped",
@@ -102,26 +108,34 @@ class RecordStore:
         self.precomputed = Precomputed()
         self.turn = 0
         self.wall_ms = 0
-        """The physical time of this turn."""
+        """The wall-clock time of this iteration of the main loop, in ms since 1970."""
         self.batch = WriteBatch()
         self.alarms: list[str] = []
-        """Warnings for the operator, which the runtime takes after each turn."""
+        """Warnings for the operator. The runtime collects them after each main loop iteration."""
         self.damaged: dict[StorageKey, None] = {}
-        """The keys whose records failed their checksums in this turn."""
+        """The keys whose records failed their checksums in this iteration of the main loop."""
         self.disputed: dict[StorageKey, None] = {}
-        """The keys for which another node has sent different bytes under a dot stored here."""
+        """The keys for which another node has sent a version with the same id (dot) as a local
+        version, but with different contents. This indicates corruption on one of the two nodes.
+        """
         self._records: dict[StorageKey, bytes | None] = {}
         self._reaped: dict[StorageKey, bytes | None] = {}
-        """The fetched traces of reaped records (kvnode.core.replica.tombstones)."""
+        """For each fetched key, the timestamp and write ids that were kept when its tombstone was
+        purged, or None. See kvnode.core.replica.tombstones.
+        """
         self._unreadable: Set[bytes] = frozenset()
         self._unsynced = UnsyncedKeys()
         self._dropped: DroppedKeyspaces | None = None
         self._periodic: frozenset[str] = frozenset()
-        """The stored names of the keyspaces that acknowledge writes before they are synced."""
+        """The keyspaces that acknowledge writes before syncing them, by their names in storage
+        keys.
+        """
         self.follow(topology)
 
     def follow(self, topology: Topology) -> None:
-        """Use this topology from now on."""
+        """Apply a new topology, and reset the node clock of each partition in which this node has
+        become a replica of more data.
+        """
         periodic = [k.stored for k in topology.keyspaces if k.durability is Durability.PERIODIC]
         self._periodic = frozenset(periodic)
         self._dropped = dropped_in(topology)
@@ -135,17 +149,18 @@ class RecordStore:
         if began:
             self._begin_terms(began)
         for partition, epoch in self.proofs.gains(topology):
-            # The node now replicates another keyspace in this partition. Its node clock describes
-            # only the other keyspaces, so it must start again.
+            # The node now replicates another keyspace in this partition. The partition's node clock
+            # would wrongly claim that keyspace's earlier writes as seen, so it is reset.
             if epoch > self.node_clock.term(partition):
                 self.node_clock.begin_term(partition, epoch)
 
     def _begin_terms(self, began: Iterable[tuple[Partition, int]]) -> None:
-        """Mark partitions that this node has just come to own as unproven.
+        """Reset the node clocks of partitions of which this node has just become a replica, and
+        mark those partitions as possibly lacking acknowledged writes (unproven).
 
-        This is saved with the next turn's batch. If that is lost, the node reaches the same result
-        after its restart. Records left from an earlier term are kept, because other replicas may
-        still lack them.
+        The change is saved with the next write batch. If a crash loses that batch, the node repeats
+        the change after its restart. Records left from an earlier period as a replica are kept,
+        because other replicas may still lack them.
         """
         for partition, epoch in began:
             self.node_clock.begin_term(partition, epoch)
@@ -161,7 +176,9 @@ class RecordStore:
         *,
         tombstones: Mapping[StorageKey, bytes | None] | None = None,
     ) -> None:
-        """Start a turn with the records and tombstone entries that were fetched for it."""
+        """Start an iteration of the main loop (a turn), with the records and tombstone index
+        entries that the runtime has fetched for it.
+        """
         self.turn += 1
         self.wall_ms = wall_ms
         if self.precomputed.done:
@@ -173,18 +190,22 @@ class RecordStore:
         self.batch = WriteBatch()
 
     def end(self) -> WriteBatch:
-        """End the turn, and return all its changes."""
+        """End this iteration of the main loop, and return the write batch with all its changes."""
         self.save(self.batch)
         return self.batch
 
     def save(self, batch: WriteBatch) -> None:
-        """Add the changes of the node clock, the hash trees and the proofs to a batch."""
+        """Add to a write batch the changes to the node clock, the hash trees and the set of
+        partitions that are still catching up.
+        """
         self.node_clock.save(batch)
         self.trees.save(batch)
         self.proofs.save(batch)
 
     def on_synced(self, turn: int) -> None:
-        """Record that the write-ahead log is durable up to and including this turn."""
+        """Record that the write-ahead log is durable up to and including main loop iteration
+        `turn`.
+        """
         self._unsynced.on_synced(turn)
 
     # ---- reading -------------------------------------------------------------------------
@@ -198,11 +219,16 @@ class RecordStore:
         return self._dropped is not None and keyspace_of(key) in self._dropped
 
     def has_fetched(self, key: StorageKey) -> bool:
-        """Return whether the key was fetched for this turn, successfully or not."""
+        """Return whether the runtime tried to read the key's record for this main loop
+        iteration.
+        """
         return key in self._records or key in self._unreadable
 
     def has_fetched_reaped(self, key: StorageKey) -> bool:
-        """Return whether the trace of the key's reaped record was fetched, as a repair requires."""
+        """Return whether the runtime has looked up the key in the index of purged tombstones.
+
+        A repair needs that lookup to reject versions that are older than a purged tombstone.
+        """
         return key in self._reaped
 
     def size_of(self, key: StorageKey) -> int:
@@ -221,7 +247,9 @@ class RecordStore:
         return False
 
     def is_new(self, key: StorageKey, dot: Dot) -> bool:
-        """Return whether this node has never stored the key, and has never seen this version."""
+        """Return whether this node has no record or purged tombstone for the key, and has never
+        seen the version with this id (dot).
+        """
         if key in self._unreadable or self._records[key] or self.reaped(key):
             return False
         return not self.node_clock.has_seen(self.trees.partition_of(key), dot)
@@ -253,7 +281,10 @@ class RecordStore:
         return data
 
     def visible_value(self, key: StorageKey) -> VisibleValue | None:
-        """Return the value of a valid record with one ordinary version, or None for any other.
+        """Return the key's value without decoding the whole record.
+
+        Returns None if the record is absent or corrupt, or needs full decoding, for example because
+        it has siblings or holds a counter.
 
         Raises:
             UnreadableRecord: The disk failed to read the record.
@@ -269,7 +300,11 @@ class RecordStore:
         )
 
     def digest(self, key: StorageKey) -> int | None:
-        """Return the digest of the key's record, or None if it is absent. Raises as `peek` does."""
+        """Return a hash of the key's record for comparing replicas, or None if the key is absent.
+
+        Raises:
+            UnreadableRecord: The record is damaged, or the disk failed to read it.
+        """
         data = self._read_raw(key)
         if not data:
             return None
@@ -282,7 +317,10 @@ class RecordStore:
         return digest_of(self.held(key) or b"") if found is None else found
 
     def reaped(self, key: StorageKey) -> ReapedRecord | None:
-        """Return the fetched trace of a record that was reaped here, or None."""
+        """Return the timestamp and write ids that were kept when the key's tombstone was purged.
+
+        Returns None if there are none, or if the runtime has not fetched them.
+        """
         return reaped_of(self._reaped.get(key))
 
     def decoded(self, key: StorageKey, data: bytes) -> Record:
@@ -319,19 +357,21 @@ class RecordStore:
         fingerprints: tuple[int, int] | None = None,
         is_permanent: bool = False,
     ) -> None:
-        """Store or remove a fetched key's record, and update the hash trees and both indexes.
+        """Store or remove a fetched key's record, and update the hash trees, the tombstone index
+        and the index of unresolved conflicts.
 
         Args:
-            key: The key.
+            key: The record's storage key.
             new: The new record, or None to remove the old one.
-            was_open: Whether the old record was an open conflict.
-            is_open: Whether the new record is one.
-            fingerprints: The hash tree fingerprints of the old and the new record, if known.
-            is_permanent: True if neither record is a tombstone or has an expiry, if known.
+            was_open: Whether the old record had an unresolved conflict.
+            is_open: Whether the new record has an unresolved conflict.
+            fingerprints: The hashes of the old and the new record for the hash trees, if known.
+            is_permanent: True if the caller knows that neither record is a tombstone or has an
+                expiry. The tombstone index then needs no update.
         """
         if self._dropped and self.is_dropped(key):
-            # The sender forgets the write once it is acknowledged, so that must still wait until
-            # the node clock is durable.
+            # The record is not stored, but the acknowledgement must still wait until the node clock
+            # is durable, because the sender forgets an acknowledged write.
             self._unsynced.add(key, self.turn)
             return
         old, batch = self._records[key], self.batch
@@ -358,7 +398,7 @@ class RecordStore:
         and write ids are then kept, so that older versions that arrive later are not stored again.
 
         Raises:
-            RecordLimitExceeded: Nothing was changed.
+            RecordLimitExceeded: The record exceeds the size limits. Nothing was changed.
         """
         if not fits(record):
             raise RecordLimitExceeded(measure(record))
@@ -378,29 +418,36 @@ class RecordStore:
         self.tombstones.remembered[self.trees.partition_of(key)] = None
 
     def remove(self, key: StorageKey, record: Record, *, is_known_everywhere: bool) -> None:
-        """Reap a record that is deleted or expired, and that all replicas' node clocks cover.
+        """Permanently remove (reap) a deleted or expired record that all replicas have seen.
 
-        No trace is left if `is_known_everywhere`, which means that no older version can arrive.
+        The record's timestamp and write ids are kept, to reject older versions that arrive late.
+        `is_known_everywhere` means that no such version can arrive, so nothing is kept.
         """
         empty = Record(record.context, (), ())
         self.store(key, empty, was_open=is_open(record), leaves_trace=not is_known_everywhere)
 
     def prune(self, key: StorageKey, losers: Container[Dot]) -> None:
-        """Remove siblings that are in the conflict log from a record. Raises as `peek` does."""
+        """Remove the losing siblings from the key's record. They must already be in the conflict
+        log.
+
+        Raises:
+            UnreadableRecord: The record is damaged, or the disk failed to read it.
+        """
         mine = self.peek(key)
         self.store(key, prune(mine, losers), was_open=is_open(mine))
 
     def clean(self, key: StorageKey, data: bytes) -> None:
-        """Delete a scanned record that this node no longer replicates, with its index entries.
+        """Delete a record that this node no longer replicates, together with its index entries.
 
-        Nothing else writes such a key, so it need not be fetched, and `data` is still current.
+        `data` is the record as a background scan read it. Nothing else writes such a key, so `data`
+        is still current and the record need not be fetched again.
         """
         try:
             verify(key, data)
             was_open = data[1] > 1 and is_open(decode(key, data))
             self.trees.note(key, data, None)
         except DamagedRecord:
-            was_open = True  # It may have been.
+            was_open = True  # The damaged record may have had an unresolved conflict.
             self.trees.mark_unknown(self.trees.partition_of(key))
             self.trees.census.change(-1)
         self.tombstones.note(key, data, None, self.batch)
@@ -423,7 +470,8 @@ class RecordStore:
         def is_gone(key: bytes) -> bool:
             return self.trees.partition_of(StorageKey(key)) == partition
 
-        # A batch applies its range deletes first, so this turn's earlier writes would survive them.
+        # A write batch applies its range deletes first, so writes to this partition that are
+        # already in the batch would survive the deletion. Remove those writes.
         self.batch.changes = [
             change
             for change in self.batch.changes
@@ -437,9 +485,11 @@ class RecordStore:
     # ---- damage --------------------------------------------------------------------------
 
     def mark_unproven(self, partitions: Iterable[Partition]) -> None:
-        """Mark partitions as unproven and drop their node clocks, because records may be lost.
+        """Mark partitions as possibly lacking acknowledged writes (unproven), and discard their
+        node clocks, because records may have been lost.
 
-        This is saved with the next turn's batch. Anti-entropy proves the partitions again.
+        The change is saved with the next write batch. Anti-entropy then lets the partitions catch
+        up.
         """
         doubted = list(partitions)
         owned = frozenset(self.proofs.owned())
@@ -448,14 +498,16 @@ class RecordStore:
         self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
 
     def note_lost(self, key: StorageKey) -> None:
-        """Drop the node clock of a damaged record's partition, which may claim writes now lost."""
+        """Discard the node clock of a damaged record's partition, because the clock may list writes
+        as seen that were lost with the record.
+        """
         self.node_clock.drop(self.trees.partition_of(key))
 
     def replace_damaged(self, key: StorageKey, state: Record) -> None:
         """Replace a damaged record with the other replicas' state. A valid record is left alone.
 
         Raises:
-            RecordLimitExceeded: Nothing was changed.
+            RecordLimitExceeded: `state` exceeds the size limits of a record. Nothing was changed.
         """
         if not self.is_damaged(key):
             return
@@ -466,6 +518,7 @@ class RecordStore:
         self.trees.mark_unknown(self.trees.partition_of(key))
         self.trees.census.change(-1)
         self._records[key] = None
-        # It is also unknown whether it was an open conflict. Settling recounts those periodically.
+        # Whether the damaged record had an unresolved conflict is unknown too. If the count of such
+        # conflicts is now wrong, the periodic recount corrects it.
         self.batch.delete(Family.CONFLICTS, key)
         self.store(key, state, was_open=is_open(state))

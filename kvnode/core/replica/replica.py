@@ -4,11 +4,12 @@ This module holds the rules that decide a key's new record. kvnode.core.replica.
 the result, and kvnode.core.handoff.fallback handles the keys that this node does not replicate.
 
 Invariants:
-- A merge never overwrites: it keeps every version that the other side has not superseded.
-- A replica votes only for a version that came directly from its coordinator, before its deadline.
-- No dot is issued twice.
-- A reply that shows a dirty record is held until the log is synced, so a crash cannot take back
-  anything that another node has seen.
+- A merge never overwrites: it keeps every version that the other record has not superseded.
+- A replica votes for a version (kvnode.core.versions.resolve) only if the version came directly
+  from its coordinator, before the write's deadline.
+- No version id (dot) is issued twice.
+- A reply that reveals a record which is not durable yet is delayed until the write-ahead log is
+  synced, so a crash cannot undo anything that another node has seen.
 """
 
 from __future__ import annotations
@@ -87,16 +88,20 @@ class AppliedWrite(NamedTuple):
     kind: WriteKind
     index_of_version: int
     change: Change | None
-    """None if the record was built without decoding it. It then has only the new version."""
+    """The decoded result of the write. None if the fast path built `encoded` without decoding; the
+    record then contains only the new version.
+    """
 
     @staticmethod
     def of(change: Change, encoded: Encoded) -> AppliedWrite:
-        """Return the applied write for a change and the encoding of its record."""
+        """Build an `AppliedWrite` from a write's decoded result and the encoding of its new
+        record.
+        """
         index = change.record.versions.index(change.version)
         return AppliedWrite(encoded, change.kind, index, change)
 
     def decoded(self, key: StorageKey) -> Change:
-        """Return the change, decoding the record if necessary."""
+        """Return the write's new record and version, decoding `encoded` if necessary."""
         if self.change is not None:
             return self.change
         record = decode(key, self.encoded, is_verified=True)
@@ -104,7 +109,7 @@ class AppliedWrite(NamedTuple):
 
 
 class Replica(RecordStore):
-    """One node's replica of its partitions, for one run of the process."""
+    """Applies clients' writes to this node's records, and serves other nodes' reads and writes."""
 
     __slots__ = (
         "_issuer", "_partition_shift", "clock", "early", "has_reserve", "narrow", "number",
@@ -124,7 +129,7 @@ class Replica(RecordStore):
         conflicts: ConflictLog | None = None,
         peer_levels: PeerLevels | None = None,
     ) -> None:
-        """Start with the state that earlier runs saved. The defaults describe an empty store."""
+        """Start with the state that was loaded from disk. The defaults describe an empty store."""
         trees, proofs = (
             trees or trees_of(topology),
             proofs or UnprovenPartitions(number, topology),
@@ -138,7 +143,9 @@ class Replica(RecordStore):
         self.refuses: Status | None = None
         """The status with which writes are refused because the disk is full, or None."""
         self.has_reserve = True
-        """Whether a full disk still has its reserve, which only deletes may use."""
+        """Whether the disk's reserved space is still free. On a full disk, only deletes may use
+        it.
+        """
         self.early = 0
         """The number of writes accepted for keys that this node does not replicate yet, from
         senders with a newer topology (kvnode.core.turns.misrouted_writes).
@@ -146,29 +153,36 @@ class Replica(RecordStore):
 
     @property
     def actor(self) -> int:
-        """The id under which this process issues dots."""
+        """The id that identifies this process in version vectors. It is new after every restart."""
         return self._issuer.actor
 
     @property
     def is_proven(self) -> bool:
-        """Whether all of this node's partitions are proven."""
+        """Whether this node has caught up with all acknowledged writes in all its partitions."""
         return self.proofs.is_whole
 
     def last_own(self, partition: Partition) -> Dot:
-        """Return the last dot that this process issued in a partition. Its counter is 0 if none."""
+        """Return the id (dot) of the last write that this process coordinated in a partition.
+
+        The dot's counter is 0 if there was no such write.
+        """
         return self._issuer.last(partition)
 
     def follow(self, topology: Topology) -> None:
-        """Use this topology from now on."""
+        """Apply a new topology, and recompute which keyspaces have fewer replicas than others."""
         super().follow(topology)
         self.topology = topology
         most = topology.replicas
         self.narrow = frozenset(each.stored for each in topology.keyspaces if each.copies < most)
-        """The stored names of the keyspaces that have fewer replicas than others."""
+        """The keyspaces whose replication factor is below the cluster's highest, by their names in
+        storage keys.
+        """
         self._partition_shift = 64 - topology.partition_bits
 
     def is_misrouted(self, key: StorageKey) -> bool:
-        """Return whether this node owns the key's partition, but not for the key's keyspace."""
+        """Return whether this node replicates the key's partition only for other keyspaces, which
+        have a higher replication factor than the key's.
+        """
         name, topology = keyspace_of(key), self.topology
         keyspace = topology.stored(name) if name in self.narrow else None
         if keyspace is None:
@@ -180,12 +194,17 @@ class Replica(RecordStore):
         )
 
     def note_disk_space(self, *, is_full: bool, is_exhausted: bool) -> None:
-        """Record whether the disk is full, and whether its reserve is used up too."""
+        """Record whether the disk is full, and whether the space reserved for deletes is used up
+        too.
+        """
         self.has_reserve = not is_exhausted
         self.refuses = Status.REFUSED_FULL if is_full or is_exhausted else None
 
     def refusal(self, *, is_delete: bool) -> Status | None:
-        """Return why a write is refused now, or None. A delete may use the reserve."""
+        """Return the status with which to refuse a write because the disk is full, or else None.
+
+        A delete is still accepted while the space reserved for deletes lasts.
+        """
         passes = is_delete and self.has_reserve and self.refuses is Status.REFUSED_FULL
         return None if passes else self.refuses
 
@@ -230,31 +249,44 @@ class Replica(RecordStore):
         return AppliedWrite.of(change, Encoded(self.held(key) or b""))
 
     def site(self, key: StorageKey, *, holds_all: bool = True) -> Site:
-        """Return what an operation needs to know in order to write this key on this node now."""
+        """Return the inputs that a write operation needs from this node: the id (dot) for the key's
+        next version, the current time and the clock skew limit.
+        """
         future = self.clock.latest_ms(self.wall_ms) << LOGICAL_BITS
         return Site(self._issuer.next(self._partition(key)), self.wall_ms, future, holds_all)
 
     def note_hint(self, key: StorageKey, version: Version) -> None:
-        """Account for a version that is stored as a hint, which does not enter the node clock."""
+        """Consume a hinted version's id (dot), and advance the hybrid clock to its timestamp.
+
+        The version is not added to the node clock, because this node stores it only as a hint.
+        """
         self._issuer.spend(self._partition(key), version.dot)
         self.clock.observe(version.timestamp, self.wall_ms)
 
     def _store_own(
         self, write: ClientWrite, change: Change, now: Instant, *, was_open: bool
     ) -> AppliedWrite:
-        """Vote for a write that this node coordinates, and store it."""
+        """Store a write that this node coordinates.
+
+        If the deadline has not passed, the write also gets this node's vote, which reads use to
+        choose among siblings.
+        """
         key, record, version = write.key, change.record, change.version
         if now < write.deadline_us:
             record = with_vote(record, Vote(self.number, version.dot))
         kept = limit_siblings(self, key, record, version)
         encoded = self.store(key, kept, was_open=was_open)
         if kept is not record:
-            encoded = encode(key, record)  # The other replicas must log the excess siblings too.
+            # Send the record with the siblings that exceeded the limit, so that the other replicas
+            # copy those siblings to their conflict logs too.
+            encoded = encode(key, record)
         self._note_version(key, version)
         return AppliedWrite.of(Change(record, version), encoded)
 
     def _repair_own(self, write: ClientWrite, state: Record, now: Instant) -> None:
-        """Merge a state into this node's record, exactly as if a peer had sent it as a repair."""
+        """Merge `state` into this node's record, exactly as if a peer had sent `state` as a
+        repair.
+        """
         if not fits(state):
             raise RecordLimitExceeded(measure(state))
         data = encode(write.key, state)
@@ -265,7 +297,10 @@ class Replica(RecordStore):
     # ---- as another replica --------------------------------------------------------------
 
     def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
-        """Merge a record that another node sent. The caller holds the reply while it is dirty."""
+        """Merge a record that another node sent into the local record.
+
+        The caller must delay the reply while a crash could still lose the record (`is_dirty`).
+        """
         if now > request.deadline_us:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
         if self.accept_without_decoding(request):
@@ -279,7 +314,9 @@ class Replica(RecordStore):
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
     def on_read(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
-        """Return this node's record of a key, or abstain if it cannot be read."""
+        """Return this node's record of a key, or the status ABSTAINED if the record is
+        unreadable.
+        """
         if now > request.deadline_us:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         try:
@@ -317,8 +354,10 @@ class Replica(RecordStore):
             encoded = encode(key, kept)
         else:
             encoded = self.store(key, kept, was_open=is_open(held))
-        # Dots enter the node clock only now, because a refused version must not look superseded.
-        # The versions of a removed record must, even if their node clock was dropped since.
+        # Add the versions to the node clock only after storing succeeded. A version that the clock
+        # lists but the record lacks counts as superseded, which would be wrong for a refused one.
+        # If the merge removed the whole record, add its old versions too, because the node clock
+        # may have been discarded since they were stored.
         gone = held.versions if not merged.versions else ()
         for version in (*theirs.versions, *gone):
             self._note_version(key, version)
@@ -326,26 +365,30 @@ class Replica(RecordStore):
         self._note_single_dots(key, theirs.context)
         if (returned := cover_superseded(merged, theirs)) is not kept:
             encoded = encode(key, returned)
-        # A node that hands a record off deletes its copy, so it has no use for the merged one.
+        # A node that hands a record off deletes its copy, so it does not need the merged record
+        # back.
         is_same = request.kind is WriteKind.HANDOFF or metadata_of(encoded) == metadata_of(
             request.record
         )
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _note_single_dots(self, key: StorageKey, context: Context) -> None:
-        """Add a context's single dots to the node clock, which would otherwise never pass them.
+        """Add to the node clock the writes that a context lists individually, outside its vector.
 
-        They name writes that were superseded before they arrived here, for example on the fallback
-        node that issued them.
+        Those writes may have been superseded before reaching this node, for example on the fallback
+        node that coordinated them. They would then never arrive, and would leave permanent gaps in
+        the node clock.
         """
         for dot in sorted(context.dots):
             self.node_clock.add(self._partition(key), dot)
 
     def refusal_of(self, request: ReplicaWrite, theirs: Record) -> Status | None:
-        """Return why another node's write is refused now, or None.
+        """Return the status with which to refuse another node's write, or None to accept the write.
+
+        A write is refused if the disk is full, or if its timestamp is too far in the future.
 
         Raises:
-            DamagedRecord: The request names a version that its record does not have.
+            DamagedRecord: The request's version index is out of range for the record that was sent.
         """
         if request.kind is not WriteKind.WRITE:
             # A record without live versions frees space, as a delete does.
@@ -371,10 +414,12 @@ class Replica(RecordStore):
         assert_never(request.kind)
 
     def _covering_superseded(self, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
-        """Return the local record, with a context that covers the sender's superseded versions.
+        """Return the local record, with its context extended to cover those of the sender's
+        versions that this node knows to be superseded.
 
-        A version is superseded if the node clock has seen it but the record no longer holds it. It
-        is also superseded if it is older than a reaped record, unless it is a client's new write.
+        A version is superseded if the node clock lists it but the local record no longer holds it.
+        A version is also superseded if it is older than a purged tombstone of the key, unless the
+        request is a client's new write.
         """
         partition = self._partition(request.key)
         unknown = [
@@ -395,10 +440,11 @@ class Replica(RecordStore):
         return mine._replace(context=join(mine.context, Context({}, dots)))
 
     def _would_forget(self, request: ReplicaWrite, mine: Record, theirs: Record) -> bool:
-        """Return whether a repair would remove a record that covers more than the node clock.
+        """Return whether a repair would leave no local version, although the sender's context
+        covers writes that this node's clock has not seen.
 
-        The sender keeps its tombstone for that reason. This node then stores the tombstone again,
-        and reaps it later like any other.
+        The sender keeps its tombstone because of those writes. This node must then store the
+        tombstone again, and purges it later like any other.
         """
         if request.kind is not WriteKind.REPAIR:
             return False
@@ -422,29 +468,38 @@ class Replica(RecordStore):
     # ---- single-version records, which the C extension edits without decoding them -------
 
     def precompute_put(self, write: ClientWrite, stored: bytes | None) -> None:
-        """Precompute a client's write for this stored record. Any thread may call this."""
+        """Compute and cache the result of applying a client's write to the record `stored`, so that
+        the main loop need not. Any thread may call this.
+        """
         dot = self._issuer.next(self._partition(write.key))
         self.precomputed.work(write.operation.apply_encoded, write, stored, dot, self.number)
 
     def precompute_write(self, write: ReplicaWrite, stored: bytes | None) -> None:
-        """Precompute a peer's write for this stored record. Any thread may call this."""
+        """Compute and cache the result of applying a peer's write to the record `stored`, or else
+        decode both records, so that the main loop need not. Any thread may call this.
+        """
         arguments = (stored, write.record, self.number, CONTEXT_ENTRIES_MAX)
         is_direct = not (write.kind or write.version or write.fallback_for)
         if is_direct and self.precomputed.work(_accept_encoded, write.key, *arguments):
             return
-        with suppress(DamagedRecord):  # The turn will find the damage too.
+        with suppress(DamagedRecord):  # The main loop will detect and report the damage.
             for data in filter(None, (write.record, stored)):
                 self.precomputed.work(decode, write.key, data)
 
     def _may_skip_decoding(self, key: StorageKey) -> bool:
-        """Return whether a write of this key depends on nothing but the stored bytes."""
+        """Return whether a write may take the fast path, which edits the key's encoded record.
+
+        The record must be fetched and readable, the disk not full, and the keyspace not dropped.
+        """
         if self.refuses is not None or key not in self._records or key in self._unreadable:
             return False
         return not (self._dropped and self.is_dropped(key))
 
     def accept_without_decoding(self, request: ReplicaWrite) -> bool:
-        """Store a write that supersedes the whole record, as `_merge` would. Return False if the
-        write is of any other kind.
+        """Store a peer's write on the fast path, if the write supersedes the whole local record.
+
+        The result equals that of `_merge`. For any other write, nothing is changed and the result
+        is False.
         """
         key = request.key
         if request.kind or request.version or not self._may_skip_decoding(key):

@@ -1,10 +1,11 @@
 """Limits the siblings of a key by moving the oldest to the conflict log.
 
-A read-modify-write replaces only the versions that its reader was shown, and leaves the losers. A
-key that many clients update therefore keeps gaining siblings, and its owners never agree for long
-enough to settle the conflict. So each owner keeps only a few siblings when it accepts a write, and
-logs the others in the same batch. It also logs the versions that it drops because another owner has
-removed them in this way.
+A read-modify-write replaces only the versions that its read returned, and leaves the losing
+siblings. A key that many clients update therefore keeps gaining siblings, and its replicas never
+agree for long enough to resolve the conflict permanently. So each replica keeps only a few siblings
+when it accepts a write, and moves the other siblings to the conflict log in the same batch. A
+replica also logs a version that it drops because another replica has removed the version in this
+way.
 
 Invariants:
 - The newest version and the write itself are always kept, so owners that receive writes in
@@ -35,7 +36,7 @@ CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
 
 
 class Owner(Protocol):
-    """The parts of a replica that this module uses."""
+    """The attributes of `Replica` that are needed to move siblings to the conflict log."""
 
     topology: Topology
     conflicts: ConflictLog
@@ -43,9 +44,10 @@ class Owner(Protocol):
 
 
 def limit_siblings(owner: Owner, key: StorageKey, record: Record, written: Version) -> Record:
-    """Return the record to store for a write, after logging and removing any excess siblings.
+    """Return the record to store for a write, after moving the siblings that exceed the per-key
+    limit to the conflict log.
 
-    Returns the same object if all siblings are kept.
+    Returns `record` itself if all siblings are kept.
     """
     if len(record.versions) < 2 or not (gone := crowded_out(record, written.dot)):
         return record
@@ -58,10 +60,11 @@ def limit_siblings(owner: Owner, key: StorageKey, record: Record, written: Versi
 
 
 def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, left: Record) -> None:
-    """Copy to the conflict log the local siblings that a merge drops because another owner removed
-    them to stay within the sibling limit.
+    """Copy to the conflict log the local siblings that another replica has removed to stay within
+    the sibling limit, and that a merge therefore drops here too.
 
-    A version is not logged if the other record lists it as replaced by a later write.
+    `left` is the result of merging `mine` and `theirs`. A version is not logged if `theirs` lists
+    it as replaced by a later write.
     """
     if len(theirs.versions) < SIBLINGS_KEPT or not _decides(owner, key):
         return
@@ -81,7 +84,11 @@ def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, le
 
 
 def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
-    """Return the siblings that exceed the limits after a write, oldest first."""
+    """Return the ids (dots) of the oldest siblings that must be removed to bring a record within
+    the limits on the number and total size of siblings.
+
+    The newest version, the version `written` and counter versions are never included.
+    """
     count, size = len(record.versions), sum(len(version.value) for version in record.versions)
     gone = []
     for version in sorted(record.versions, key=_age)[:-1]:
@@ -97,7 +104,7 @@ def _log(
     owner: Owner, key: StorageKey, record: Record, gone: Sequence[Dot], winner: Version
 ) -> bool:
     """Add versions of a record to the conflict log. Return whether all of them fit."""
-    # Use the winner's timestamp, so that all owners log under the same time.
+    # Use the winner's timestamp, so that all replicas give the conflict log entry the same time.
     time_ms = wall_ms(winner.timestamp)
     entries = [
         entry_of(record, key, time_ms=time_ms, winner=winner.dot, loser=dot, rule=CROWDED_OUT)

@@ -1,9 +1,10 @@
 """Stores the records that another owner streams to this node.
 
-Almost all are single versions of keys that this node does not have. They are stored unchanged,
-including their votes, which is much faster than a merge. All others are merged as in a repair. The
-result is the same either way, except that the node clock is raised only by the exchange that
-follows. A damaged record is not stored.
+Almost all streamed records have a single version and belong to a key that this node does not have.
+Those records are stored unchanged, including their votes, which is much faster than a merge. All
+others are merged as in a repair. The result is the same either way, except that a record stored
+unchanged enters the node clock only with the anti-entropy comparison that follows. A damaged record
+is not stored.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from kvnode.core.versions.record import DamagedRecord, Encoded
 
 
 def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
-    """Store a streamed record. Return False if the disk is full."""
+    """Store a record that another replica has streamed here. Return False if the disk is full."""
     version = _only_version(replica, key, record)
     if version is None or not replica.is_new(key, version.dot):
         merge = ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0)
@@ -29,7 +30,9 @@ def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
 
 
 def _only_version(replica: Replica, key: StorageKey, data: Encoded) -> Version | None:
-    """Return the version of a valid record that has just one, and no single dots."""
+    """Return the record's only version, or None if the record is damaged, has siblings, or has a
+    context that is not a pure version vector.
+    """
     try:
         record = replica.decoded(key, data)
     except DamagedRecord:

@@ -1,4 +1,7 @@
-"""The tombstone index, which lists the records that can be reaped and traces of reaped ones.
+"""The tombstone index, which supports the purging (reaping) of deleted and expired records.
+
+The index holds a *queue* of the records to purge. For a record that is already purged, it holds a
+*trace*: the record's timestamp and write ids.
 
 Family.TOMBSTONES has two kinds of entries for each partition:
 
@@ -9,11 +12,11 @@ The due time, in ms since 1970, is when the record holds nothing but tombstones 
 No storage key has 00 after its token, so a partition's queue is ordered by time and precedes its
 traces, and the reaper reads only the part that is due.
 
-Node clocks prove that no version covered by a tombstone can return. They do not cover an older
-plain put that only fallback nodes acknowledged during a network partition, nor another attempt of a
-covered write under a different dot. So the batch that reaps a record also stores its timestamp and
-write ids, until every other member has reported that it holds no hint for this node
-(kvnode.core.reaping.reaped_expiry).
+Node clocks guarantee that no version covered by a tombstone can return. Two kinds of write escape
+that guarantee: an older put without a context that only fallback nodes acknowledged during a
+network partition, and a retry of a covered write under a different version id. So the batch that
+purges a record also stores its trace. The trace is kept until every other member has reported that
+it holds no hint for this node (kvnode.core.reaping.reaped_expiry).
 
 Stores of release 0.1.0 have `storage key -> u64 due time` instead of the queue. The reaper converts
 those entries.
@@ -41,14 +44,14 @@ from kvnode.core.versions.record import absent_from
 _DUE = struct.Struct("<Q")
 _REAPED = struct.Struct("<QQQ")
 _NOBODY = WriteIdentity(b"", is_explicit=True)
-"""A placeholder write with an empty id. A purged record's write ids are encoded as the list of
-writes that this placeholder has replaced.
+"""A placeholder write with an empty id. It lets the write ids of a purged tombstone reuse the
+encoding for the writes that a version has replaced (kvnode.core.versions.duplicates).
 """
 
 
 class ReapedRecord(NamedTuple):
-    """The trace that a node keeps of a purged (reaped) record, to reject older writes that arrive
-    late.
+    """The timestamp and write ids that a node keeps after purging (reaping) a deleted or expired
+    record, to reject older writes that arrive late.
     """
 
     stamp: Timestamp
@@ -57,21 +60,21 @@ class ReapedRecord(NamedTuple):
     """
     asked: int
     """This node's latest background request number (kvnode.core.request_ids) when the record was
-    purged. It shows which later replies from members were requested after the purge.
+    purged. The entry is kept until every member has reported, in response to a later request, that
+    it holds no hints for this node.
     """
     names: bytes = b""
-    """The write ids of the purged record's versions and of the writes that those had replaced. The
-    encoding is that of `Version.extension`.
+    """The write ids of the purged record's versions, and of the writes that those versions had
+    replaced. The encoding is that of `Version.extension`.
     """
 
     @classmethod
     def of(
         cls, versions: Sequence[Version], asked: int = 0, *, before: ReapedRecord | None = None
     ) -> ReapedRecord:
-        """Build the trace (timestamp and write ids) to keep when a record with these versions is
-        purged.
+        """Collect the timestamp and write ids to keep when a record with these versions is purged.
 
-        `before` is the key's earlier trace, if any, which is merged in.
+        `before` is the entry from an earlier purge of the same key, if any. It is merged in.
         """
         stamps = [version.timestamp for version in versions if not version.is_explicit]
         writes = [one for version in versions for one in _gone_with(version)]
@@ -96,20 +99,20 @@ def superseded(
     reaped: ReapedRecord | None,
     past_ms: int,
 ) -> list[Version]:
-    """Return the incoming versions to drop, at an owner that may have purged the key's tombstone.
+    """Return the incoming versions to drop, at a replica that may have purged the key's tombstone.
 
-    - A purged tombstone that returns together with a value that this node has never seen is
-      accepted again. The two are in conflict on another node, and that conflict must be settled.
-    - A value that arrives alone is dropped if it is older than the purged record's trace.
-    - A tombstone that this node has never seen is kept, and is purged normally later. It may cover
-      writes that the node clock does not.
+    - If a purged tombstone returns together with a value that this node has never seen, both are
+      accepted. They are in conflict on another node, and that conflict must be resolved.
+    - A value that arrives alone is dropped if the purged tombstone would have superseded it.
+    - A tombstone that this node has never seen is kept, and is purged normally later, because it
+      may cover writes that the node clock does not.
 
     Args:
         held: The local versions. A live or newer one means that the key was written since the
             purge.
         unmet: The incoming versions that the local record neither holds nor covers.
         gone: The versions in `unmet` that the node clock has seen before.
-        reaped: The timestamp and write ids (trace) of the key's purged record, if any.
+        reaped: The timestamp and write ids that were kept when the key was purged, if any.
         past_ms: A time that has passed on every clock within the allowed skew.
     """
     values = [one for one in unmet if one not in gone and not one.is_absence(past_ms)]
@@ -138,7 +141,9 @@ def _gone_with(version: Version) -> list[WriteIdentity]:
 
 
 class Tombstones:
-    """Tracks which parts of the tombstone index the reaper has yet to examine."""
+    """Maintains the on-disk queue of deleted and expiring records, and tracks which parts of the
+    queue the background purge (the reaper) has yet to examine.
+    """
 
     __slots__ = ("_bits", "_starts", "first", "remembered")
 
@@ -154,10 +159,10 @@ class Tombstones:
         yet. Fully examined partitions are left out.
         """
         self.remembered: dict[Partition, None] = dict.fromkeys(numbers)
-        """The partitions that may hold traces (timestamps and write ids) of purged records."""
+        """The partitions that may still store the timestamps and write ids of purged records."""
 
     def start(self, partition: Partition) -> bytes:
-        """Return the first token of a partition."""
+        """Return a partition's first token, which is the prefix of its tombstone queue's keys."""
         return self._starts[partition]
 
     def rescan_from(self, partition: Partition, name: bytes) -> None:
@@ -173,7 +178,7 @@ class Tombstones:
         self.first[partition] = self._starts[partition]
 
     def clear(self, partition: Partition) -> None:
-        """Forget a partition that has been dropped."""
+        """Stop tracking the tombstone index of a partition whose records have all been deleted."""
         self.first.pop(partition, None)
         self.remembered.pop(partition, None)
 
@@ -230,7 +235,7 @@ def key_in(name: bytes) -> StorageKey:
 
 
 def note_tombstone(start: bytes, key: StorageKey, data: bytes, batch: WriteBatch) -> None:
-    """Add a record to the tombstone queue if it will become purgeable by being deleted or expired.
+    """Add a record to the tombstone queue if all its versions are tombstones or have an expiry.
 
     `start` is the first token of the record's partition.
     """
@@ -248,28 +253,28 @@ def _due_of_any(data: bytes | None) -> int | None:
 
 
 def due_of(value: bytes) -> int:
-    """Return the time (ms since 1970) from which a record can be purged, from its index entry's
-    value.
+    """Decode the time (ms since 1970) from which a record can be purged, given the value of the
+    record's tombstone index entry.
 
-    Returns 0 if the entry is the trace of a record that is already purged.
+    Returns 0 if the entry describes a record that is already purged.
     """
     due: int = _DUE.unpack_from(value)[0]
     return due
 
 
 def memory_of(record: Record, asked: int, before: ReapedRecord | None = None) -> bytes:
-    """Return the encoded trace (timestamp and write ids) to keep for a record that is being purged.
+    """Encode the timestamp and write ids to keep for a record that is being purged.
 
-    `before` is the key's earlier trace, if any, which is merged in.
+    `before` is the entry from an earlier purge of the same key, if any. It is merged in.
     """
     reaped = ReapedRecord.of(record.versions, asked, before=before)
     return _REAPED.pack(0, reaped.stamp, asked) + reaped.names
 
 
 def reaped_of(value: bytes | None) -> ReapedRecord | None:
-    """Decode the trace of a purged record from a tombstone index value.
+    """Decode a purged record's timestamp and write ids from a value in the tombstone index.
 
-    Returns None if the value is absent or is another kind of entry.
+    Returns None if the value is absent or belongs to a record that is still queued for purging.
     """
     if value is None or len(value) < _REAPED.size:
         return None

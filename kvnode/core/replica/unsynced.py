@@ -1,7 +1,8 @@
-"""Tracks the keys whose latest write is not durable yet, so that no reply reveals them.
+"""Tracks the keys whose latest write is not durable yet, so that replies about those keys can be
+delayed until the write-ahead log is synced.
 
-A key is listed from the turn that writes it until the write-ahead log has been synced past its last
-write. Each write costs O(1).
+A key is listed from the main loop iteration (turn) that writes it until its last write is synced.
+Each write costs O(1).
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from collections import deque
 
 
 class UnsyncedKeys(dict[bytes, int]):
-    """The keys whose latest write is not durable yet, each with the number of its turn.
+    """Maps each key whose latest write is not durable yet to the number of the main loop iteration
+    (turn) that wrote it.
 
     This is a dict so that `key in unsynced`, which every reply checks, costs no Python call.
     """
@@ -21,12 +23,14 @@ class UnsyncedKeys(dict[bytes, int]):
         self._order: deque[tuple[int, bytes]] = deque()
 
     def add(self, key: bytes, turn: int) -> None:
-        """Record that a turn has written a key. Turns must be reported in order."""
+        """Record that main loop iteration `turn` has written a key. `turn` must never decrease."""
         self[key] = turn
         self._order.append((turn, key))
 
     def on_synced(self, turn: int) -> None:
-        """Forget the writes up to and including this turn, which are now durable."""
+        """Forget the writes of main loop iterations up to and including `turn`, which are now
+        durable.
+        """
         order = self._order
         while order and order[0][0] <= turn:
             written, key = order.popleft()

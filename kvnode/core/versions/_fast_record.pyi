@@ -19,7 +19,7 @@ def visible_value(
     """Verify a record, and return the fields of its VisibleValue."""
 
 def digest(key: bytes, data: bytes, limit: int, /) -> int | None:
-    """Verify a record, and return its digest."""
+    """Verify a record's checksums, and return the hash with which a read compares replicas."""
 
 def sign_context(cluster_key: bytes, key: bytes, vector: bytes, /) -> bytes | None:
     """Return the signed context for an encoded version vector."""
@@ -32,7 +32,7 @@ def open_context(
 def accept_write(
     key: bytes, stored: bytes | None, sent: bytes, voter: int, limit: int, /
 ) -> _Change | None:
-    """Return what a replica stores for a write that supersedes its record."""
+    """Return a replica's new record, if the record `sent` supersedes the whole stored record."""
 
 def apply_put(
     key: bytes,
@@ -49,7 +49,7 @@ def apply_put(
     limit: int,
     /,
 ) -> _Change | None:
-    """Return what the coordinator stores for a put or delete that supersedes its record.
+    """Return the coordinator's new record, if a put or delete supersedes the whole stored record.
 
     `flags` are those of the new version (kvnode.core.versions.layout).
     """
@@ -57,4 +57,4 @@ def apply_put(
 def filter_slice(
     pairs: Sequence[tuple[bytes, bytes]], head: bytes, is_plain: bool, /
 ) -> tuple[list[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]] | None:
-    """Return the entries that a scan includes, with their fingerprints and expiries."""
+    """Select the stored records that a scan includes, and return them with hashes and expiries."""

@@ -3,10 +3,12 @@ supersede a write.
 
     u8 format | u16 single dots | entries and single dots (16 bytes each) | 16 MAC
 
-The MAC is a BLAKE2b hash (RFC 7693) keyed with the cluster key. It covers the length of the storage
-key, the storage key and the context, so a context is valid only for one key in one cluster. A
-watermark, which summarises the keys that a session no longer tracks, consists of pairs without a
-MAC. It needs none, because it can only make a read stricter.
+A context consists of version vector entries and *single dots*, the ids of individually listed
+writes. The MAC is a BLAKE2b hash (RFC 7693) keyed with the cluster key. It covers the length of the
+storage key, the storage key and the context, so a context is valid only for one key in one cluster.
+
+A session's *watermark* is a version vector that summarises the keys that the session no longer
+tracks. A watermark needs no MAC, because a forged one can only make a read stricter.
 
 See docs/internals/read-path.md.
 """
@@ -87,8 +89,11 @@ def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context
 
 
 def open_watermark(data: bytes) -> Mapping[int, int]:
-    """Decode a session's watermark: for each actor, the counter up to which a replica must have
-    seen its writes.
+    """Decode a session's watermark, a version vector that summarises the writes the session has
+    seen.
+
+    For each actor (writing node), the result gives the counter up to which a replica must have seen
+    that actor's writes.
 
     Raises:
         ForgedContext: The data contains a partial pair, or too many pairs.
@@ -105,9 +110,9 @@ def widen_watermark(data: bytes, seen: Context) -> bytes:
     """Return a session's watermark (a version vector that replicas must have reached), extended to
     cover the context `seen`.
 
-    If the result is too large, the oldest actors are dropped, as they are in contexts. A single dot
-    is widened to all earlier dots of its actor, so the watermark may demand more than the session
-    saw, but never less.
+    If the result is too large, the oldest actors (writing nodes) are dropped, as in contexts. A
+    write that `seen` lists individually is taken to include all of its actor's earlier writes, so
+    the watermark may demand more than the session saw.
     """
     pairs = dict(open_watermark(data))
     for actor, counter in (*sorted(seen.vector.items()), *sorted(seen.dots)):
@@ -124,5 +129,8 @@ def _mac(cluster_key: bytes, key: StorageKey, body: bytes) -> bytes:
 
 @lru_cache(maxsize=8)
 def _keyed(cluster_key: bytes) -> blake2b:
-    """Return a hash object initialised with the key. Caching it saves a third of a MAC's cost."""
+    """Return a BLAKE2b hash object initialised with the cluster key.
+
+    Caching this object saves a third of the cost of a MAC.
+    """
     return blake2b(key=cluster_key, digest_size=MAC_BYTES)

@@ -1,16 +1,18 @@
-"""Supersedes versions by write id, in the cases that dots cannot express.
+"""Supersedes versions by write id, in the cases that causal contexts cannot express.
 
-A write that is retried at several coordinators gets several dots. These duplicates are one write,
-so superseding one of them supersedes all. In addition, the plain puts (puts without an explicit
-context) of one client are ordered: a later one supersedes every earlier one, even a duplicate that
-was delayed by a network partition. Write ids carry both facts. Their first eight bytes identify the
-client, and one client's ids increase in byte order.
+A write that is retried at several coordinators creates several versions, each with its own id
+(dot). These *duplicates* are one write, so superseding one of them supersedes all. In addition, the
+*plain puts* (puts without a client-supplied context) of one client are ordered: a later one
+supersedes every earlier one, even a duplicate that was delayed by a network partition. Write ids
+express both facts: duplicates share a write id, its first eight bytes identify the client, and one
+client's ids increase in byte order.
 
-A version records the writes of other clients that it replaced in its extension. It keeps the last
-plain put of a few recent clients, which implies all their earlier puts, and a few recent explicit
-puts, which imply nothing else. A duplicate that arrives late is then recognised as replaced. When a
-merge finds a superseded version, it also drops that version's duplicates and the writes that it
-implies. Their dots are added to the context, so all later merges agree in any order.
+A version's `extension` field lists the writes that the version replaced, so that a duplicate that
+arrives late is recognised as replaced. The field holds the last plain put of a few recent clients,
+which implies all earlier plain puts of those clients. It also holds a few recent *explicit puts*
+(puts with a context), which imply nothing else. When a merge finds a superseded version, the merge
+also drops that version's duplicates and the earlier puts that the version implies. The dots of the
+dropped versions are added to the context, so all later merges agree in any order.
 
     extension   u8 = 2 | u8 count | write ids, 16 bytes each: `count` plain puts, then explicit
                 puts. Extensions with another tag are preserved.
@@ -36,8 +38,8 @@ from kvnode.core.versions.touch_note import is_touched, without_note
 from kvnode.core.versions.types.table import is_convergent
 
 CLIENTS_MAX = 4
-"""A version remembers which writes it replaced. This is the maximum number of clients for which it
-remembers the last replaced put without a context (plain put).
+"""The maximum number of clients for which a version lists the last put without a context (plain
+put) that it replaced. The list identifies late retries of replaced writes.
 """
 EXPLICIT_MAX = 4
 """The maximum number of replaced puts with an explicit context that a version remembers."""
@@ -47,12 +49,13 @@ _ID = 16
 _TAG = 2
 _HEAD_BYTES = 2
 _AND_ITSELF = b"\0"
-"""Appending this to a write id gives an exclusive upper bound that includes the id."""
+"""Appending this byte to a write id gives the lowest byte string that sorts after the id."""
 
 
 class WriteIdentity(NamedTuple):
-    """A write's id and whether it had an explicit context, which together determine whether a later
-    write of the same client supersedes it.
+    """A write's id, and whether the write had an explicit causal context.
+
+    Together these determine whether a later write of the same client supersedes the write.
     """
 
     write_id: bytes
@@ -60,7 +63,7 @@ class WriteIdentity(NamedTuple):
 
 
 class ReplacedWrites(NamedTuple):
-    """The writes that a version has replaced, newest first."""
+    """The ids of the writes that a version has replaced, newest first."""
 
     plain: tuple[bytes, ...] = ()
     """For each client, the write id of its last replaced put without a context (plain put)."""
@@ -76,8 +79,8 @@ def encode_replaced(
     """Encode the ids of the writes that a new version replaces, for its `extension` field.
 
     Args:
-        new: The new version's write.
-        replaced: The writes that it replaces, newest first.
+        new: The write that creates the new version.
+        replaced: The writes that the new version replaces, newest first.
         older: The `extension` fields of the replaced versions, whose entries are inherited.
     """
     plain: dict[bytes, bytes] = {}
@@ -107,10 +110,10 @@ def decode_replaced(extension: bytes) -> ReplacedWrites:
 
 
 def is_replaced_by(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
-    """Return whether the stored write `held` has replaced `write`, or a later write of the same
-    client.
+    """Return whether the stored write `held` has replaced `write`, or has replaced a later write
+    from the client that sent `write`.
 
-    `extension` is the stored version's field that lists the writes that it replaced.
+    `extension` is the field of the stored version that lists the writes replaced by `held`.
     """
     if not (write.is_explicit or held.is_explicit) and _is_earlier(write, held.write_id):
         return True
@@ -124,15 +127,15 @@ def is_replaced_by(write: WriteIdentity, held: WriteIdentity, extension: bytes) 
 
 
 def has_replaced(record: Record, write: WriteIdentity) -> bool:
-    """Return whether a version in the record has replaced `write` or a later write of the same
-    client.
+    """Return whether a version in the record has replaced `write`, or has replaced a later write
+    from the client that sent `write`.
     """
     return any(is_replaced_by(write, identity_of(held), held.extension) for held in record.versions)
 
 
 def latest_of(record: Record, write: WriteIdentity) -> int:
-    """Return the sequence number of the latest put without a context that the record knows of from
-    this write's client, or 0 if there is none.
+    """Return the highest sequence number among the puts without a context that came from the same
+    client as `write`, and that the record holds or lists as replaced. Return 0 if there is none.
     """
     client = write.write_id[:CLIENT_BYTES]
     known = [held.write_id for held in record.versions if not held.is_explicit]
@@ -143,15 +146,15 @@ def latest_of(record: Record, write: WriteIdentity) -> int:
 
 
 def identity_of(version: Version) -> WriteIdentity:
-    """Return the identity of the write that created a version."""
+    """Return a version's write id, and whether its write had an explicit causal context."""
     return WriteIdentity(version.write_id, version.is_explicit)
 
 
 def drop_duplicates(merged: Record, *sources: Record) -> Record:
-    """Remove the versions from a merged record that their write ids show to be superseded.
+    """Remove from a merged record the versions whose write ids show that they are superseded.
 
-    These are retries of replaced writes, and a client's earlier puts without a context. `sources`
-    are the records that were merged.
+    Two kinds are removed: retries of a write that was already replaced, and puts without a context
+    that precede another such put by the same client. `sources` are the records that were merged.
     """
     alive = {version.dot for version in merged.versions}
     touched = {one.write_id for one in merged.versions if is_touched(one.extension)}
@@ -182,8 +185,8 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
 
 
 def _has_replaced(source: Record, version: Version) -> bool:
-    """Return whether the record `source` has seen this version but no longer holds any version with
-    its write id.
+    """Return whether the record `source` has seen `version`, but no longer holds any version with
+    the same write id.
     """
     is_seen = covers(source.context, version.dot)
     return is_seen and find_write(source, version.write_id) is None

@@ -9,8 +9,8 @@ supersede siblings that it never saw.
 
 If a key has more actors than a context can hold, the oldest are pruned. Every replica prunes the
 same entries, so repair terminates. The node clock (kvnode.core.replica.node_clock) still covers the
-pruned writes, but a read can see one again from a node that was down during all the later
-incarnations.
+pruned writes. However, a read can see a pruned write again from a node that was down while all the
+later actors wrote.
 
 This module knows only causality. kvnode.core.versions.merge adds the store's other reasons to
 supersede a version: timestamps, touches and value types.
@@ -36,8 +36,10 @@ from kvnode.core.versions.hlc import Timestamp
 
 
 class Dot(NamedTuple):
-    """Identifies one write. `actor` is one incarnation of a node, and `counter` numbers its writes
-    to the partition from 1.
+    """The unique id of one version.
+
+    `actor` identifies one run of the node that coordinated the write, and `counter` numbers that
+    actor's writes to the partition from 1.
     """
 
     actor: int
@@ -45,10 +47,12 @@ class Dot(NamedTuple):
 
 
 class Context(NamedTuple):
-    """The immutable set of writes that have been seen for a key."""
+    """A causal context: the immutable set of writes that have been seen for a key."""
 
     vector: Mapping[int, int]
-    """Maps each actor to its highest counter seen. All lower counters have been seen too."""
+    """A version vector, which maps each actor (writing node) to the highest write counter seen. All
+    of that actor's lower counters have been seen too.
+    """
     dots: frozenset[Dot] = frozenset()
     """Individual writes (dots) that have been seen but that `vector` does not cover."""
 
@@ -75,8 +79,8 @@ class Version(NamedTuple):
     compression: int
     """Always 0, which means no compression."""
     extension: bytes
-    """Optional encoded metadata: the note of a touch (a TTL update), and the ids of the writes that
-    this version replaced. Unknown contents are preserved.
+    """Optional encoded metadata: a marker if a touch (a TTL update) created this version, and the
+    ids of the writes that this version replaced. Unknown contents are preserved.
     """
     checksum: int
     """A checksum over the key and all other fields of the version. See
@@ -90,7 +94,7 @@ class Version(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """A replica's vote for a version, which reads use to choose among siblings.
+    """A replica's vote for a version. Reads count these votes to choose among siblings.
 
     A replica votes for a write that it accepted directly from the coordinator before the deadline.
     """
@@ -101,7 +105,10 @@ class Vote(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The state of one key on one replica. Versions are sorted by dot, and votes are sorted too."""
+    """The state of one key on one replica: its causal context, siblings and replicas' votes.
+
+    Versions are sorted by their ids (dots), and votes are sorted too.
+    """
 
     context: Context
     versions: tuple[Version, ...]
@@ -118,10 +125,10 @@ def covers(context: Context, dot: Dot) -> bool:
 
 
 def covers_all(context: Context, other: Context) -> bool:
-    """Return whether `context` covers everything in `other`.
+    """Return whether `context` includes every write that the context `other` includes.
 
-    A vector entry can be covered only by another entry, never by single dots, so that `join` keeps
-    the entry whichever side has it.
+    An entry of `other.vector` must be covered by `context.vector`. Individually listed writes
+    (`context.dots`) do not suffice, so that `join` keeps the entry whichever side has it.
     """
     vector = context.vector
     for actor, counter in other.vector.items():
@@ -131,7 +138,7 @@ def covers_all(context: Context, other: Context) -> bool:
 
 
 def join(left: Context, right: Context) -> Context:
-    """Return the least context that covers both."""
+    """Return the smallest causal context that includes all writes of `left` and `right`."""
     if covers_all(left, right):
         return left
     vector = dict(left.vector)
@@ -145,9 +152,10 @@ def join(left: Context, right: Context) -> Context:
 
 
 def trim_context(context: Context, live: Collection[Dot]) -> Context:
-    """Drop the oldest actors from a causal context until it is within `CONTEXT_ENTRIES_MAX`.
+    """Drop the oldest actors (writing nodes) from a causal context until it has at most
+    `CONTEXT_ENTRIES_MAX` entries.
 
-    The result still covers the dots in `live`. Actor ids increase with time
+    The result still covers the versions whose ids are in `live`. Actor ids increase with time
     (kvnode.core.replica.dots), so the lowest are the oldest.
     """
     excess = len(context.vector) + len(context.dots) - CONTEXT_ENTRIES_MAX
@@ -161,17 +169,18 @@ def trim_context(context: Context, live: Collection[Dot]) -> Context:
 
 
 def without_hidden(context: Context, hidden: Collection[Dot], *, shown: Collection[Dot]) -> Context:
-    """Return the context for a client that was shown only some of a record's siblings.
+    """Return the causal context for a client that was shown only some of a record's siblings.
 
-    The result covers the shown siblings and none of the hidden ones. Counters are shared by a whole
-    partition, so it is unknown which counters after a hidden dot belong to this key. Each actor's
-    entry therefore ends below its first hidden dot, and later shown siblings become single dots.
-    The replicas' own contexts still cover the superseded writes that this omits.
+    The result covers the shown siblings and none of the hidden ones, so the client's next write
+    cannot replace a value that the client never saw. A vector entry covers all lower counters, so
+    each actor's entry is cut off below that actor's first hidden sibling, and shown siblings with
+    higher counters are listed individually. The replicas' own contexts still cover any superseded
+    writes that the result omits.
 
     Args:
         context: The record's context, which covers all its siblings.
-        hidden: The dots of the siblings that were not shown.
-        shown: The dots of the other siblings.
+        hidden: The ids (dots) of the siblings that were not shown.
+        shown: The ids (dots) of the other siblings.
     """
     vector = dict(context.vector)
     for actor, counter in hidden:
@@ -189,9 +198,10 @@ def is_same_state(left: Record, right: Record) -> bool:
 
 
 def survivors(left: Record, right: Record) -> dict[Dot, Version]:
-    """Return the versions that neither record has superseded. This is the paper's `sync`.
+    """Return the versions that neither record has superseded, by id (dot).
 
-    If one dot has two different payloads, which only corruption or a faulty peer can cause (see
+    This is the `sync` operation of Preguiça et al., "Dotted Version Vectors". If the records hold
+    different payloads under one id, which only corruption or a faulty peer can cause (see
     `clashes`), the greater payload is kept so that the order of merges does not matter.
     """
     theirs = {version.dot: version for version in right.versions}
@@ -205,17 +215,21 @@ def survivors(left: Record, right: Record) -> dict[Dot, Version]:
 
 
 def with_event(context: Context, dot: Dot, *, holds_all: bool) -> Context:
-    """Return the context after a new write. This is the paper's `event`.
+    """Return the causal context extended by a new write with this id (dot).
 
-    A vector entry implies all of the actor's earlier writes, so it is used only if the coordinator
-    has seen them all (`holds_all`). Otherwise just the write's dot is listed.
+    A version vector entry implies all earlier writes of the same actor (writing node), so one is
+    used only if the coordinator's record has seen all those writes (`holds_all`). Otherwise the new
+    write is listed individually.
     """
     own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
     return join(context, own)
 
 
 def assemble(context: Context, kept: dict[Dot, Version], votes: tuple[Vote, ...]) -> Record:
-    """Return a record of the versions in `kept` and their votes, with the context trimmed."""
+    """Build a record from the versions in `kept`.
+
+    Votes for other versions are dropped, and the context is trimmed to its size limit.
+    """
     versions = tuple(kept[dot] for dot in sorted(kept))
     context = trim_context(context, kept)
     if not votes:
@@ -240,9 +254,9 @@ def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
 def cover_superseded(merged: Record, theirs: Record) -> Record:
     """Return the merged record to send back to the node that sent `theirs`.
 
-    Its context is extended to cover the versions in `theirs` that are superseded, so that the
-    sender drops them too. This matters if their actor was pruned from the context, because only
-    this node's clock then knows that they are superseded.
+    The record's context is extended to cover the superseded versions in `theirs`, so that the
+    sender drops those versions too. This matters if the actor that wrote such a version was pruned
+    from the context, because only this node's clock then shows that the version is superseded.
     """
     alive = _dots(merged)
     known = [version.dot for version in theirs.versions if version.dot not in alive]
@@ -253,14 +267,14 @@ def cover_superseded(merged: Record, theirs: Record) -> Record:
 
 
 def with_vote(record: Record, vote: Vote) -> Record:
-    """Add a vote to the record, if the record still has the version."""
+    """Return the record with a replica's vote added, unless the version voted for is gone."""
     if vote in record.votes or find(record, vote.dot) is None:
         return record
     return record._replace(votes=tuple(sorted((*record.votes, vote))))
 
 
 def find(record: Record, dot: Dot) -> Version | None:
-    """Return the version with this dot, or None."""
+    """Return the record's version with this id (dot), or None."""
     for version in record.versions:
         if version.dot == dot:
             return version
@@ -276,7 +290,9 @@ def find_write(record: Record, write_id: bytes) -> Version | None:
 
 
 def check(record: Record) -> None:
-    """Assert every invariant of a record."""
+    """Assert that a record's versions and votes are sorted and unique, that its context covers
+    every version, and that every vote refers to a version.
+    """
     dots = _dots(record)
     assert list(dots) == sorted(set(dots)), "versions must be sorted and have distinct dots"
     assert all(covers(record.context, dot) for dot in dots), "the context must cover every version"

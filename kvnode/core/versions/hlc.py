@@ -26,7 +26,7 @@ def timestamp(wall_ms: int, logical: int = 0) -> Timestamp:
 
 
 def wall_ms(stamp: Timestamp) -> int:
-    """Return the physical part, in ms since 1970."""
+    """Return the physical part of a hybrid logical timestamp, in ms since 1970."""
     return stamp >> LOGICAL_BITS
 
 
@@ -41,7 +41,8 @@ class HybridClock:
         self._max_skew_ms = max_skew_ms
 
     def tick(self, now_ms: int) -> Timestamp:
-        """Return a timestamp greater than all before it.
+        """Advance the clock, and return a timestamp greater than all those issued or observed so
+        far.
 
         More than 65,535 ticks within one millisecond carry into the physical part.
         """
@@ -49,13 +50,15 @@ class HybridClock:
         return self.last
 
     def read(self, now_ms: int) -> Timestamp:
-        """Return the current time, for an outgoing frame, without advancing the clock."""
+        """Return the current timestamp for a message to a peer, without advancing the clock."""
         self.last = self._known(now_ms)
         return Timestamp(max(self.last, now_ms << LOGICAL_BITS))
 
     def observe(self, stamp: Timestamp, now_ms: int) -> None:
-        """Advance the clock to a received timestamp, unless that is too far ahead."""
-        # This repeats `_known`, because it runs for every write on every replica.
+        """Advance the clock to a received timestamp, unless the timestamp is more than the allowed
+        clock skew ahead of `now_ms`.
+        """
+        # `_known` is inlined here for speed, because this runs for every write on every replica.
         latest_ms = now_ms + self._max_skew_ms
         known = self.last if self.last >> LOGICAL_BITS <= latest_ms else 0
         if stamp > known and stamp >> LOGICAL_BITS <= latest_ms:
@@ -78,7 +81,8 @@ class HybridClock:
         return now_ms + self._max_skew_ms + 1
 
     def is_too_far(self, stamp: Timestamp, now_ms: int) -> bool:
-        """Return whether a timestamp exceeds the allowed skew. A client's write with such a
-        timestamp is refused.
+        """Return whether a timestamp is more than the allowed clock skew ahead of `now_ms`.
+
+        A client's write with such a timestamp is refused.
         """
         return stamp >> LOGICAL_BITS > now_ms + self._max_skew_ms

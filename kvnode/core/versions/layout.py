@@ -14,12 +14,12 @@ TOMBSTONE, EXPLICIT, COMPRESSION_SHIFT = 1, 2, 4
 HEAD = struct.Struct("<BBHH")
 META = struct.Struct("<QQQ16sQIBBHQ")
 CHECKSUMMED = struct.Struct("<QQQ16sQIBBH")
-"""The layout of a version's metadata (META) without its last field, the checksum. These are the
-fields that the checksum covers.
+"""The layout of the metadata fields that a version's checksum covers: all of META except its last
+field, the checksum itself.
 """
 LAST = struct.Struct("<QQQ16sQIBBHQQH")
-"""The layout of a record's last version metadata (META) together with the vote header (VOTE_HEAD)
-that follows it, to unpack both at once.
+"""The layout of the metadata (META) of a record's last version, followed by the header of the
+record's votes (VOTE_HEAD). The two are adjacent, so one call can unpack both.
 """
 VOTE_HEAD = struct.Struct("<QH")
 VOTE = struct.Struct("<IB")

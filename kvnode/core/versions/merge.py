@@ -38,8 +38,10 @@ from kvnode.core.versions.types.table import is_convergent, supersede
 
 
 def sync(left: Record, right: Record) -> Record:
-    """Return the join of two states: the versions that neither has superseded, under the joined
-    context.
+    """Merge two replicas' records of one key.
+
+    The result has the versions that neither record has superseded, and the union of both causal
+    contexts.
     """
     kept = survivors(left, right)
     for side, other in ((left, right), (right, left)):
@@ -54,14 +56,15 @@ def sync(left: Record, right: Record) -> Record:
 
 
 def put(record: Record, version: Version, *, seen: Context, holds_all: bool = True) -> Record:
-    """Return the coordinator's state after a client's write.
+    """Return the coordinator's record after a client's write.
 
     Args:
-        record: The coordinator's current state.
-        version: The write, with a new dot from the coordinator.
-        seen: The writer's session context or explicit context.
-        holds_all: Whether every earlier write of this key by this actor is stored here or
-            superseded. That is true on a replica, but a fallback node may have handed some off.
+        record: The coordinator's current record.
+        version: The written version, with a new id (dot) from the coordinator.
+        seen: The causal context that the client sent, from its session or from an earlier read.
+        holds_all: Whether every earlier write of this key that this process coordinated is in
+            `record` or superseded. That is true on a replica, but a fallback node may have
+            delivered and deleted some of those writes.
     """
     context = with_event(join(record.context, seen), version.dot, holds_all=holds_all)
     superseded = {
@@ -86,11 +89,11 @@ def replaced_at_put(
 
 
 def accept(mine: Record, theirs: Record, written: Dot) -> Record:
-    """Return a replica's state after it receives a write directly from the coordinator.
+    """Return a replica's record after the replica receives a write directly from the coordinator.
 
-    The two states are merged. A put without an explicit context also supersedes all versions with
-    older timestamps on this replica. The merged context still covers them, so the state that is
-    returned with the acknowledgement removes them on the coordinator too.
+    The two records are merged. A put without a client-supplied context also supersedes all versions
+    with older timestamps on this replica. The merged context still covers those versions, so the
+    record that is returned with the acknowledgement removes them on the coordinator too.
     """
     merged = sync(mine, theirs)
     version = survivor(merged, find(theirs, written))
@@ -104,9 +107,9 @@ def accept(mine: Record, theirs: Record, written: Dot) -> Record:
 def merge_hint(mine: Record, theirs: Record) -> Record:
     """Merge a hint from a fallback node into a replica's record, or into the result of a read.
 
-    A put without an explicit context in the hint supersedes versions with older timestamps, as it
-    would have if it had arrived directly. Otherwise a write that reached only fallback nodes would
-    lose to a value that was acknowledged long before it began.
+    A hinted put without a client-supplied context supersedes versions with older timestamps, just
+    as on direct delivery. Otherwise a write that reached only fallback nodes could lose to a value
+    that was acknowledged long before that write began.
     """
     merged = sync(mine, theirs)
     if len(merged.versions) < 2:
@@ -125,7 +128,8 @@ def merge_hint(mine: Record, theirs: Record) -> Record:
 def prune(record: Record, losers: Container[Dot]) -> Record:
     """Remove the losing siblings of a conflict from a record.
 
-    The record's context still covers them, so no hint, repair or delayed message can restore them.
+    The record's context still covers the losers, so no hint, repair or delayed message can restore
+    them.
     """
     kept = {version.dot: version for version in record.versions if version.dot not in losers}
     supersede(kept, record.versions)
@@ -134,8 +138,10 @@ def prune(record: Record, losers: Container[Dot]) -> Record:
 
 
 def survivor(record: Record, version: Version | None) -> Version | None:
-    """Return the version if the record still holds it, or its copy with a new expiry if a touch (a
-    TTL update) has replaced it. Otherwise return None.
+    """Return the record's current form of `version`, or None if the version has been superseded.
+
+    The current form is the version itself, or a copy with a new expiry that a touch (a TTL update)
+    has created.
     """
     if version is None:
         return None
@@ -147,8 +153,8 @@ def newest_rival(record: Record, written: Version) -> Timestamp:
     """Return the highest timestamp among the record's other writes that are at least as new as
     `written`, or 0 if there are none.
 
-    A nonzero result means that a write which was acknowledged earlier may win over this one. A
-    convergent version that the put had not seen counts as such a write, whatever its timestamp.
+    A nonzero result means that a write which was acknowledged earlier may win over `written`. A
+    surviving CRDT version, such as a counter's, counts as at least as new whatever its timestamp.
     """
     return max(
         (
@@ -162,9 +168,10 @@ def newest_rival(record: Record, written: Version) -> Timestamp:
 
 
 def has_seen(context: Context, version: Version) -> bool:
-    """Return whether `context` covers a version.
+    """Return whether a causal context includes a version.
 
-    A version that a touch (a TTL update) created also counts as covered if its original is.
+    A copy that a touch (a TTL update) created also counts as included if the context includes the
+    original version.
     """
     return covers(context, version.dot) or (
         is_touched(version.extension) and covers(context, Dot(*note_of(version.extension)[:2]))
@@ -174,14 +181,16 @@ def has_seen(context: Context, version: Version) -> bool:
 def _postdates(version: Version, old: Version) -> bool:
     """Return whether `version` supersedes `old` by having a newer timestamp.
 
-    Only a write without an explicit context does so.
+    Only a write without a client-supplied causal context supersedes by timestamp.
     """
     return not version.is_explicit and old.timestamp < version.timestamp
 
 
 def _has_dropped_write(record: Record, version: Version) -> bool:
-    """Return whether a record has seen a version or its original, and no longer holds any version
-    of that write.
+    """Return whether a record has seen `version`, but no longer holds any version of the same
+    write.
+
+    If a touch (a TTL update) created `version`, having seen the original version counts too.
     """
     is_held = find(record, version.dot) or find_write(record, version.write_id)
     return not is_held and has_seen(record.context, version)

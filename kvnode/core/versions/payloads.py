@@ -1,7 +1,8 @@
-"""Chooses a payload when replicas hold different bytes under the same dot.
+"""Chooses a payload when replicas hold different bytes under the same version id (dot).
 
 The payload that most replicas hold wins, and a tie goes to the greater payload, so every node
-reaches the same result in any order. kvnode.core.integrity.disputes explains how this can happen.
+reaches the same result in any order. kvnode.core.integrity.disputes explains how replicas can come
+to differ in this way.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ def majority_payloads(records: Sequence[Record]) -> dict[Dot, Version]:
 
 
 def with_payloads(record: Record, chosen: Mapping[Dot, Version]) -> Record:
-    """Return the record with its versions replaced by the chosen ones that have the same dots."""
+    """Return the record with each version replaced by the one in `chosen` with the same id (dot).
+
+    Versions without an entry in `chosen` are unchanged.
+    """
     versions = tuple(chosen.get(version.dot, version) for version in record.versions)
     return record._replace(versions=versions)

@@ -51,13 +51,13 @@ from kvnode.core.versions.layout import FORMAT as FORMAT
 from kvnode.core.versions.record_size import fits
 
 Encoded = NewType("Encoded", bytes)
-"""An encoded record."""
+"""The bytes of a record as `encode` returns them, which are the same on disk and between nodes."""
 
 DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
-"""Special results of `expiry_of`: for a tombstone, for siblings or a typed value, and for a
-value without a TTL.
+"""Special results of `expiry_of`. DELETED is for a tombstone, UNDECIDED for a record with siblings
+or a counter, and FOREVER for a value without a TTL.
 """
-_digest = mmh3.mmh3_x64_128_uintdigest  # the fastest of mmh3's calls that give the same bits
+_digest = mmh3.mmh3_x64_128_uintdigest  # The fastest mmh3 function that computes this hash.
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _SINGLE_VERSION = bytes((FORMAT, 1))
 _NO_DOTS = b"\x00\x00"
@@ -79,19 +79,21 @@ HAS_EXTENSION = _fast_record is not None
 
 
 EncodedChange = tuple[Encoded, int, int, Timestamp, int, int, bool]
-"""A write as the C extension applies it to an encoded record.
+"""The result of a write that the C extension has applied directly to an encoded record.
 
-The fields are the new record; the actor, counter and timestamp of its only version; the hash tree
-fingerprints of the old record (0 if there was none) and the new one; and whether neither record is
-a tombstone or has an expiry.
+The fields are, in order:
+- the new record;
+- the actor, counter and timestamp of the new record's only version;
+- the hashes of the old record (0 if there was none) and the new record, for the hash trees;
+- True if neither record is a tombstone or has an expiry.
 """
 
 
 def compiled(name: str) -> Any:
-    """Return a function of the C extension.
+    """Return the C extension's function with this name.
 
-    Without the extension, return a stub whose result of None makes callers use the Python
-    implementation.
+    If the extension is not built, return a stub that always returns None. Callers then fall back to
+    their Python implementation.
     """
     return getattr(_fast_record, name, lambda *_: None)
 
@@ -119,7 +121,7 @@ def make_version(
     compression: int = 0,
     extension: bytes = b"",
 ) -> Version:
-    """Return a version with its checksum."""
+    """Build a `Version` from these fields, and compute its checksum over them and the key."""
     flags = is_tombstone * TOMBSTONE | is_explicit * EXPLICIT | compression << COMPRESSION_SHIFT
     meta = CHECKSUMMED.pack(
         *dot, timestamp, write_id, expires_ms, len(value), flags, type_tag, len(extension)
@@ -132,7 +134,7 @@ def make_version(
 
 
 def encode(key: StorageKey, record: Record) -> Encoded:
-    """Return the bytes of `record` under `key`."""
+    """Encode a record for storage or for another node. The checksums include `key`."""
     assert fits(record)
     versions, context = record.versions, record.context
     head = HEAD.pack(FORMAT, len(versions), len(context.vector), len(context.dots))
@@ -172,7 +174,9 @@ def verify(key: StorageKey, data: bytes) -> None:
 
 
 def metadata_of(data: bytes) -> bytes:
-    """Return the metadata of a verified record. Equal metadata means equal states."""
+    """Return the metadata of a verified record: its context and version headers, without votes or
+    values. Two replicas with equal metadata hold the same versions.
+    """
     return data[: metadata_end(data)]
 
 
@@ -186,14 +190,14 @@ class VisibleValue(NamedTuple):
     vector: bytes
     """The record's causal context as an encoded version vector."""
     digest: int
-    """The record's digest; see `digest_of`."""
+    """A hash of the record's metadata, with which a read compares replicas. See `digest_of`."""
 
 
 def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
 
-    Returns None if the record is corrupt, is not a blob, has siblings, or has a context that is not
-    a pure version vector.
+    Returns None if the record is corrupt, holds a typed value such as a counter, has siblings, or
+    has a context that is not a pure version vector.
     """
     found = _visible_value(key, data, CONTEXT_ENTRIES_MAX)
     return visible_value_py(key, data) if found is None else _new(VisibleValue, found)
@@ -224,7 +228,7 @@ def digest_of(data: bytes) -> int:
 
 
 def verified_digest(key: StorageKey, data: bytes) -> int | None:
-    """Verify a record with the C extension and return its digest.
+    """Verify a record's checksums with the C extension, and return the same hash as `digest_of`.
 
     None means that the record was not verified, and the caller must use `verify`.
     """
@@ -233,8 +237,9 @@ def verified_digest(key: StorageKey, data: bytes) -> int | None:
 
 
 def vector_of(data: bytes) -> bytes:
-    """Return the encoded version vector of a verified record whose context lists no separate
-    dots.
+    """Return the encoded version vector of a verified record.
+
+    The record's context must be a pure version vector, without individually listed writes.
     """
     return data[HEAD.size : HEAD.size + 16 * (data[2] | data[3] << 8)]
 
@@ -266,8 +271,8 @@ def absent_from(data: bytes) -> int | None:
 def expiry_of(data: bytes) -> int:
     """Return the expiry of a verified record's value, in ms since 1970.
 
-    The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a typed value
-    or a record with siblings.
+    The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a record that
+    must be decoded first because it has siblings or a typed value such as a counter.
     """
     end = metadata_end(data)
     if data[1] != 1 or data[end - _TYPE_BACK]:
@@ -279,8 +284,10 @@ def expiry_of(data: bytes) -> int:
 
 
 def encode_pairs(context: Context) -> bytes:
-    """Encode a causal context as 16-byte (actor, counter) pairs: first the version vector, sorted
-    by actor, and then the dots that it lists separately.
+    """Encode a causal context as 16-byte (actor, counter) pairs.
+
+    The version vector comes first, sorted by actor. The ids (dots) of individually listed writes
+    follow.
     """
     assert len(context.vector) + len(context.dots) <= CONTEXT_ENTRIES_MAX
     flat = [number for entry in sorted(context.vector.items()) for number in entry]

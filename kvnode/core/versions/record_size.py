@@ -7,7 +7,9 @@ from kvnode.core.versions.dvvset import Record
 
 
 def fits(record: Record) -> bool:
-    """Return whether a record is within the size limits."""
+    """Return whether a record is within the limits on siblings, bytes, context entries and
+    votes.
+    """
     versions = record.versions
     if len(versions) > 1 and sum(len(one.value) for one in versions) > RECORD_BYTES_MAX:
         return False

@@ -16,8 +16,8 @@ versions, these rules apply in order (see docs/internals/read-path.md):
 Invariants:
 - The result depends only on the versions, the votes, the number of responses and the time. It does
   not depend on the order of repairs.
-- Of any two settlements of one record, one's losers are a subset of the other's, so applying both
-  keeps the winner.
+- If two replicas each remove the losing siblings of the same record (`settle`), one replica's
+  losers are a subset of the other's, so applying both removals keeps the winner.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class Decision:
     """The result of choosing among a key's siblings: the winner, and how it was chosen."""
 
     winner: Version | None
-    """The newest version of the winning value; None if there is no version at all."""
+    """The newest version of the winning value, or None if the key has no versions."""
     confidence: Confidence
     rule: str
-    """A one-line explanation of the rule that decided."""
+    """A one-line, human-readable explanation of why the winner was chosen."""
 
 
 class SettlementDecision(NamedTuple):
-    """The decision that settles a conflict: the winning version and the siblings to remove."""
+    """The permanent resolution of a conflict: the winning version and the siblings to remove."""
 
     winner: Version
     losers: tuple[Dot, ...]
@@ -80,9 +80,9 @@ def is_conflict(record: Record, now_ms: int) -> bool:
 
 
 def is_open(record: Record) -> bool:
-    """Return whether a record belongs in the index of open conflicts.
+    """Return whether a record belongs in the index of unresolved (open) conflicts.
 
-    It does if it has more than one distinct value now, or will have once some versions expire.
+    A record belongs there if its siblings differ in value now, or will differ once some expire.
     """
     if len(record.versions) < 2 or type_of(record).is_convergent:
         return False
@@ -95,8 +95,8 @@ def decide(
     """Choose the version that a read returns.
 
     Args:
-        record: The join of the replicas' responses.
-        owners: The member numbers of the key's n replicas.
+        record: The merged records of the replicas that responded.
+        owners: The node numbers of the key's n replicas.
         unanswered: How many replicas have not responded or do not count towards the quorum.
         now_ms: The cluster time at which expiry is evaluated.
         resolve: The keyspace's conflict resolution rule.
@@ -121,9 +121,9 @@ def decide(
 def _leader(record: Record, now_ms: int) -> Version:
     """Return the sibling to report as the main value in a keyspace whose clients merge siblings.
 
-    This is the newest sibling, skipping deletes that had an explicit context, because those are
-    just siblings to merge. A delete without a context is not skipped, because it was meant to
-    replace every older version, even one that it never saw.
+    The result is the newest sibling, except that deletes with a client-supplied context are
+    skipped, because the client merges those like any other sibling. A delete without a context is
+    not skipped, because it was meant to replace every older version.
     """
     ranked = sorted(record.versions, key=_age, reverse=True)
     return next(one for one in ranked if not one.is_absence(now_ms) or not one.is_explicit)
@@ -134,9 +134,9 @@ def settle(
 ) -> SettlementDecision | None:
     """Decide which losing siblings to remove, given that all replicas hold this same record.
 
-    Versions expire, and two replicas may decide at different times, so each could remove a version
-    that the other keeps. Losers are therefore returned only if a decision at any later time would
-    remove a subset of them. Otherwise the result is None.
+    Versions expire, and two replicas may decide at different times, so each replica could remove a
+    version that the other keeps. Losers are therefore returned only if a decision at any later time
+    would remove a subset of the same losers. Otherwise the result is None.
 
     Args:
         record: The record that every replica holds, including its votes.
@@ -166,7 +166,7 @@ def _decide_losers(
 
 
 def losers_to(winner: Version | None, record: Record, now_ms: int) -> tuple[Dot, ...]:
-    """Return the dots of the versions whose value differs from the winner's."""
+    """Return the ids (dots) of the record's versions whose value differs from the winner's."""
     if winner is None or type_of(record).is_convergent:
         return ()
     value = _value(winner, now_ms)
@@ -174,7 +174,8 @@ def losers_to(winner: Version | None, record: Record, now_ms: int) -> tuple[Dot,
 
 
 def counted_votes(record: Record) -> dict[int, Dot]:
-    """Map each replica that voted to the newest surviving version that it voted for.
+    """Map each replica that voted to the id (dot) of the newest surviving version that it voted
+    for.
 
     The votes of former replicas still count, so that rebalancing cannot change the result.
     """

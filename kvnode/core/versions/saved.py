@@ -43,8 +43,9 @@ class SavedVersion(NamedTuple):
 
 
 def saved(key: StorageKey, record: bytes) -> bytes:
-    """Return the backup encoding of a verified record. A single version takes about a
-    microsecond.
+    """Return the backup encoding of a verified record.
+
+    For a record with a single version, this takes about a microsecond.
     """
     end = metadata_end(record)
     meta = end - META.size

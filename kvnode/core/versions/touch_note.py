@@ -1,10 +1,10 @@
 """The note that marks a version as the result of a touch (a TTL update).
 
 A touch is not a new write. It creates another version of the stored write, with the same write id,
-timestamp and value, but a new dot and expiry. The note identifies the original version and the time
-of the touch. Dotthing that supersedes the original write therefore supersedes the touched version
-too, so a delayed touch cannot resurrect a value. The note is stored in `Version.extension`, before
-the list of replaced writes (kvnode.core.versions.duplicates):
+timestamp and value, but a new version id (dot) and expiry. The note identifies the original version
+and the time of the touch. Anything that supersedes the original write therefore supersedes the
+touched version too, so a delayed touch cannot resurrect a value. The note is stored in
+`Version.extension`, before the list of replaced writes (kvnode.core.versions.duplicates):
 
     u8 3 | u64 actor, u64 counter of the original version | u64 timestamp of the touch
 
@@ -68,9 +68,10 @@ def touched_at(version: Version) -> int:
 
 
 def touched_after(versions: Iterable[Version], like: Version, stamp: int) -> int:
-    """Return when the expiry of the write `like` was last set, if that was after `stamp`; else 0.
+    """Return the latest timestamp at which the expiry of the write `like` was set, or 0 if that
+    timestamp is not after `stamp`.
 
-    All of `versions` that have the same write id as `like` are considered.
+    Every version in `versions` with the same write id as `like` is considered.
     """
     since = (touched_at(one) for one in versions if one.write_id == like.write_id)
     return max((at for at in since if at > stamp), default=0)

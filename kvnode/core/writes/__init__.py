@@ -1,5 +1,5 @@
-"""The operations that a client can write, as pure functions of a key's record.
+"""A client's write operations (put, delete, increment, touch), as pure functions of a record.
 
-`operation` defines the interface, and each other module implements it. The pipeline that runs the
-operations is kvnode.core.quorum.write_coordinator.
+The module `operation` defines the interface, and `put`, `increment` and `touch` implement it.
+kvnode.core.quorum.write_coordinator runs the operations.
 """

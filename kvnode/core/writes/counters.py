@@ -17,9 +17,10 @@ _DOT_AS_WRITE_ID = struct.Struct(">QQ")
 
 
 def known_count(write: ClientWrite, record: Record) -> tuple[CounterState, bool]:
-    """Return the counter's state in the local record and in the preceding read, if any.
+    """Return the counter's state, merged from the local record and from the read of other replicas
+    that preceded the write, if there was one.
 
-    The flag says whether that state includes the records of a whole read quorum.
+    The second result is True if that read reached a read quorum.
     """
     if write.remote is None:
         return COUNTER.state_of(record.versions), False
@@ -33,7 +34,8 @@ def with_count(write: ClientWrite, record: Record, count: CounterState, site: Si
     state = encode(count)
     if len(record.versions) == 1 and record.versions[0].value == state:
         return Change(record, record.versions[0])  # An earlier attempt has stored this state.
-    # The version is named after its dot, because each attempt of a write can give another state.
+    # Use the version's own id (dot) as its write id. The client's write id would not do, because
+    # two attempts of one write can produce different counter states.
     version = make_version(
         write.key,
         dot=site.dot,
@@ -49,7 +51,7 @@ def with_count(write: ClientWrite, record: Record, count: CounterState, site: Si
 
 
 def merged_count(change: Change, states: Sequence[Record]) -> CounterState | None:
-    """Return the join of the counter states in `states`, or None if the write was to no counter."""
+    """Merge the counter states in `states`. Return None if the write was not to a counter."""
     if change.version.type_tag != COUNTER.tag:
         return None
     return reduce(merge, [COUNTER.state_of(state.versions) for state in states])

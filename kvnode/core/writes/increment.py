@@ -1,12 +1,13 @@
-"""Increment, and the folding of writers that have stopped incrementing.
+"""The increment operation, and the compaction (folding) of the totals of expired counter writers.
 
-An increment carries its writer's new total, not a difference, so applying it twice changes nothing.
-Its write id consists of the writer and the increment's sequence number, 8 bytes each, big-endian.
+A *writer* is one client or node process that increments a counter. An increment carries its
+writer's new total, not a difference, so applying the increment twice changes nothing. Its write id
+consists of the writer id and the increment's sequence number, 8 bytes each, big-endian.
 
 Most increments need only the coordinator's own record. An increment reads r replicas first if it
-restarts an expired or deleted counter, because that cancels the earlier increments as a put does.
-It also reads first if it gives the counter an expiry, because the coordinator may have missed the
-write that set an earlier one.
+restarts an expired or deleted counter, because a restart must cancel all earlier increments. An
+increment also reads first if it gives the counter an expiry, because the coordinator may have
+missed a write that already set one.
 """
 
 from __future__ import annotations
@@ -48,25 +49,33 @@ _MINUTE_MS = 60_000
 
 @dataclass(slots=True)
 class Increment(Operation):
-    """Raises or lowers one writer's share of a counter."""
+    """Changes a counter by storing a new running total for one writer (a client or node
+    process).
+    """
 
     value: bytes
-    """The writer's new total, in decimal digits."""
+    """The sum of all of this writer's increments of the counter so far, in decimal digits."""
     expires_ms: int = 0
-    """The expiry to give the counter if it has none."""
+    """The expiry, in ms since 1970, that the counter gets unless it already has one. 0 sets
+    none.
+    """
 
     reveals_value = True
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
-        """Return whether the increment restarts the counter or sets its expiry."""
+        """Return whether r replicas must be read first, which is the case if the increment restarts
+        an expired or deleted counter, or sets the counter's expiry.
+        """
         if type_of(record) is not COUNTER:
             return self.expires_ms > 0  # Other replicas may hold a counter that has expired.
         count = COUNTER.state_of(record.versions)
         return self._restarts(count, now_ms) or self._sets_expiry(write, count)
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
-        """Store the writer's new total, unless the counter already has a later one."""
+        """Store the writer's new running total, unless the counter has a later total from that
+        writer.
+        """
         writer, number = _split(write.write_id)
         if writer < first_writer_id((site.now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
             raise InvalidWrite("this counter writer id is more than a day old: use a new one")
@@ -80,7 +89,9 @@ class Increment(Operation):
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
     ) -> WriteOutcome:
-        """Return the counter's value, and whether another total has overtaken this one."""
+        """Return the counter's value. If the counter holds a different total from the same writer,
+        also return that total's sequence number.
+        """
         count = merged_count(change, states)
         assert count is not None
         writer, number = _split(write.write_id)
@@ -93,7 +104,9 @@ class Increment(Operation):
         )
 
     def _rebased(self, write: ClientWrite, record: Record, now_ms: int) -> CounterState:
-        """Return the state to which the increment is added, with a new base or expiry if needed."""
+        """Return the counter state to which the increment is added, after restarting an expired or
+        deleted counter, or setting its expiry, as needed.
+        """
         count, is_complete = known_count(write, record)
         base = count.base
         if base is not None and self._restarts(count, now_ms):
@@ -104,24 +117,27 @@ class Increment(Operation):
         if self.expires_ms and count == CounterState():
             return CounterState(CounterBase(write.timestamp, write.write_id, None, self.expires_ms))
         if self._sets_expiry(write, count):
-            # The increment comes after everything in the record, even if its clock is behind.
+            # Order the new expiry after the last put or touch, even if the writer's clock is
+            # behind.
             latest = max(base.stamp, base.touched) if base else 0
             return count.touch(max(write.timestamp, latest + 1), self.expires_ms)
         return count
 
     def _restarts(self, count: CounterState, now_ms: int) -> bool:
-        """Return whether the counter has expired, or was deleted and now gets an expiry."""
+        """Return whether the increment restarts the counter from zero. It does if the counter has
+        expired, or if the counter was deleted and the increment sets an expiry.
+        """
         return count.is_expired(now_ms) or bool(
             self.expires_ms and count.base is not None and count.value(now_ms) is None
         )
 
     def _sets_expiry(self, write: ClientWrite, count: CounterState) -> bool:
-        """Return whether the increment gives its expiry to a counter that has none.
+        """Return whether the increment sets the expiry of a counter that has none.
 
-        A late attempt of an increment that is already counted does not, because a put or a touch
-        may have removed the expiry since.
+        A late retry of an increment that is already counted sets no expiry, because a put or a
+        touch (a TTL update) may have removed the expiry since.
         """
-        # Nodes up to 0.2.0 store a client's "never" as the largest expiry.
+        # Nodes of releases up to 0.2.0 store "never expires" as the largest possible expiry.
         has_expiry = count.base is not None and 0 < count.base.expires_ms < EXPIRES_MS_MAX
         if has_expiry or not self.expires_ms:
             return False
@@ -132,20 +148,23 @@ class Increment(Operation):
 
 @dataclass(slots=True)
 class Fold(Operation):
-    """Replaces the totals of a counter's oldest writers by their sum, which keeps the state small.
+    """Replaces the totals of a counter's oldest writers (incrementing processes) by their sum,
+    which keeps the counter's state small.
 
     Those writers are too old to increment again, so their totals are final once all n replicas have
-    been read. Only a node starts this operation, as the follow-up of an increment.
+    been read. Clients never send this operation; a coordinator starts it after an increment.
     """
 
     horizon: int
-    """Writers with lower ids are folded."""
+    """The totals of all writers with ids below this one are replaced by their sum."""
 
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
     requires_read = True
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
-        """Add the sum of the old writers' totals, as all replicas know them."""
+        """Replace the expired writers' totals by their sum, using the totals read from all
+        replicas.
+        """
         assert write.remote is not None
         folded = COUNTER.state_of(write.remote.record.versions).fold(self.horizon)
         return with_count(write, record, merge(COUNTER.state_of(record.versions), folded), site)
@@ -153,12 +172,14 @@ class Fold(Operation):
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
     ) -> WriteOutcome:
-        """Return nothing, because no client waits for a fold."""
+        """Return an empty outcome, because no client waits for this background operation."""
         return WriteOutcome()
 
 
 def _fold_for(count: CounterState, now_ms: int) -> Fold | None:
-    """Return a fold if the counter has many writers, and some of them are old enough."""
+    """Return the operation that sums up a counter's expired writers, or None if the counter has few
+    writers or none is old enough.
+    """
     if len(count.totals.of) < COUNTER_WRITERS_KEPT:
         return None
     horizon = first_writer_id((now_ms - COUNTER_GONE_MS) // _MINUTE_MS)
@@ -166,5 +187,5 @@ def _fold_for(count: CounterState, now_ms: int) -> Fold | None:
 
 
 def _split(write_id: bytes) -> tuple[int, int]:
-    """Return an increment's writer and sequence number."""
+    """Split an increment's write id into the writer's id and the increment's sequence number."""
     return int.from_bytes(write_id[:8], "big"), int.from_bytes(write_id[8:], "big")

@@ -30,12 +30,12 @@ class InvalidWrite(Exception):
 
 
 class RemoteRecord(NamedTuple):
-    """The result of the read that preceded a write."""
+    """The result of reading a key from its replicas before a write to that key."""
 
     record: Record
-    """The merged records of the replicas that responded. It is empty if the read failed."""
+    """The merged records of the replicas that responded, or an empty record if the read failed."""
     is_complete: bool
-    """Whether enough replicas responded without the help of fallback nodes."""
+    """Whether the read reached its quorum without counting fallback nodes."""
 
 
 class ClientWrite(NamedTuple):
@@ -47,27 +47,34 @@ class ClientWrite(NamedTuple):
     w: int
     deadline_us: Instant
     seen: Context
-    """The causal context that the client sent: its session's, or an explicit one."""
+    """The causal context that the client sent, from its session or from an earlier read."""
     write_id: bytes
-    """Identifies the write. Like `timestamp`, it is the same in every attempt."""
+    """Identifies the write. The write id and `timestamp` stay the same across retries."""
     timestamp: int
     operation: Operation
     remote: RemoteRecord | None = None
-    """Set by the coordinator once it has read the key. It is never sent to another node."""
+    """The result of reading the key's replicas before the write, or None if they were not read.
+    Only the coordinator sets this field, and never sends it to another node.
+    """
 
 
 class Site(NamedTuple):
-    """What an operation needs to know about the node that applies it."""
+    """The inputs that a write operation needs from its coordinator: a version id and clock
+    values.
+    """
 
     dot: Dot
-    """The id for a new version. An operation that creates several uses the following counters."""
+    """The id for a new version. If an operation creates several versions, each further version
+    takes the next counter.
+    """
     now_ms: int
-    """The node's physical time."""
+    """The coordinator's wall-clock time, in ms since 1970."""
     future: int
-    """Timestamps from this one on are further ahead of the node's clock than `max_skew_ms`."""
+    """The lowest timestamp that is more than `max_skew_ms` ahead of the coordinator's clock."""
     holds_all: bool
-    """Whether the record has seen all earlier writes of the key that this node coordinated. That is
-    true on a replica, but a fallback node may have handed some off.
+    """Whether the local record has seen all earlier writes of the key that this node coordinated.
+    That is true on a replica, but a fallback node may have delivered and deleted some of those
+    writes.
     """
 
 
@@ -78,13 +85,20 @@ class Change(NamedTuple):
     version: Version
     """The version in `record` that represents the write."""
     kind: WriteKind = WriteKind.WRITE
-    """How replicas merge `record`. They vote for the version of a WRITE, and not for a REPAIR."""
+    """How replicas merge `record`. For a WRITE, each replica also records a vote for `version`,
+    which reads use to choose among siblings. A REPAIR adds no vote.
+    """
     is_superseded: bool = False
-    """Whether a later write had already replaced this one. `version` is then that other write."""
+    """Whether a later write had already replaced this one. If so, `version` is one of the record's
+    current versions, and not this write's.
+    """
 
 
 class WriteOutcome(NamedTuple):
-    """What the client learns from a successful write. PutResult explains the first three fields."""
+    """The result that a successful write returns to the client.
+
+    kvnode.core.clients.results.PutResult documents `newer`, `latest` and `number`.
+    """
 
     newer: int = 0
     latest: int = 0
@@ -94,46 +108,61 @@ class WriteOutcome(NamedTuple):
 
 
 class Operation:
-    """What a write does to a key. A subclass must implement `apply` and `outcome`."""
+    """The base class of write operations, such as put and increment, which compute a key's new
+    record.
+
+    A subclass must implement `apply` and `outcome`.
+    """
 
     __slots__ = ()
 
     value: bytes = b""
-    """The bytes that the request carries."""
+    """The operation's payload: a put's value, or an increment's running total."""
     expires_ms: int = 0
     """The expiry in ms since 1970, or 0 for none."""
     is_explicit: bool = False
-    """Whether the write supersedes only the versions that its context covers, and no older ones."""
+    """Whether the client supplied a causal context. Such a write supersedes only the versions that
+    the context covers, and none by timestamp.
+    """
 
     frees_space: ClassVar[bool] = False
     """Whether the operation is allowed on a full disk."""
     reveals_value: ClassVar[bool] = False
-    """Whether the result reveals the key's value, so that the caller needs the right to read."""
+    """Whether the result reveals the key's value, so that the client also needs read permission."""
     feature: ClassVar[FeatureLevel | None] = None
-    """The level that every member must support, or None if all releases know the operation."""
+    """The feature level that every node must support before this operation is allowed, or None if
+    all releases support the operation.
+    """
     feature_name: ClassVar[str] = ""
-    """What an error message calls that feature."""
+    """The name of the required feature, for the error that a cluster with older nodes returns."""
     requires_read: ClassVar[bool] = False
-    """Whether the operation is meaningful only on the key's current record.
+    """Whether the operation must see the key's current record, as a TTL update must.
 
-    If so, the write fails unless a read quorum responds and covers the client's session. The
-    coordinator merges the result into its own record before `apply`, so it must be a replica.
+    If so, the write fails unless a read quorum responds with everything that the client's session
+    has seen. The coordinator merges the responses into its own record before `apply`, so the
+    coordinator must be a replica of the key.
     """
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
-        """Return whether r replicas are read first, given the coordinator's own record.
+        """Return whether the coordinator must read the key from r replicas before applying the
+        write.
 
-        The result is passed to `apply` as `write.remote`. Unless `requires_read` is set, the write
-        goes ahead even if the read fails.
+        `record` is the coordinator's own record. The read's result is passed to `apply` as
+        `write.remote`. Unless `requires_read` is set, the write goes ahead even if the read fails.
         """
         return self.requires_read
 
     def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
-        """Return the outcome if the read has shown that there is nothing to write, else None."""
+        """Return the client's result if the record read from the replicas (`remote`) shows that
+        there is nothing to write. Otherwise return None.
+        """
         return None
 
     def earlier_attempt(self, write: ClientWrite, record: Record) -> Change | None:
-        """Return the change to replicate again if the record shows that this write is a retry."""
+        """Detect a retry of a write that `record` already holds or has superseded.
+
+        Returns the change to replicate again, or None if the write must be applied.
+        """
         return None
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change | None:
@@ -152,18 +181,21 @@ class Operation:
     def apply_encoded(
         write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
     ) -> EncodedChange | None:
-        """Compute the result of `apply`, with the coordinator's vote, without decoding the record.
+        """Apply the write directly to the encoded record, and add the vote of the coordinator
+        `voter`.
 
-        This is only an optimisation. It returns either exactly the bytes that `apply` leads to, or
-        None. The record that it returns has one version, and the write's outcome is the default.
+        This is only a fast path. The result is None if the caller must use `apply`. Otherwise the
+        new record has a single version and exactly the bytes that `apply` would lead to, and the
+        client's result is the default `WriteOutcome`.
         """
         return None
 
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
     ) -> WriteOutcome:
-        """Return what the client learns, once w replicas have acknowledged the write.
+        """Return the result for the client, once w replicas have acknowledged the write.
 
-        `states` holds `change.record`, and the record of each of those replicas that differs.
+        `states` holds `change.record`, followed by every different record that an acknowledging
+        replica returned.
         """
         raise NotImplementedError

@@ -37,7 +37,7 @@ _put_encoded = compiled("apply_put")
 
 
 class _Overwrite(Operation):
-    """The behaviour that put and delete share."""
+    """The base class of put and delete, which replace a key's versions with one new version."""
 
     __slots__ = ()
 
@@ -57,8 +57,9 @@ class _Overwrite(Operation):
         if type_of(record) is COUNTER:
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen
-        # A version from the future was written while a clock was wrong. It counts as older than any
-        # plain put, which would otherwise lose to it until that time has come.
+        # A version with a timestamp far in the future was written while a clock was wrong. A put
+        # without a context supersedes such a version; otherwise every put would lose to it until
+        # real time reached that timestamp.
         mistimed = frozenset([old.dot for old in record.versions if old.timestamp >= site.future])
         if mistimed and not self.is_explicit:
             seen = join(seen, Context({}, mistimed))
@@ -109,7 +110,8 @@ class _Overwrite(Operation):
 
     def _reset_counter(self, write: ClientWrite, record: Record, site: Site) -> Change:
         count, is_complete = known_count(write, record)
-        # If the base is this write's already, a retry must not cancel what was counted since.
+        # If an earlier attempt of this write has already reset the counter, do not reset it again,
+        # because that would cancel the increments made since.
         if count.base is None or count.base.write_id != write.write_id:
             value = None if self.is_tombstone else self.value
             base = CounterBase(write.timestamp, write.write_id, value, self.expires_ms)
@@ -119,7 +121,7 @@ class _Overwrite(Operation):
 
 @dataclass(slots=True)
 class Put(_Overwrite):
-    """Sets a key's value."""
+    """Stores a value under a key, with an optional expiry, and supersedes the earlier versions."""
 
     value: bytes
     expires_ms: int = 0

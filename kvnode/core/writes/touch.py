@@ -1,8 +1,9 @@
 """Touch: gives a key a new expiry without changing its value.
 
 A touch renews every live sibling, because a client that merges siblings would otherwise lose some.
-Each renewed version is a copy under a new dot (kvnode.core.versions.touch_note). Replicas merge the
-result as a repair, so it supersedes no other write and gets no votes.
+Each renewed version is a copy with a new version id (kvnode.core.versions.touch_note). Replicas
+merge the result as a repair, so a touch supersedes no other write and adds no votes for choosing
+among siblings.
 """
 
 from __future__ import annotations
@@ -42,15 +43,17 @@ class Touch(Operation):
     requires_read = True
 
     def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
-        """Report that the key does not exist, if it has no live value."""
+        """Return "no such key" if the record read from the replicas has no live value, else
+        None.
+        """
         return NO_SUCH_KEY if is_absence(remote, now_ms) else None
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change | None:
-        """Renew the live versions.
+        """Replace each live version with a copy that has the new expiry.
 
-        A version that is newer than the touch, or was touched later, stays as it is, because this
-        may be a late attempt. The outcome reports it, and the client then retries with a higher
-        timestamp (docs/internals/write-path.md).
+        A version that was written or touched after this touch's timestamp stays unchanged, because
+        this touch may be a delayed retry. `outcome` reports the later timestamp, and the client
+        then retries with a higher one (docs/internals/write-path.md).
         """
         if type_of(record) is COUNTER:
             count = COUNTER.state_of(record.versions).touch(write.timestamp, self.expires_ms)
@@ -74,7 +77,7 @@ class Touch(Operation):
     def outcome(
         self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
     ) -> WriteOutcome:
-        """Report the timestamp of any later write or touch that kept this one from applying."""
+        """Return the timestamp of any later write or touch that prevented this TTL update."""
         if (count := merged_count(change, states)) is not None:
             latest = max(count.base.stamp, count.base.touched) if count.base else 0
             return WriteOutcome(newer=latest if latest > write.timestamp else 0)

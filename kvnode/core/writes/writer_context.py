@@ -11,10 +11,10 @@ from kvnode.core.writes.operation import Change
 
 
 def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> Context:
-    """Return a context that covers the write and the versions that it superseded.
+    """Return a causal context that covers the write and the versions that the write superseded.
 
-    It never covers a surviving sibling, because the client's next write would then supersede a
-    value that the client has not seen.
+    The context never covers a surviving sibling, because the client's next write would then
+    supersede a value that the client has not seen.
 
     Args:
         seen: The context that the client sent.
@@ -24,7 +24,7 @@ def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> C
     if change.is_superseded:
         return seen
     version = change.version
-    # The write has several dots if earlier attempts were applied by other coordinators.
+    # The write has several version ids (dots) if other coordinators applied earlier attempts.
     own = frozenset(
         [old.dot for state in states for old in state.versions if old.write_id == version.write_id]
     )
@@ -38,7 +38,9 @@ def writer_context(seen: Context, change: Change, states: Sequence[Record]) -> C
 
 
 def with_latest_dots(context: Context, most: int) -> Context:
-    """Return the context with only the latest `most` single dots of each actor."""
+    """Limit the writes that a context lists individually (`dots`) to the latest `most` for each
+    actor (writing node). The version vector is unchanged.
+    """
     if len(context.dots) <= most:
         return context
     by_actor = groupby(sorted(context.dots), key=lambda dot: dot.actor)

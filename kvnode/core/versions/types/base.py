@@ -17,36 +17,39 @@ State = TypeVar("State")
 
 
 class ValueType(ABC):
-    """The rules for the versions that carry one type tag."""
+    """The rules for merging and reading the versions of one type of value, such as counters."""
 
     tag: int
     """The `type_tag` of this type's versions. It is stored, so it must never change."""
     is_convergent: bool
-    """Whether concurrent versions merge into one value. If so, they are never a conflict, and
-    contexts, timestamps, votes and write ids do not supersede them.
+    """Whether the type is a CRDT, whose concurrent versions merge into one value. Such versions are
+    never in conflict, and are not superseded by contexts, timestamps, votes or write ids.
     """
     rule: str
-    """The explanation that a read gives when the versions are not in conflict."""
+    """The text that `get --explain` shows when a key of this type has no conflict."""
 
     @abstractmethod
     def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
         """Decide which versions of this type survive a merge or a write.
 
         Args:
-            kept: The versions that causality and timestamps would keep. It is changed in place.
+            kept: The versions that causality and timestamps would keep. This method adds or removes
+                versions in place.
             merged: The stored versions that went into the merge or the write.
         """
 
     @abstractmethod
     def visible(self, versions: tuple[Version, ...], now_ms: int) -> tuple[Version, ...]:
-        """Return the siblings that a reader sees of a key's versions at cluster time `now_ms`."""
+        """Return the siblings that a read shows for a key's stored versions at cluster time
+        `now_ms`.
+        """
 
 
 class Crdt(ValueType, Generic[State]):
-    """A state-based convergent type. The value of each version is a whole encoded state.
+    """A state-based CRDT. The value of each version is a whole encoded state.
 
-    A version is superseded only by a version whose state dominates its own, so no update can be
-    lost. A reader sees one value, that of the merged states.
+    A version is superseded only by a version whose state includes (dominates) its own, so no update
+    can be lost. A read merges the states of all versions, and returns one value.
     """
 
     is_convergent = True
@@ -86,9 +89,9 @@ class Crdt(ValueType, Generic[State]):
         return reduce(self.merge, states, self.empty)
 
     def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
-        """Keep each version of this type unless another one dominates it.
+        """Keep each version of this type unless another version's state includes its state.
 
-        Of versions with equal states, the one with the greatest dot is kept.
+        Of versions with equal states, the one with the greatest id (dot) is kept.
         """
         own = {one.dot: one for one in (*merged, *kept.values()) if one.type_tag == self.tag}
         kept.update(own)

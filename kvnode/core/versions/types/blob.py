@@ -18,10 +18,10 @@ class Blob(ValueType):
     rule = "one value"
 
     def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
-        """Change nothing, because no blob dominates another by its content."""
+        """Leave `kept` unchanged, because opaque bytes give no reason to prefer one version."""
 
     def visible(self, versions: tuple[Version, ...], now_ms: int) -> tuple[Version, ...]:
-        """Return every sibling."""
+        """Return all stored versions unchanged, because opaque values cannot be merged."""
         return versions
 
 

@@ -1,21 +1,21 @@
 """The counter CRDT and its encoding: a total for each writer, on top of a base value.
 
-A *writer* is one incarnation of a client or node that issues increments. It sends its new total
-with a sequence number rather than a delta, so a request can be retried on any node any number of
-times. The *base* is the last put or delete of the key. Its *cut* holds the totals that this put had
-seen.
+A *writer* is one run of a client or node process that issues increments. A writer sends its new
+total with a sequence number rather than a delta, so a request can be retried on any node any number
+of times. The *base* is the last put or delete of the key. The base's *cut* holds the totals that
+this put or delete had seen, and therefore resets.
 
     number = base + all totals - all totals of the cut
 
-Each increment adds a version under a dot of its coordinator, with that dot as its write id. The
-version's value is the coordinator's whole state, including the new total. A put whose coordinator
-did not know of the counter remains as an ordinary sibling, and acts as a base. A state is encoded
-as follows:
+Each increment adds a version, whose id (dot) also serves as its write id. The version's value is
+the coordinator's whole counter state, including the new total. A put whose coordinator did not know
+of the counter remains as an ordinary sibling, and acts as a base. A state is encoded as follows:
 
-    u8 format | u8 has (1 a base, 2 a value, 4 a cut, 8 that is sure) | u64 horizon, 16 folded
-    base: u64 stamp | 16 write id | u64 expires ms | u64 touched | u32 bytes | value
-    cut:  u64 horizon, 16 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
-    u32 writers | likewise
+    head:   u8 format | u8 flags (1 has a base, 2 the base has a value, 4 the base has a cut,
+            8 the cut was read from r replicas)
+    base:   u64 timestamp | 16 write id | u64 expires ms | u64 touch timestamp | u32 bytes | value
+    cut:    u64 horizon | i128 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
+    totals: the same layout as the cut
 
 Integers are little-endian. A writer id starts with the minute of its creation. Writers below the
 *horizon* have expired, and `folded` is the sum of their totals.
@@ -54,7 +54,9 @@ class NotCountable(Exception):
 
 
 class WriterTotal(NamedTuple):
-    """The sum of one writer's increments so far."""
+    """The sum of the increments that one writer (a client or node process) has made to a
+    counter.
+    """
 
     number: int
     """The sequence number of the writer's latest increment. Numbers start at 1 and may have
@@ -67,7 +69,7 @@ class WriterTotals(NamedTuple):
     """The running totals of all writers (incrementing clients and nodes) of one counter."""
 
     of: Mapping[int, WriterTotal]
-    """The totals by writer id."""
+    """The running total of each writer, by writer id."""
     horizon: int = 0
     """The lowest writer id that is still tracked separately. Writers with lower ids have expired,
     and their totals are summed in `folded`.
@@ -75,12 +77,12 @@ class WriterTotals(NamedTuple):
     folded: int = 0
 
     def sum(self) -> int:
-        """Return the sum of all totals."""
+        """Return the sum of all writers' totals, including those of expired writers."""
         return self.folded + sum(each.total for each in self.of.values())
 
     def fold(self, horizon: int) -> WriterTotals:
-        """Return these totals with the writers whose ids are below `horizon` merged into one
-        sum.
+        """Return a copy in which the totals of all writers with ids below `horizon` are replaced by
+        one sum.
         """
         gone = sum(each.total for writer, each in self.of.items() if writer < horizon)
         of = {writer: each for writer, each in self.of.items() if writer >= horizon}
@@ -99,8 +101,8 @@ class CounterBase(NamedTuple):
     """The value that the put wrote, or None if the counter was deleted."""
     expires_ms: int = 0
     cut: WriterTotals | None = None
-    """The writers' totals that the put had seen and therefore resets. They are subtracted from the
-    counter. None if the put did not know that the key was a counter.
+    """The writers' totals that the put had seen and therefore resets. These totals are subtracted
+    from the counter. None if the put's coordinator did not know that the key was a counter.
     """
     is_sure: bool = False
     """Whether the totals in `cut` were read from r replicas, and so include every increment that
@@ -110,11 +112,10 @@ class CounterBase(NamedTuple):
     """The timestamp of the touch (TTL update) that set the expiry, or 0 if there was none."""
 
     def rank(self) -> int:
-        """Rank this attempt of a retried put by how reliable its `cut` (the totals that it resets)
-        is.
+        """Rank this attempt of a retried put by the reliability of its `cut`, the totals to reset.
 
-        A cut that was read from r replicas ranks highest. No cut at all ranks next, because then no
-        counter was known to exist.
+        A cut that was read from r replicas ranks highest. An attempt without a cut ranks next,
+        because it knew of no counter. A cut that was read from fewer replicas ranks lowest.
         """
         return 2 if self.is_sure else self.cut is None
 
@@ -131,8 +132,8 @@ class CounterState(NamedTuple):
     def value(self, now_ms: int) -> bytes | None:
         """Return the value that a read of the counter sees.
 
-        That is the number in decimal digits, the base value if that is not a number, or None if the
-        counter is deleted or expired.
+        The result is the count in decimal digits, or None if the counter is deleted or expired. If
+        the last put wrote something other than a number, the result is that put's value.
         """
         base = self.base
         if base is None:
@@ -146,7 +147,10 @@ class CounterState(NamedTuple):
         return b"%d" % self.number() if is_number else base.value
 
     def number(self) -> int:
-        """Return the counter's value. A base that is not a number counts as 0."""
+        """Return the count: the value of the last put plus all increments since.
+
+        A put of something other than a number counts as 0.
+        """
         base = self.base or _NO_BASE
         start = _number(base.value) if base.value else 0
         return (start or 0) + self.totals.sum() - (base.cut or NO_TOTALS).sum()
@@ -191,7 +195,8 @@ class CounterState(NamedTuple):
         return CounterState(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
 
     def fold(self, horizon: int) -> CounterState:
-        """Return the state with the writers whose ids are below `horizon` merged into one sum.
+        """Return the state with the totals of all writers with ids below `horizon` replaced by one
+        sum.
 
         Those writers must have expired, and this state must include their final totals.
         """
@@ -259,7 +264,9 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
 
 
 def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
-    """Return the latest total of every writer on either side."""
+    """Merge two sets of counter totals, keeping each writer's total with the higher sequence
+    number.
+    """
     if left.horizon < right.horizon:
         left, right = right, left
     of = dict(left.of)
@@ -270,7 +277,9 @@ def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
 
 
 def _meet(left: WriterTotals, right: WriterTotals) -> WriterTotals:
-    """Return the totals that both attempts of one put had seen."""
+    """Intersect the counter totals that two attempts of one put had seen, keeping each writer's
+    earlier total.
+    """
     if left.horizon != right.horizon:
         return max(left, right, key=lambda cut: cut.horizon)
     both = left.of.keys() & right.of.keys()
@@ -305,7 +314,7 @@ def _number(value: bytes) -> int | None:
 
 
 class Counter(Crdt[CounterState]):
-    """The counter's row in the table of value types."""
+    """The counter value type, which adapts `CounterState` to the `Crdt` interface."""
 
     tag = 1
     rule = "a counter: all versions are merged"
@@ -315,11 +324,11 @@ class Counter(Crdt[CounterState]):
     decode = staticmethod(decode)
 
     def value(self, state: CounterState, now_ms: int) -> tuple[bytes | None, int]:
-        """Return the counter's value and the expiry of its base."""
+        """Return the counter's value (None if absent), and its expiry in ms (0 for none)."""
         return state.value(now_ms), state.base.expires_ms if state.base else 0
 
     def from_put(self, version: Version) -> CounterState:
-        """Return a state whose base is this put or delete, and which resets no totals."""
+        """Return a counter state that starts from this put or delete, and resets no increments."""
         value = None if version.is_tombstone else version.value
         base = CounterBase(version.timestamp, version.write_id, value, version.expires_ms)
         return CounterState(base)

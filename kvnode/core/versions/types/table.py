@@ -20,7 +20,7 @@ TYPES: Mapping[int, ValueType] = {
 
 
 def type_of(record: Record) -> ValueType:
-    """Return the type of a key: that of its first convergent version, or else the blob.
+    """Return a key's value type: the type of its first CRDT version, or else `BLOB` (opaque bytes).
 
     A record mixes types if a put's coordinator did not know the key's type.
     """
@@ -32,7 +32,9 @@ def type_of(record: Record) -> ValueType:
 
 
 def is_convergent(version: Version) -> bool:
-    """Return whether a version can be superseded only by one whose state includes it."""
+    """Return whether a version belongs to a CRDT, such as a counter, and so is merged with
+    concurrent versions instead of conflicting with them.
+    """
     return TYPES.get(version.type_tag, BLOB).is_convergent
 
 
@@ -47,7 +49,7 @@ def is_absence(record: Record, now_ms: int) -> bool:
 
 
 def supersede(kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
-    """Let each type among `merged` decide which of its versions are kept.
+    """Let each value type that occurs in `merged` decide which of its versions stay in `kept`.
 
     See `ValueType.supersede` for the arguments.
     """
