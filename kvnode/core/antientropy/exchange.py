@@ -56,18 +56,22 @@ keys that were written since the first listing.
 """
 _RECHECKS = 4
 _SUSPECTS = 512
-"""The exchange collects about this many differing keys, then pauses once and rechecks them all. If
-it paused for each differing key range, a node that had been down for long would wait a second for
-every few keys.
+"""An anti-entropy comparison collects about this many differing keys, then pauses once and rechecks
+all of them. With one pause for each differing key range, a node that had been down for long would
+wait a second for every few keys.
 """
 
 
 class SharedRanges(NamedTuple):
-    """The keyspaces that two nodes both replicate in one partition, and can therefore compare."""
+    """The keyspaces that two nodes both replicate in one partition, and can therefore compare.
+
+    Keyspaces can have different replication factors (n), so two replicas of a partition need not
+    store the same keyspaces.
+    """
 
     partition: Partition
     least_n: int
-    """Both nodes replicate the keyspaces whose n is at least this number."""
+    """Both nodes store every keyspace whose replication factor is at least this number."""
     may_take: bool
     """Whether this node may merge the peer's node clock (its summary of the writes it has seen).
     That requires the peer to replicate every keyspace that this node replicates in the partition.
@@ -83,7 +87,9 @@ class SharedRanges(NamedTuple):
 
 
 def shared(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
-    """Return the part of a partition that two nodes share, or None unless both own it."""
+    """Return the keyspaces that both nodes replicate in a partition, or None unless both nodes own
+    the partition.
+    """
     mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
     if here == there or mine is None or theirs is None:
         return None
@@ -130,8 +136,8 @@ class FetchHashes(NamedTuple):
 
 
 class FetchKeys(NamedTuple):
-    """A step that lists a key range on both nodes. Its result is two KeyPages: ours and the
-    peer's.
+    """A step that lists the keys of one range on both nodes. Its result is two KeyPages: this
+    node's and the peer's.
     """
 
     start: bytes
@@ -167,7 +173,9 @@ class StreamRecords(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """Requests a pause, so that writes in flight can reach both nodes."""
+    """A step that waits briefly, so that writes in flight can reach both nodes before differing
+    keys are compared again.
+    """
 
 
 class RepairKeys(NamedTuple):
@@ -183,7 +191,7 @@ Conversation = Generator[Step, Any, bool]
 
 @dataclass(slots=True)
 class ExchangeStats:
-    """Counters that show the progress of one exchange."""
+    """Counters for one anti-entropy comparison of a partition with a peer (an exchange)."""
 
     differing: int = 0
     """The number of keys that differed between the nodes, excluding writes in flight."""
@@ -279,7 +287,8 @@ def _narrow(
         theirs: KeyPage = yield FetchDigests(collection)
         ours = trees.sums.digests(collection)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
-            # Release 0.1.0 has no digests.
+            # The peer runs release 0.1.0, which has no chunk digests, so list every key of the
+            # collection.
             cursor.keep_to(collection, [(collection, end_of(collection))])
             return
         if ours is not None and theirs.covered is None:
@@ -303,7 +312,8 @@ def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
 def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
     """Return whether this node lacks most of the peer's keys in the widest of these key ranges.
 
-    One page of keys is a fair sample, because keys are ordered by their hash.
+    Only the first page of keys is checked. That is a fair sample, because keys are ordered by their
+    hash.
     """
     start, end = max(ranges, key=lambda each: _token(each[1]) - _token(each[0]))
     ours, theirs = yield FetchKeys(start, end, PAGE)
@@ -358,7 +368,8 @@ def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[R
 def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
     """Return the first and last index of each sequence of adjacent Merkle leaves that differ.
 
-    A leaf that is empty on both nodes does not end a sequence, because listing it costs nothing.
+    A leaf that is empty on both nodes does not end a sequence, because an empty leaf adds no keys
+    to the listing.
     """
     runs: list[tuple[int, int]] = []
     is_open = False
@@ -376,7 +387,9 @@ _Differing = dict[StorageKey, tuple[int, int]]
 
 
 class _Spot(NamedTuple):
-    """A key range in which some keys differed when it was listed."""
+    """A key range in which the two nodes' records differed, with the keys to recheck after a
+    pause.
+    """
 
     start: bytes
     end: bytes | None
@@ -422,7 +435,11 @@ def _repair(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any,
 
 
 def _differences(ours: KeyPage, theirs: KeyPage) -> tuple[_Differing, bytes | None]:
-    """Return the keys that differ in the range that both pages cover, and that range's last key."""
+    """Compare two pages of keys, up to the end of the page that ends first.
+
+    Returns the differing keys, and the last key compared (None if both pages reach the end of the
+    range).
+    """
     covered = _least(ours.covered, theirs.covered)
     keys = [key for key in {**ours.hashes, **theirs.hashes} if covered is None or key <= covered]
     pairs = {key: (ours.hashes.get(key, 0), theirs.hashes.get(key, 0)) for key in keys}

@@ -1,15 +1,18 @@
 """Runs the exchanges that this node initiates, a few at a time.
 
-An exchange waits in a queue until fewer than 8 are running. A paused exchange does not count
-towards that limit, but at most 64 can be running or paused.
+An exchange is one anti-entropy comparison of a partition with a peer. It waits in a queue until
+fewer than 8 are running. A paused exchange does not count towards that limit, but at most 64 can be
+running or paused.
 
 While the node serves clients, only one exchange runs, and it is throttled (kvnode.core.pacing).
-Exchanges that a topology change waits for are an exception: as long as they are small, more and
-more of them run together, because their cost is mostly network latency.
+Exchanges that a topology change waits for are an exception. Their cost is mostly network latency,
+so each one that ends raises their concurrency limit by one. The limit drops back to one when an
+exchange streams a full batch of records.
 
 An exchange is aborted if a request times out, the peer goes down, the partition's owners change, or
-the partition becomes unproven again. kvnode.core.antientropy.exchange defines the steps, and
-kvnode.core.antientropy.schedule decides what is compared and when.
+this node may again be missing writes in the partition (becomes unproven).
+kvnode.core.antientropy.exchange defines the steps, and kvnode.core.antientropy.schedule decides
+what is compared and when.
 """
 
 from __future__ import annotations
@@ -44,15 +47,17 @@ from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS
 from kvnode.core.settings import Limits
 
 ANSWER_US = 5_000_000
-"""How long an exchange waits for a peer's response, in microseconds."""
+"""How long an anti-entropy request waits for the peer's response, in microseconds."""
 _RUNNING_MAX = 8
 _OPEN_MAX = 64
-"""The maximum number of running and paused exchanges together. Paused ones cost nothing."""
+"""The maximum number of anti-entropy exchanges in progress, including paused ones. The limit is
+high because a paused exchange causes no load.
+"""
 
 
 @dataclass(slots=True)
 class _Run:
-    """The state of one running or paused exchange."""
+    """The state of one running or paused exchange (a comparison of a partition with a peer)."""
 
     begun: ExchangeStart
     conversation: Conversation
@@ -63,7 +68,9 @@ class _Run:
     """When the exchange started or last resumed after a pause."""
     is_pausing: bool = False
     answer: bytes | None = None
-    """The last key streamed before a pause. It is passed to the exchange when it resumes."""
+    """The last key of the latest batch of streamed records. Streaming continues after this key when
+    the pause ends.
+    """
     step: Step | None = None
     """The step that is being carried out, which determines what the next response means."""
     ours: KeyPage | None = None
@@ -76,11 +83,15 @@ class _Run:
 
 
 OnEnd = Callable[[ExchangeStart, ExchangeStats, bool, Instant, Outbox], None]
-"""A callback for the end of an exchange. The boolean is True if the exchange completed."""
+"""A callback for the end of an anti-entropy exchange. The boolean is True if every key of the
+partition was found equal or was repaired.
+"""
 
 
 class ExchangeRunner:
-    """The queue of exchanges that this node initiates, and the state of those in progress."""
+    """Queues and runs the exchanges (anti-entropy comparisons of one partition with one peer) that
+    this node initiates.
+    """
 
     __slots__ = (
         "_by_id", "_holdings", "_is_busy", "_limits", "_new_id", "_now", "_on_capacity", "_on_end",
@@ -98,7 +109,11 @@ class ExchangeRunner:
         on_end: OnEnd,
         on_capacity: Callable[[Instant], None],
     ) -> None:
-        """`on_capacity` is called when key repairs finish, since another exchange may then run."""
+        """Create a runner with an empty queue.
+
+        `on_end` is called when an exchange completes or is aborted. `on_capacity` is called when an
+        exchange's key repairs finish, since another exchange may then be able to run.
+        """
         self._holdings = holdings
         self._repairer = repairer
         self._limits = limits
@@ -108,7 +123,9 @@ class ExchangeRunner:
         self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
         self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
-        """For each outstanding request id, its exchange and the node that must respond."""
+        """Maps each outstanding request id to the (peer, partition) being compared and the node
+        that must respond.
+        """
         self._now = Instant(0)
         self._out = Outbox()
         self._is_busy = False
@@ -130,24 +147,27 @@ class ExchangeRunner:
         return (peer, partition) in self._runs or (peer, partition) in self._queue
 
     def is_valid(self, begun: ExchangeStart) -> bool:
-        """Return whether an exchange's comparisons are still valid.
+        """Return whether the results of a partition's comparison with a peer can still be trusted.
 
-        They are if the hash trees are intact, the owners are the same, and the partition has
-        neither lost data nor become unproven again since the exchange began.
+        The results are valid if the hash trees are intact, the owners are the same, and this node
+        has not lost, or possibly missed, any writes of the partition since the comparison began.
         """
         partition = begun.view.partition
         proofs = self._holdings.proofs
         if begun.drops != self._holdings.node_clock.drops_of(partition):
             return False
-        # A partition that has caught up (become proven) meanwhile is fine. If it has lost data
-        # (become unproven) again, the node clock and records compared so far are stale.
+        # The comparison stays valid if the partition has caught up (become proven) meanwhile. If
+        # the partition has lost data (become unproven) again, the node clock and records compared
+        # so far are stale.
         same_doubt = begun.doubt == proofs.doubt_of(partition) or proofs.is_proven(partition)
         return same_doubt and self._holdings.compared(begun.peer, partition) == begun.view
 
     # ---- events --------------------------------------------------------------------------
 
     def add(self, begun: ExchangeStart) -> None:
-        """Queue an exchange."""
+        """Queue the comparison of a partition with a peer. `on_time` starts it when a slot is
+        free.
+        """
         self._queue[begun.peer, begun.view.partition] = begun
 
     def on_down(self, peer: NodeNumber) -> None:
@@ -161,7 +181,10 @@ class ExchangeRunner:
     def on_response(
         self, sender: NodeNumber, response: HashesResponse | KeysResponse, now: Instant, out: Outbox
     ) -> None:
-        """Handle a peer's response."""
+        """Pass a peer's Merkle hashes, keys or records to the exchange that requested them.
+
+        The exchange is aborted if the peer refused the request or sent the wrong number of hashes.
+        """
         run = self._run_of(response.id, sender)
         if run is None:
             return
@@ -216,7 +239,8 @@ class ExchangeRunner:
         at = self._capacity_at
         if self._queue and at is not None and len(self._runs) < _OPEN_MAX:
             return at
-        # If all slots are taken, a paused exchange resumes when another ends, not on a timer.
+        # At the concurrency limit, a paused exchange resumes when a running one ends, so the end of
+        # its pause needs no timer.
         ends = (run.due_at for run in self._runs.values() if not run.is_pausing)
         if at is None:
             return min(ends, default=None)
@@ -246,8 +270,9 @@ class ExchangeRunner:
     def _rest(self, run: _Run) -> None:
         """Delay the next exchange after one has ended or paused, to leave time for client requests.
 
-        An exchange that a topology change waits for causes a delay only after a full batch of
-        streamed records, because it otherwise spends most of its time waiting for the peer.
+        If a topology change waits for the exchange, the delay applies only after a full batch of
+        streamed records. At other times such an exchange mostly waits for the peer and causes
+        little load.
         """
         if not run.begun.is_awaited or run.answer is not None:
             self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
@@ -339,8 +364,8 @@ class ExchangeRunner:
 
     def _repair(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
         run.repairing, run.repaired = len(keys), 0
-        # Extend the timeout by the time that these repairs can take under the rate limit, which all
-        # exchanges share.
+        # Extend the timeout by the time that these repairs can take. All exchanges share one rate
+        # limit for key repairs.
         most = 1_000_000 * _RUNNING_MAX * len(keys) // self._limits.exchange_keys_per_s
         run.due_at = Instant(self._now + ANSWER_US + 2 * most)
 
@@ -376,7 +401,9 @@ class ExchangeRunner:
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)
 
     def _run_of(self, request: int, responder: NodeNumber) -> _Run | None:
-        """Return the exchange that waits for this response, or None for a duplicate response."""
+        """Return the exchange that waits for `responder` to answer this request, or None if the
+        response is late, duplicated or unexpected.
+        """
         name, awaited = self._by_id.get(request, (None, 0))
         if name is None or awaited != responder:
             return None

@@ -1,13 +1,13 @@
 """Hands over and then drops the partitions that this node no longer owns.
 
 A former owner may hold the only copy of a write, for example while fallback nodes keep hints for an
-owner that is down. Once the partition has stopped moving, the node therefore runs an exchange as a
-guest with each current owner, which receives the records that it lacks. When w owners of every
-keyspace have all the records, the local copy is dropped in one batch
+owner that is down. Once the partition has stopped moving, this node therefore runs a one-way
+anti-entropy exchange (as a *guest*) with each current owner, and sends the records that the owner
+lacks. When w owners of every keyspace have all the records, the local copy is dropped in one batch
 (kvnode.core.keyspace_cleanup).
 
 Only exchanges that began after the ownership change count. Until the copy is dropped, this node
-reports that it may hold data that the owners lack, as it does for hints.
+reports that it may hold data that the owners lack, just as a node with undelivered hints does.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ class FormerReplica:
         self.give_up = give_up
         self._copies: dict[Partition, dict[NodeNumber, int]] = {}
         """For each partition that this node no longer owns: the current owners that have received
-        all its records, each with this node's Merkle root hash at that time.
+        all local records of the partition, each with this node's Merkle root hash at the time.
         """
         self._gone: dict[Partition, None] = {}
-        """Partitions whose local data was dropped and whose hash trees have not been checked
-        since.
+        """Partitions whose local data was dropped. They are remembered until their hash trees are
+        valid again, so that `search` does not mistake them for stored partitions.
         """
         self._searches_at = Instant(0)
         self._topology: Topology | None = None
@@ -55,8 +55,8 @@ class FormerReplica:
     def holds_unread(self) -> bool:
         """Whether this node may hold records that a quorum read would not find.
 
-        That is the case on a former owner. It is also the case during rebalancing, when reads use
-        only one of a partition's two preference lists.
+        A former owner may hold such records. So may any node during rebalancing, when a partition
+        has an old and a new preference list and reads use only one of the two.
         """
         topology = self._holdings.topology()
         return self.keeps_any or bool(topology.transfers or topology.altering)
@@ -95,7 +95,9 @@ class FormerReplica:
             self._end(partition)
 
     def wanted(self, owner: NodeNumber) -> list[Partition]:
-        """Return the partitions that still need an exchange with this owner."""
+        """Return the formerly owned partitions whose records this node has yet to hand over to
+        `owner`.
+        """
         topology = self._holdings.topology()
         return [
             partition

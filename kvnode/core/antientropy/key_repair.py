@@ -1,9 +1,9 @@
 """Repairs single keys by merging their records between this node and a peer.
 
 The repair reads the local record, or the peer's if there is no local one, and sends it to the other
-node. That node merges it and returns the result if it differs. This continues until both nodes hold
-the same record. A record without versions counts too, because its context says which dots have been
-superseded.
+node. The receiver merges the record with its own, and returns the result if that differs from the
+record it received. This continues until both nodes hold the same record. A record without versions
+is repaired too, because its causal context lists the ids (dots) of superseded versions.
 
 A repair only merges, so it is safe to repeat, reorder or abort at any point. At most `window` keys
 are repaired at once, and at most `per_s` repairs start each second.
@@ -53,7 +53,7 @@ class _Job:
     done: Done
     gives_up_at: Instant
     holder: NodeNumber
-    """The node whose response is outstanding."""
+    """The node (this node or the peer) whose reply the repair is waiting for."""
     is_one_way: bool = False
     turns: int = 0
 
@@ -136,16 +136,19 @@ class KeyRepairer:
     def on_read_reply(
         self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant, out: Outbox
     ) -> None:
-        """Handle the record that one node has read by sending it to the other node."""
+        """Forward the record that was read on one of the two nodes to the other node, to be
+        merged.
+        """
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:
             return
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             self._end(reply.id, now, out, is_repaired=False)
         elif not reply.record:
-            # The record has disappeared since it was listed. If this node reaped it, the peer's
-            # record has not been merged here. Reporting success would make our node clock treat
-            # that record as superseded.
+            # The record has disappeared since it was listed. If this node purged it as a tombstone,
+            # the peer's record has not been merged here, so the repair must fail. After a success
+            # this node would adopt the peer's node clock, and then treat the peer's versions as
+            # already seen and superseded.
             self._end(reply.id, now, out, is_repaired=job.holder != job.here)
         else:
             self._send(reply.id, job, reply.record, now, out)
@@ -153,8 +156,8 @@ class KeyRepairer:
     def on_write_reply(
         self, sender: NodeNumber, reply: ReplicaWriteReply, now: Instant, out: Outbox
     ) -> None:
-        """Handle one node's reply to a repair write. If its merged record differs from the one it
-        was sent, forward the merged record to the other node.
+        """Handle a node's reply to a repair write. If the reply contains a merged record, which
+        means that the two nodes still differ, forward that record to the other node.
         """
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:

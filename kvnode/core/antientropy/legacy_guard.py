@@ -25,15 +25,17 @@ _FATAL_PAGE = 16
 
 
 class LegacyGuard:
-    """Counts the pages of a collection that each old peer has requested in each partition."""
+    """Detects key listings that would crash a peer of release 0.2.0, by counting the consecutive
+    pages of one collection that the peer requests.
+    """
 
     __slots__ = ("_pages", "_peer_levels", "_reported")
 
     def __init__(self, peer_levels: PeerLevels) -> None:
         self._peer_levels = peer_levels
         self._pages: dict[tuple[NodeNumber, Partition], tuple[StorageKey, int]] = {}
-        """For each peer and partition: the collection that the peer is listing, and how many pages
-        of it the peer has requested.
+        """For each peer and partition: the collection that the peer is listing, and the number of
+        pages requested so far.
         """
         self._reported: set[NodeNumber] = set()
 

@@ -19,18 +19,22 @@ class PairProgress:
 
     is_running: bool = False
     completed: int = 0
-    """The number of comparisons after which both nodes were equal."""
+    """The number of comparisons after which both nodes held the same records."""
     completed_at: int = 0
     """The time of the last complete comparison, in monotonic microseconds."""
     broken_off: int = 0
     refused: int = 0
-    """How often the peer refused, because it was not an owner or was rebuilding its hash trees."""
+    """How often the peer refused to compare the partition, because the peer was not an owner or was
+    rebuilding its hash trees.
+    """
     differing: int = 0
     repaired: int = 0
 
 
 class AntiEntropyProgress:
-    """The statistics of every partition and peer, and their totals."""
+    """Anti-entropy statistics for every pair of a partition and a peer, and the totals over all
+    pairs.
+    """
 
     __slots__ = ("_lines", "differing", "exchanges", "narrowed", "repaired")
 
@@ -46,7 +50,9 @@ class AntiEntropyProgress:
         """
 
     def line(self, peer: NodeNumber, partition: Partition) -> PairProgress:
-        """Return the statistics of a partition with a peer."""
+        """Return the anti-entropy statistics for this partition and peer, creating them if
+        needed.
+        """
         return self._lines.setdefault((peer, partition), PairProgress())
 
     def __iter__(self) -> Iterator[tuple[NodeNumber, Partition, PairProgress]]:
@@ -59,7 +65,9 @@ class AntiEntropyProgress:
             del self._lines[name]
 
     def on_begin(self, peer: NodeNumber, partition: Partition) -> None:
-        """Count the start of an exchange."""
+        """Count a new exchange (a comparison of the partition with the peer), and mark it as
+        running.
+        """
         self.exchanges += 1
         self.line(peer, partition).is_running = True
 

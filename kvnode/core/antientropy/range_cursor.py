@@ -22,7 +22,7 @@ chunk digests (hashes of key ranges) in order to skip the equal chunks.
 
 
 class RangeCursor:
-    """The key ranges that an exchange has yet to compare."""
+    """The key ranges that one anti-entropy comparison has yet to list on both nodes."""
 
     __slots__ = ("_collection", "_left", "_narrowed", "_pages")
 
@@ -36,11 +36,12 @@ class RangeCursor:
 
     @property
     def next(self) -> Range | None:
-        """The next range to compare, or None if none is left."""
+        """The next key range to compare with the peer, or None if none is left."""
         return self._left[-1] if self._left else None
 
     def go_on(self, covered: bytes | None) -> bytes | None:
-        """Advance past the key `covered`, or past the whole next range if it is None.
+        """Advance past `covered`, the last key compared. None means that the whole range was
+        compared.
 
         Returns the exclusive end of the part that was compared.
         """
@@ -56,10 +57,10 @@ class RangeCursor:
         return after
 
     def long_one(self) -> StorageKey | None:
-        """Return the current collection if it is large enough to compare by chunk digests, or None.
+        """Return the collection being listed if it is large enough to compare by chunk digests
+        (hashes of key ranges). Otherwise return None.
 
-        The collection is returned once for every `FEW` pages of it, until `keep_to` is called for
-        it.
+        A collection is returned after every `FEW` pages, until `keep_to` has been called with it.
         """
         if self._collection is None or self._pages < FEW or self._collection in self._narrowed:
             return None

@@ -24,11 +24,13 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 
 _HURRY_US = 1_000_000
-"""Microseconds between the extra anti-entropy sweeps of a repair, which retry aborted exchanges."""
+"""Microseconds between the extra rounds of anti-entropy that `kvnode repair` triggers. The extra
+rounds retry comparisons that were aborted.
+"""
 
 
 class RepairState(StrEnum):
-    """The state of a repair."""
+    """The state of the latest repair that an operator requested with `kvnode repair`."""
 
     NONE = "none"
     """No repair has been requested since the process started."""
@@ -46,7 +48,9 @@ class RepairPairState(StrEnum):
 
 
 class RepairPair(NamedTuple):
-    """The progress of one partition with one of its other owners."""
+    """The progress of an operator's repair for one partition and one other replica of that
+    partition.
+    """
 
     partition: Partition
     peer: NodeNumber
@@ -58,7 +62,9 @@ class RepairPair(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Before:
-    """The anti-entropy counters of a partition and peer when the repair began."""
+    """The anti-entropy counters of one partition and peer when the repair began. They are
+    subtracted from the current counters to give the repair's own progress.
+    """
 
     completed: int = 0
     differing: int = 0
@@ -107,14 +113,16 @@ class Repair:
         self._hurry(now)
 
     def cancel(self, wall_ms: int) -> None:
-        """Cancel the repair and abort its exchanges."""
+        """Cancel a running repair, and abort the anti-entropy comparisons of its partitions."""
         if self._state is RepairState.RUNNING:
             self._state, self.ended_ms = RepairState.CANCELLED, wall_ms
             self._sweeps.stop({partition for partition, _ in self._before})
 
     def poll(self, now: Instant, wall_ms: int) -> list[RepairPair]:
-        """Return the progress of each partition and peer, and trigger another sweep if one is
-        due.
+        """Return the repair's progress for each partition and peer.
+
+        This also marks a finished repair as done, or triggers another round of anti-entropy if one
+        is due.
         """
         parts = [self._part(pair, before) for pair, before in self._before.items()]
         if self._state is RepairState.RUNNING:
@@ -151,7 +159,8 @@ class Repair:
         partition, peer = pair
         line = self._sweeps.progress.line(peer, partition)
         if line.completed < before.completed:
-            # The counters were reset when the owners changed.
+            # The anti-entropy counters were reset when the partition's owners changed, so count
+            # from zero.
             before = self._before[pair] = _Before()
         differing, repaired = line.differing - before.differing, line.repaired - before.repaired
         is_done = line.completed > before.completed and not line.is_running

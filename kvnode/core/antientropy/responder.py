@@ -59,7 +59,9 @@ _PAGE_MAX = 4 * PAGE
 
 
 class Holdings(NamedTuple):
-    """The local state that anti-entropy exchanges read: hash trees, node clock and topology."""
+    """The local state that anti-entropy reads: the Merkle trees, the node clock (a summary of the
+    writes that this node has seen), the catch-up state of each partition, and the topology.
+    """
 
     number: NodeNumber
     last_own: Callable[[Partition], Dot]
@@ -73,7 +75,7 @@ class Holdings(NamedTuple):
 
     @classmethod
     def of(cls, replica: Replica) -> Holdings:
-        """Return the holdings of a replica."""
+        """Collect the state that anti-entropy needs from this node's `Replica`."""
         state = (replica.trees, replica.node_clock, replica.proofs)
         return cls(replica.number, replica.last_own, *state, lambda: replica.topology)
 
@@ -136,30 +138,37 @@ class ExchangeStart(NamedTuple):
     peer: NodeNumber
     view: SharedRanges
     report: bytes
-    """This node's encoded node clock (the writes it has seen) when the comparison began."""
+    """This node's encoded node clock (its summary of the writes it has seen) when the comparison
+    began.
+    """
     doubt: int
     peer_floors: PeerClocks
     """The node clock (summary of seen writes) that the peer reported for the partition."""
     drops: int = 0
-    """How many times this node had discarded the partition's node clock when the comparison began.
-    If the count changes, the comparison is invalid.
+    """How many times this node had discarded the partition's node clock (its summary of seen
+    writes) when the comparison began. A later discard means that data was lost, which invalidates
+    the comparison.
     """
     roots_id: int = 0
     """The id of the RootsRequest that started the comparison."""
     root: int = 0
-    """If this node is a former owner of the partition, the Merkle root hash of all its records
-    there.
+    """If this node is a former owner of the partition, the Merkle root hash of all its records in
+    the partition; otherwise 0.
     """
     since: int = 0
     """If a change of a keyspace's n, r or w waits for this comparison, the value of the epoch
     `Comparisons.since` when the comparison began; otherwise 0.
     """
     may_copy: bool = False
-    """Whether this node may have the peer stream whole records, in case it lacks most of them."""
+    """Whether this node may ask the peer to stream whole records instead of repairing key by key.
+    It does so only if it turns out to lack most of the peer's records.
+    """
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a pending replica or a keyspace change waits for this exchange."""
+        """Whether this comparison is urgent, because this node needs it to catch up on the
+        partition, or a change of a keyspace's n, r or w waits for it.
+        """
         return bool(self.doubt or self.since)
 
 
@@ -167,7 +176,7 @@ OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 
 
 class ExchangeResponder(Service):
-    """The responding side of all exchanges on one node."""
+    """Answers peers' anti-entropy requests for this node's Merkle hashes, keys and records."""
 
     __slots__ = (
         "_compared", "_holdings", "_keeps_for", "_legacy", "_on_peer_clocks", "_scans", "alarms",
@@ -210,7 +219,9 @@ class ExchangeResponder(Service):
 
     @property
     def in_flight(self) -> int:
-        """The number of scans in flight."""
+        """The number of store scans that are running to answer peers' requests for keys or
+        records.
+        """
         return len(self._scans)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
@@ -219,7 +230,9 @@ class ExchangeResponder(Service):
             del self._compared[name]
 
     def on_request(self, sender: NodeNumber, request: ExchangeRequest, tick: Tick) -> None:
-        """Handle a peer's request."""
+        """Answer a peer's request for root hashes, tree hashes or keys, or merge the node clock
+        (summary of seen writes) that the peer sends after a complete comparison.
+        """
         match request:
             case RootsRequest():
                 answers = tuple(self._compare(sender, request.id, line) for line in request.lines)
@@ -233,7 +246,8 @@ class ExchangeResponder(Service):
             case KeysRequest():
                 self._scan(sender, request, tick.out)
             case TakeOver():
-                # A peer's node clock takes disk space. Without any, a later exchange merges it.
+                # Merging the peer's node clock writes to disk. If the disk is full, skip the merge;
+                # a later comparison repeats it.
                 if tick.has_disk_space:
                     self._take_over(sender, request)
             case _:
@@ -271,7 +285,9 @@ class ExchangeResponder(Service):
         *,
         is_busy: bool,
     ) -> KeysResponse:
-        """Return a batch of records to stream, as stored. The receiver verifies their checksums."""
+        """Build the response that streams a batch of records to the peer. The records are sent as
+        stored, and the receiver verifies their checksums.
+        """
         is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(request))
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
         return KeysResponse(
@@ -294,7 +310,8 @@ class ExchangeResponder(Service):
             mine = holdings.line(view)
             verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
             return RootResult(view.partition, verdict, mine.is_proven, b"")
-        # A digest of 0 means that the peer only wants our node clock and is not comparing.
+        # A node clock digest of 0 means that the peer only wants our node clock (our summary of
+        # seen writes) and is not comparing records.
         if line.digest:
             drops = holdings.node_clock.drops_of(view.partition)
             self._compared[peer, view.partition] = (roots_id, drops)

@@ -1,23 +1,25 @@
 """Decides when this node compares which partitions with which peers.
 
-Every `exchange_interval_ms` the node sweeps its partitions with each reachable peer, sending their
-root hashes in batches. Each partition has one of three results:
+Every `exchange_interval_ms` the node runs a *sweep* with each reachable peer: it sends the Merkle
+root hashes of their shared partitions, in batches. Each partition has one of three results:
 
 - SAME: the comparison is complete.
-- FLOORS: the records are equal, and both nodes merge each other's node clock.
-- DIFFER: an exchange is queued.
+- FLOORS: the records are equal, but the node clocks (summaries of the writes seen) differ. Each
+  node merges the other's clock.
+- DIFFER: an exchange is queued, which finds and repairs the differing keys.
 
-Normally the owner with the lower node number initiates. A node with an unproven partition initiates
-by itself, as soon as a peer is reachable and at short intervals, and its peers leave that partition
-to it. A former owner does the same for the data that it still holds.
+Normally the owner with the lower node number initiates. A node that may be missing writes in a
+partition (is unproven) initiates regardless of its number, as soon as a peer is reachable and at
+short intervals. Its peers then start no exchange of that partition with it. A former owner also
+initiates, for the data that it still holds.
 
 Hinted handoff has priority: while the number of hints for a peer is falling, the regular sweep with
 that peer is postponed.
 
 Invariants:
-- At most one batch is outstanding for each peer.
-- A node adopts only the clock that its peer had before the comparison, and only if the comparison
-  completed.
+- At most one batch of root hashes is outstanding for each peer.
+- A node adopts only the node clock that its peer had before the comparison, and only if the
+  comparison completed.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class _Peer:
     """
     all_at: Instant
     left: deque[Partition] = field(default_factory=deque)
-    """The partitions that the current sweep has yet to compare."""
+    """The partitions whose root hashes have yet to be sent to the peer in the current round."""
     request_id: int = 0
     """The id of the outstanding RootsRequest, or 0."""
     gives_up_at: Instant = _NEVER
@@ -96,7 +98,7 @@ class _Peer:
 
 
 class ExchangeSchedule(Service):
-    """The initiating side of all anti-entropy comparisons on one node."""
+    """Schedules and starts this node's anti-entropy comparisons with its peers."""
 
     __slots__ = (
         "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_clocks", "_out",
@@ -142,7 +144,9 @@ class ExchangeSchedule(Service):
         self._out = Outbox()
         self._wakes_at: Instant | None = None
         self.on_proven: Callable[[Partition], None] = lambda _: None
-        """An optional observer, which is called when a partition has caught up."""
+        """An optional callback, which is called when this node has caught up with all acknowledged
+        writes of a partition.
+        """
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings, give_up)
         self.repairer = KeyRepairer(
@@ -197,18 +201,24 @@ class ExchangeSchedule(Service):
         self._registry.wake()
 
     def stop(self, partitions: Set[Partition]) -> None:
-        """Abort the comparisons of these partitions. The next sweep starts them again."""
+        """Abort the comparisons of these partitions. The next round of anti-entropy restarts
+        them.
+        """
         for peer in self._peers.values():
             peer.left = deque(each for each in peer.left if each not in partitions)
         self.exchanges.stop(partitions)
 
     def needs(self, message: Message) -> Needs:
-        """Return the local records and reap traces that streamed records are merged with."""
+        """Return the local data to read before a batch of streamed records is merged: each key's
+        record, and the timestamp that is kept if the key's tombstone was purged.
+        """
         keys = message.keys if isinstance(message, KeysResponse) and message.records else ()
         return Needs(records=keys, tombstones=keys)
 
     def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle a peer's response."""
+        """Handle a peer's root hash results, or pass its tree hashes, keys or records to the
+        exchange that requested them.
+        """
         self._now, self._out, self._wakes_at = tick.now, tick.out, tick.now
         if isinstance(response, RootsResponse):
             self._on_roots(sender, response)
@@ -234,9 +244,9 @@ class ExchangeSchedule(Service):
         if self._wakes_at is not None and now >= self._wakes_at:
             for number, peer in self._peers.items():
                 self._sweep(number, peer)
-            # Throttle exchanges while this node, or a peer that streams to it, serves clients. A
-            # node that has lost data is not throttled: catching up helps clients more than it slows
-            # them.
+            # Throttle anti-entropy while this node, or a peer that streams records to it, serves
+            # clients. A node that has lost data is not throttled, because clients gain more from
+            # its quick recovery than they lose to the extra load.
             is_busy = tick.is_busy or now < self.exchanges.copies.yields_until
             is_busy = is_busy and not self._holdings.proofs.is_missed
             self.exchanges.on_time(now, out, is_busy=is_busy)
@@ -262,7 +272,9 @@ class ExchangeSchedule(Service):
         self._request_roots(number, peer)
 
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
-        """Select the partitions for the next sweep with a peer."""
+        """Select the partitions to compare with a peer in the next round, and schedule the round
+        after it.
+        """
         proofs = self._holdings.proofs
         self.former.search_if_due(self._now)
         is_for_all = self._now >= peer.all_at
@@ -306,8 +318,8 @@ class ExchangeSchedule(Service):
         while peer.left and len(lines) < _BATCH:
             partition = peer.left.popleft()
             if self._is_in_flight(number, partition):
-                # An exchange is already running, as is usual on a replica that is receiving its
-                # data.
+                # Skip a partition that is already being compared. That is common on a new replica
+                # that is still receiving its data.
                 continue
             view = holdings.compared(number, partition)
             if view is None or view.guest == number:
@@ -340,7 +352,8 @@ class ExchangeSchedule(Service):
             # results. This node will receive that topology next.
             return
         # If the peer has an older topology, ignore the partitions whose owners have changed since.
-        # The nodes may disagree about which data they share, so it could wrongly appear equal.
+        # The two nodes may disagree about which keyspaces they share there, so equal hashes would
+        # prove nothing.
         void = self._changed_after(response.epoch) if response.epoch else ()
         for answer in response.answers:
             begun = lines.pop(answer.partition, None)
@@ -355,15 +368,16 @@ class ExchangeSchedule(Service):
                 if self.exchanges.is_valid(begun):
                     self._complete(begun)
             case RootComparison.DIFFER if begun.view.guest:
-                # Wait until the owner has caught up (is proven). Before that, it cannot know which
-                # of this former owner's versions are already superseded.
+                # Hand records over only to an owner that has caught up (is proven). Until then, the
+                # owner cannot know which of this former owner's versions are already superseded.
                 if answer.is_proven:
                     self.exchanges.add(begun)
             case RootComparison.DIFFER:
-                # Use the peer's node clock now: it is valid whether or not the exchange completes.
+                # Pass on the peer's node clock (its summary of seen writes) now, for purging
+                # tombstones. The clock is valid whether or not the exchange completes.
                 self._on_peer_clocks(begun.peer, begun.view, begun.peer_floors)
-                # If only the peer is still catching up (unproven), the peer starts the exchange
-                # itself and has whole records streamed to it.
+                # If only the peer is still catching up (unproven), leave the exchange to the peer,
+                # which can then request a stream of whole records.
                 is_left_to_it = not answer.is_proven and not begun.doubt
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return

@@ -1,10 +1,11 @@
-"""Streams whole records, in slices, to an owner that has almost none of a partition.
+"""Streams whole records, in batches (slices), to an owner that has almost none of a partition.
 
 Invariants:
-- A slice is stored in a single turn, or its exchange is aborted.
-- The rate stays within `transfer_bytes_per_s`, apart from the slice in flight.
-- A pending replica streams from the owner that it replaces, if that owner responds. Votes are
-  stored only where they were cast, so they would otherwise be lost with that owner's copy.
+- A batch is stored in one iteration of the node's main loop, or its exchange is aborted.
+- The rate stays within `transfer_bytes_per_s`, apart from the batch in flight.
+- A pending replica streams from the owner that it replaces, if that owner responds. Votes (marks
+  that a replica accepted a version directly from the coordinator) are stored only on the replica
+  that cast them, so they would otherwise be lost with that owner's copy.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ streams from other owners.
 """
 
 Store = Callable[[StorageKey, Encoded], bool]
-"""Stores a streamed record, and returns False if the disk is full."""
+"""A callback that stores one record streamed from a peer, and returns False if the disk is full."""
 
 
 class StreamSources:
@@ -54,8 +55,9 @@ class StreamSources:
     def may_copy(self, partition: Partition, peer: NodeNumber) -> bool:
         """Return whether streaming from this peer could bring new records.
 
-        Records that the peer has just streamed and that are still missing have been superseded
-        here. Only a key-by-key comparison can make the peer drop them.
+        It cannot if the peer has just streamed all its records. Any of them that this node still
+        lacks have been superseded here, and only a key-by-key comparison can make the peer drop
+        them.
         """
         return peer not in self._drained.get(partition, ())
 
@@ -79,7 +81,9 @@ class StreamSources:
         self._until[partition] = Instant(0)
 
     def forget(self, partitions: Iterable[Partition]) -> None:
-        """Forget partitions whose owners have changed."""
+        """Reset the choice of a streaming source for these partitions, whose owners have
+        changed.
+        """
         for partition in partitions:
             self._until.pop(partition, None)
             self._drained.pop(partition, None)
@@ -102,7 +106,7 @@ class StreamReceiver:
         self.yields_until = Instant(0)
         """Until this instant, streaming is throttled because the sender is serving clients."""
         self.records = 0
-        """The number of records received since the process started."""
+        """The number of records that peers have streamed to this node since the process started."""
 
     def limit(self, *, is_busy: bool) -> int:
         """Return how many records to request in one batch: fewer while the node serves clients."""

@@ -1,11 +1,11 @@
-"""Rebuilds hash trees and chunk digests from the stored records while the node serves.
+"""Rebuilds hash trees and chunk digests from the stored records while the node serves requests.
 
-The rebuild handles one partition or collection at a time, hash trees first, and processes one slice
-in a turn. While the node serves clients, it pauses after each slice in proportion to the time that
-the slice took (kvnode.core.pacing).
+The rebuild handles one partition or collection at a time, hash trees first. It processes one batch
+of records (a slice) in each iteration of the node's main loop. While the node serves clients, the
+rebuild pauses after each batch in proportion to the time that the batch took (kvnode.core.pacing).
 
-Records can change between the request for a slice and its arrival. Changes in the range that has
-not been covered yet are therefore remembered, and take precedence over the slice. The result equals
+Records can change between the request for a batch and its arrival. Writes to keys that the rebuild
+has not reached yet are therefore remembered, and take precedence over the batch. The result equals
 what a scan at the end of the rebuild would give. A range that cannot be read is retried later.
 """
 
@@ -37,7 +37,8 @@ _AFTER_ALL = b"\xff" * 9
 class TreeRebuild:
     """Rebuilds one partition's hash trees from its stored records.
 
-    Concurrent writes are reported to it through `HashTrees.observer`.
+    The rebuild registers itself as `HashTrees.observer`, so that it is notified of concurrent
+    writes.
     """
 
     __slots__ = (
@@ -69,7 +70,9 @@ class TreeRebuild:
         return self._cursor, self._end
 
     def on_doubt(self, partition: Partition) -> None:
-        """Restart the rebuild, because the records that it has seen may be wrong."""
+        """Restart the rebuild if it is for this partition, because the records hashed so far may be
+        wrong.
+        """
         if partition == self.partition:
             self._is_void = True
             self._cursor = self._start
@@ -89,9 +92,9 @@ class TreeRebuild:
     ) -> bool:
         """Hash a batch of records into the trees, and return whether the partition is now complete.
 
-        Tombstones are also added to the tombstone index through `batch`, because a store that was
-        created before that index existed has no entries for them. `is_last` means that the records
-        reach the end of the partition.
+        Tombstones among the records are also added to the tombstone index, through the write batch
+        `batch`. A store that was created before that index existed would otherwise have no index
+        entries for its tombstones. `is_last` means that the records reach the end of the partition.
         """
         self.is_waiting = False
         if self._is_void:
@@ -129,7 +132,9 @@ class TreeRebuild:
 
 
 class TreeRebuilder(Service):
-    """Runs the rebuilds of hash trees and chunk digests on one node."""
+    """Rebuilds this node's Merkle trees and chunk digests (hashes of key ranges in a large
+    collection) in the background, one at a time.
+    """
 
     __slots__ = ("_at", "_began", "_making", "_replica", "_scan")
 
@@ -173,7 +178,8 @@ class TreeRebuilder(Service):
         making = self._making
         assert making is not None
         if event.pairs is None:
-            # Retry later, when the store has been rebuilt or the scrub has repaired the range.
+            # The records could not be read. Retry later, when the store may have been rebuilt or
+            # the damaged records recovered.
             self._give_up(making)
             self._at = Instant(now + _RETRY_US)
             return

@@ -1,1 +1,3 @@
-"""Conflict settlement: owners log the losing siblings of a conflict and then remove them."""
+"""Permanent conflict resolution (settlement): a key's replicas copy the losing siblings to their
+conflict logs and then remove them from the record.
+"""

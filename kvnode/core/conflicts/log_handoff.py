@@ -1,18 +1,19 @@
-"""Hands the conflict log of a departing member over to the current owners of its keys.
+"""Hands the conflict log of a departing member over to the current owners of the logged keys.
 
-Log entries do not move during rebalancing, because listing conflicts queries all members. But they
-are the only trace of acknowledged writes that lost a conflict, so they must survive even if every
-node is eventually replaced.
+The conflict log keeps the losing siblings of resolved conflicts. Its entries do not move during
+rebalancing, because listing conflicts queries all members. But the entries are the only copy of
+acknowledged writes that lost a conflict, so they must survive even if every node is eventually
+replaced.
 
-Once a departing member owns no partitions, it scans its log and sends each slice to the owners of
-the entries' keys. It proceeds when w owners of each key have stored the slice, and retries
-otherwise. After a crash the scan starts again. The log of a member that is removed as lost is not
-recovered.
+Once a departing member owns no partitions, it scans its conflict log and sends each batch of
+entries (a slice) to the owners of the entries' keys. It proceeds when w owners of each key have
+stored the batch, and retries otherwise. After a crash the scan starts again. The conflict log of a
+member that is removed as lost is not recovered.
 
 Invariants:
 - The member reports that it still holds data until the scan has ended.
 - A departing member accepts no entries from others.
-- A receiver stores each entry once, and a full log does not block the handover.
+- A receiver stores each entry once, and a full conflict log does not block the handover.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class _Slice:
     id: int
     began: Instant
     after: bytes | None = None
-    """The key at which the next slice begins, or None if this is the last slice."""
+    """The conflict log key at which the next batch begins, or None if this is the last batch."""
     needs: dict[tuple[tuple[NodeNumber, ...], int], None] | None = None
     """The quorums that this batch of entries needs, as (preference list, number of its nodes that
     must store the batch). None while the batch is still being read from the store.
@@ -74,7 +75,9 @@ class LogHandoff(Service):
         self._is_leaving = False
         """Whether this node is leaving the cluster and no longer owns any partition."""
         self._at: bytes | None = None
-        """The first key that has not been handed over yet, or None if nothing is left."""
+        """The first conflict log key that has not been handed over yet, or None if nothing is
+        left.
+        """
         self._slice: _Slice | None = None
         self._due_at = Instant(0)
         self._offered: dict[NodeNumber, tuple[int, KeepLosers]] = {}
@@ -85,11 +88,13 @@ class LogHandoff(Service):
 
     @property
     def keeps_any(self) -> bool:
-        """Whether this node still has log entries that would be lost if it left now."""
+        """Whether this departing node has conflict log entries that it has not handed over yet."""
         return self._at is not None
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
-        """Apply a new topology. Costs O(partitions) on a departing member."""
+        """Start or stop handing over the conflict log, depending on whether this node is leaving in
+        the new topology. Costs O(partitions) on a departing member.
+        """
         self._check_leaving()
 
     def _check_leaving(self) -> None:
@@ -133,7 +138,9 @@ class LogHandoff(Service):
     # ---- the departing node --------------------------------------------------------------
 
     def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle an owner's response."""
+        """Record whether an owner has stored the batch of conflict log entries in flight, and
+        finish the batch once all recipients have responded.
+        """
         slice_ = self._slice
         if slice_ is None or slice_.id != response.id or sender not in slice_.awaited:
             return
@@ -166,7 +173,9 @@ class LogHandoff(Service):
             self._end(slice_, now)
 
     def _end(self, slice_: _Slice, now: Instant) -> None:
-        """Advance past a slice if enough owners have stored it, and otherwise schedule a retry."""
+        """Move on to the next batch of conflict log entries if enough owners have stored this one.
+        Otherwise schedule a retry.
+        """
         self._slice = None
         needs = slice_.needs
         if needs is not None and all(len(slice_.have.intersection(row)) >= w for row, w in needs):
@@ -179,8 +188,8 @@ class LogHandoff(Service):
     def on_request(self, sender: NodeNumber, request: KeepLosers, tick: Tick) -> None:
         """Handle conflict log entries from a departing member.
 
-        Most of them are usually stored here already, so the local log is first scanned for
-        duplicates.
+        Most of the entries are usually stored here already, so the local conflict log is first
+        scanned for duplicates.
         """
         if (earlier := self._offered.pop(sender, None)) is not None:
             tick.out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
@@ -216,7 +225,7 @@ class LogHandoff(Service):
 
 
 def _valid(pairs: Sequence[Pair]) -> Iterator[Pair]:
-    """Yield the entries that can be decoded, and skip damaged ones."""
+    """Yield the conflict log entries that can be decoded, and skip damaged ones."""
     for pair in pairs:
         try:
             decode_entry(*pair)

@@ -1,14 +1,16 @@
-"""An owner's side of conflict settlement: it reports its record, logs the losers and prunes them.
+"""An owner's side of resolving a conflict permanently (settling it).
 
-kvnode.core.conflicts.settler describes the protocol and why it is safe.
+On request, the owner reports its record, copies the losing siblings to its conflict log, and
+removes (prunes) them from the record. kvnode.core.conflicts.settler describes the protocol and why
+it is safe.
 
 Invariants:
-- Losers are logged or pruned only if the record, including its votes, is the one that this
-  incarnation reported. The partition must also be proven, and must have had the same owners since
-  the requester's epoch.
+- Losing siblings are logged or pruned only if the record, including its votes, is the one that this
+  process reported. This node must also have caught up on the partition (be proven), and the
+  partition must have had the same owners since the requester's topology epoch.
 - A response is sent only once the state that it describes is durable.
 - No state is kept for the requester.
-- Pruning leaves at least one version, and does not change the context.
+- Pruning leaves at least one version, and does not change the causal context.
 - Nothing is pruned in a keyspace that keeps siblings, even if the requester has older settings.
 """
 
@@ -62,14 +64,16 @@ class Pruner(Service):
         self._rows = OwnershipEpochs(replica.topology)
 
     def needs(self, message: Message) -> Needs:
-        """Return the record that a request is about."""
+        """Return the key whose record must be read from the store before the request is handled."""
         return Needs([message.key] if isinstance(message, StateRequest | LogLosers | Prune) else ())
 
     def on_request(
         self, sender: NodeNumber, request: StateRequest | LogLosers | Prune, tick: Tick
     ) -> None:
-        """Handle a settlement request. The response is delayed until the state that it describes is
-        durable, because the requester acts on it.
+        """Handle a request to report a key's record, log its losing siblings, or remove them.
+
+        The requester acts on the response, so the response is held until the reported state is
+        durable.
         """
         wall_ms, out = tick.wall_ms, tick.out
         match request:
@@ -137,8 +141,10 @@ class Pruner(Service):
         return record if are_held and len({*losers}) == len(losers) else None
 
     def _held(self, key: StorageKey, epoch: int) -> bytes | None:
-        """Return the encoded record, b"" if it is absent, or None if this node is not
-        authoritative.
+        """Return a key's encoded record, or b"" if the key is absent.
+
+        Returns None if this node must not take part in resolving the key's conflict now, for
+        example because it is not an owner, has not caught up, or the partition is moving.
         """
         replica, topology = self._replica, self._replica.topology
         partition = partition_of_key(key, topology.partition_bits)

@@ -13,7 +13,9 @@ from kvnode.core.replica.replica import Replica
 
 
 def restore(replica: Replica, event: ConflictsRestored, out: Outbox) -> None:
-    """Add the entries to the conflict log if it has space for them."""
+    """Add the backup's conflict log entries for the keys that this node owns, and report whether
+    there was space for them.
+    """
     own = [entry for entry in event.entries if _owns(replica, key_of(entry[0]))]
     has_room = replica.refuses is None and replica.conflicts.add_encoded(replica.batch, own)
     out.held_restored.append((event.id, has_room))

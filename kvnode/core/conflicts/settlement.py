@@ -1,12 +1,12 @@
-"""The state machine that settles one conflict, on the node that leads the settlement.
+"""The state machine that resolves one conflict permanently (settles it), on the leading node.
 
 - COLLECTING: the node reads its own record and then requests the other owners' records. It stops if
-  there is no conflict or an owner is unproven.
+  there is no conflict or an owner may be missing writes (is unproven).
 - REPAIRING: the records differ, so the node sends all owners the merged record, including the
   votes, and stops. A later attempt settles the conflict.
-- AGREED: all records are equal. The settler calls `log` or `drop`.
-- LOGGING: the owners copy the losers to their conflict logs.
-- PRUNING: once w owners have logged the losers, all owners remove them.
+- AGREED: all records are equal. The `Settler` calls `log` or `drop`.
+- LOGGING: the owners copy the losing siblings to their conflict logs.
+- PRUNING: once w owners have logged the losing siblings, all owners remove them.
 
 Each owner acts only on the record that it reported itself. Late, duplicate and unexpected responses
 are ignored. kvnode.core.conflicts.settler explains when a conflict is settled.
@@ -46,7 +46,9 @@ from kvnode.core.versions.resolve import SettlementDecision, is_conflict
 
 
 class SettlementStage(IntEnum):
-    """The stage of a settlement."""
+    """The stages of resolving one conflict permanently, from collecting the owners' records to
+    removing the losing siblings.
+    """
 
     COLLECTING = 0
     REPAIRING = 1
@@ -57,8 +59,10 @@ class SettlementStage(IntEnum):
 
 
 class Settlement:
-    """The state machine that settles one conflict: it has the key's owners log the losing siblings
-    and then remove them. It runs on one of those owners.
+    """The state machine that resolves one key's conflict permanently.
+
+    It runs on one of the key's owners, and asks all owners to copy the losing siblings to their
+    conflict logs and then remove those siblings from the record.
     """
 
     __slots__ = (
@@ -94,7 +98,7 @@ class Settlement:
         self.gives_up_at = gives_up_at
         self.stage = SettlementStage.COLLECTING
         self.record = b""
-        """This node's own record, encoded."""
+        """This node's encoded record of the conflicting key; empty until it has been read."""
         self.digest = b""
         """The hash of this node's own record; empty until the record has been read."""
         self.has_pruned = False
@@ -114,7 +118,7 @@ class Settlement:
         out.send(self._here, StateRequest(self.number, self.key, self._epoch, b""))
 
     def drop(self) -> None:
-        """End the settlement and leave the conflict open."""
+        """End this attempt to resolve the conflict, and leave the siblings in place."""
         self.stage = SettlementStage.OVER
 
     def log(self, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
@@ -141,14 +145,14 @@ class Settlement:
     def on_response(
         self, sender: NodeNumber, response: SettleResponse, *, w: int, now_ms: int, out: Outbox
     ) -> None:
-        """Handle an owner's response.
+        """Advance the conflict's resolution with an owner's response.
 
         Args:
-            sender: The owner.
-            response: Its response, which may belong to an earlier stage.
-            w: The number of owners that must log the losers before they are pruned.
+            sender: The owner that responded.
+            response: The response. It is ignored if it belongs to an earlier stage.
+            w: The number of owners that must log the losing siblings before those are removed.
             now_ms: The cluster time.
-            out: The outbox of this turn.
+            out: Collects the messages to send.
         """
         match response:
             case StateResponse():
@@ -167,7 +171,8 @@ class Settlement:
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, out: Outbox) -> None:
         """Handle an owner's reply to the repair write of the merged record.
 
-        If the reply contains a record, merge it locally, because it may supersede some versions.
+        If the reply contains the owner's record, merge that record locally, because it may
+        supersede some local versions.
         """
         if self.stage is SettlementStage.REPAIRING:
             if reply.record:
@@ -206,10 +211,11 @@ class Settlement:
             self._repair(out)
 
     def _repair(self, out: Outbox) -> None:
-        """Merge all owners' records, and send the result to the owners whose record differs from
-        it.
+        """Merge all owners' records, and send the merged record to each owner that holds a
+        different one.
 
-        Anti-entropy is not enough here, because it does not repair differences in votes.
+        Anti-entropy is not enough here, because it does not repair differences in votes (the marks
+        of which replicas accepted a version directly from the coordinator).
         """
         held = {node: self._held_by(node) for node in self.owners}
         joined = EMPTY

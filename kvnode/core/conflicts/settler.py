@@ -53,14 +53,14 @@ _TIMEOUT_US = 10_000_000
 _BUSY_SHARE = 4
 _GAP_US = 20_000
 _WALK_PACE_US = 250_000
-"""The minimum time in microseconds between two passes over the index of open conflicts, even if
-`settle_after_ms` is very short.
+"""The minimum time in microseconds between two passes over the index of unresolved conflicts, even
+if `settle_after_ms` is very short.
 """
 _REST_US = 60_000_000
 """Microseconds between checks for expired entries of the conflict log."""
 _OFF_US = 1_000_000
-"""Settlement stops while a majority of members do not confirm this node's wall clock. This is the
-interval, in microseconds, at which it checks whether it can resume.
+"""Conflict resolution stops unless a majority of the members confirm this node's wall clock. While
+it is stopped, the node checks again at this interval, in microseconds.
 """
 _NEVER = Instant(0)
 
@@ -71,7 +71,7 @@ class _Agreed(NamedTuple):
     digest: bytes
     since: Instant
     walk: int
-    """The number of the last index scan that found this conflict."""
+    """The number of the latest pass over the conflict index that found this conflict."""
     time_ms: int
     """The time (ms since 1970) under which the losing siblings are stored in the conflict log, or 0
     if the owners have not been asked to log them yet.
@@ -79,9 +79,10 @@ class _Agreed(NamedTuple):
 
 
 class Settler(Service):
-    """Settles conflicts in the background by logging and removing their losing siblings.
+    """Resolves (settles) conflicts in the background by logging and removing their losing siblings.
 
-    It handles the keys whose first owner is this node, and also purges this node's conflict log.
+    It handles the keys for which this node is first in the preference list. It also purges old
+    entries from this node's conflict log.
     """
 
     __slots__ = (
@@ -138,9 +139,7 @@ class Settler(Service):
         is then scheduled.
         """
         self.settled = 0
-        """The number of conflicts whose losing siblings this node has had removed since it
-        started.
-        """
+        """The number of conflicts that this node has resolved permanently since it started."""
 
     @property
     def walks(self) -> int:
@@ -149,13 +148,15 @@ class Settler(Service):
 
     @property
     def in_flight(self) -> int:
-        """The number of conflicts that this node is currently settling."""
+        """The number of conflicts that this node is currently trying to resolve."""
         return len(self._jobs)
 
     # ---- events --------------------------------------------------------------------------
 
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
-        """Abort the settlements that involve a node that has gone down."""
+        """Abort the resolution of every conflict whose key has a replica on the peer that went
+        down.
+        """
         for number in [number for number, job in self._jobs.items() if peer in job.owners]:
             del self._jobs[number]
 
@@ -190,14 +191,16 @@ class Settler(Service):
                 self._end_walk(is_whole=pairs is not None)
 
     def on_response(self, sender: NodeNumber, response: BackgroundResponse, tick: Tick) -> None:
-        """Handle an owner's response."""
+        """Pass an owner's response to the conflict resolution that is waiting for it, and start
+        that resolution's next stage if it is ready.
+        """
         job = self._jobs.get(response.id)
         if job is None or sender not in job.owners or not isinstance(response, SettleResponse):
             return
         self._now, self._wall_ms, self._out = tick.now, tick.wall_ms, tick.out
         keyspace, _ = self._place(job.key)
         # A new topology has dropped the key's keyspace or is moving the key, and `on_topology` has
-        # not been called for it yet. Abandon the settlement.
+        # not been called yet. Stop resolving this conflict.
         if keyspace is None:
             del self._jobs[response.id]
             return
@@ -211,7 +214,9 @@ class Settler(Service):
         self._after(job)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, tick: Tick) -> None:
-        """Handle an owner's reply to a repair."""
+        """Handle an owner's reply to the write that makes all replicas of a conflicting key
+        equal.
+        """
         job = self._jobs.get(reply.id)
         if job is not None and sender in job.owners:
             self._now = tick.now
@@ -219,7 +224,9 @@ class Settler(Service):
             self._after(job)
 
     def on_time(self, tick: Tick) -> None:
-        """Start the settlements and scans that are due, within the concurrency and rate limits."""
+        """Start the conflict resolutions and scans that are due, within the concurrency and rate
+        limits.
+        """
         now, is_allowed = tick.now, tick.is_time_sure
         log = self._replica.conflicts
         if now < self._wakes_at and not (self._is_resting and log.open):
@@ -252,8 +259,8 @@ class Settler(Service):
         self._tokens_at = self._now
 
     def _walk_on(self) -> None:
-        """Request the next batch of keys from the conflict index, once the settlement of every key
-        in the previous batch has been started.
+        """Request the next batch of keys from the conflict index, once no key of the previous batch
+        is still queued.
         """
         if self._scan or self._queue or self._tokens < 1:
             return
@@ -264,8 +271,8 @@ class Settler(Service):
             self._walk += 1
             self._counted, self._changes = 0, log.changes
             self._recounts_at = Instant(self._now + _REST_US)
-            # Scan the index twice per `settle_after_ms`, so that a conflict is settled soon after
-            # that waiting period ends.
+            # Scan the conflict index twice per `settle_after_ms` (the time for which all replicas
+            # must agree), so that a conflict is resolved soon after that time has passed.
             pace_us = max(_WALK_PACE_US, 500 * self._limits.settle_after_ms)
             self._walks_at = Instant(self._now + pace_us)
         self._tokens -= 1
@@ -276,14 +283,15 @@ class Settler(Service):
         self._cursor = b""
         log = self._replica.conflicts
         if is_whole and log.changes == self._changes:
-            # Correct the count of open conflicts, which replacing a damaged record can leave wrong.
+            # Correct the count of unresolved conflicts. The count can be wrong after a damaged
+            # record has been replaced.
             log.open = self._counted
         for key in [key for key, agreed in self._agreed.items() if agreed.walk < self._walk]:
             del self._agreed[key]
 
     def _is_due(self, key: StorageKey) -> bool:
-        """Return whether this node is responsible for settling this key's conflict, and should
-        examine it now.
+        """Return whether this node is responsible for resolving this key's conflict, and should
+        examine the conflict now.
         """
         keyspace, owners = self._place(key)
         if keyspace is None or keyspace.resolve is Resolve.SIBLINGS:
@@ -297,9 +305,10 @@ class Settler(Service):
         return self._has_lasted(agreed)
 
     def _is_settler(self, owners: tuple[NodeNumber, ...]) -> bool:
-        """Return whether this node is the key's first owner, which settles its conflicts.
+        """Return whether this node is first among the key's owners, and so resolves the key's
+        conflicts.
 
-        No other owner needs to take over, because a conflict is settled only while all owners are
+        No other owner needs to take over, because a conflict is resolved only while all owners are
         up.
         """
         return owners[0] == self._replica.number
@@ -337,7 +346,9 @@ class Settler(Service):
         return min(instants)
 
     def _lacks_us(self) -> int:
-        """Return the microseconds until the rate limit allows the next settlement or scan."""
+        """Return the microseconds until the rate limit allows the next conflict resolution or index
+        scan.
+        """
         return int(max(0.0, 1 - self._tokens) * 1e6 / self._limits.settle_keys_per_s)
 
     # ---- purging old entries from the conflict log ---------------------------------------
@@ -355,7 +366,8 @@ class Settler(Service):
 
     def _purge(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if self._replica.conflicts.removed != self._removed:
-            # Log entries were removed since the scan, so its result may be outdated. Scan again.
+            # Entries were removed from the conflict log after this scan was requested, so the
+            # scan's result may be outdated. Scan again.
             self._purges_at = Instant(self._now + _GAP_US)
             return
         end = end_before(self._wall_ms - self._limits.conflict_log_ms)

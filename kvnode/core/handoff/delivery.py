@@ -1,12 +1,12 @@
-"""Delivers hints to their owners once these are reachable, and expires hints that are too old.
+"""Delivers hints once their owners are reachable, and expires hints that are too old.
 
-The node scans each owner's hints in slices that are no larger than it may send at once, so no hints
-queue up in memory. While it serves clients, it keeps one small slice in flight per owner, uses a
-lower rate, and pauses after each slice (kvnode.core.pacing).
+The node reads each owner's hints in batches (slices) that are no larger than it may send at once,
+so no hints queue up in memory. While the node serves clients, it keeps one small batch in flight
+per owner, uses a lower rate, and pauses after each batch (kvnode.core.pacing).
 
 A hint for a node that no longer owns the key goes to all current owners. A hint for a dropped
-keyspace goes to any one owner, which stores nothing but records the write's dot. Its node clock
-would otherwise wait for that dot forever.
+keyspace goes to any one owner, which stores nothing but records the write's id (dot). That owner's
+node clock (its summary of seen writes) would otherwise keep a gap at that id forever.
 
 Invariants:
 - A hint is deleted only after every recipient has acknowledged it durably.
@@ -88,7 +88,7 @@ class _Walk:
     already in flight. Either requires another pass.
     """
     cursor: bytes = b""
-    """The next key to scan; empty at the start of a pass."""
+    """The key in the hint store at which the next scan starts; empty at the start of a pass."""
     rests_until: Instant = _NEVER_YET
     scan: int = 0
     """The id of the outstanding scan, or 0."""
@@ -99,8 +99,8 @@ class _Walk:
 
 @dataclass(slots=True)
 class _Request:
-    """A hint that is being delivered, or an expired hint that is being checked against the
-    owners.
+    """A hint that is being delivered, or an expired hint for which the key's other owners are being
+    asked whether they already have the write.
     """
 
     name: bytes
@@ -108,8 +108,8 @@ class _Request:
     gives_up_at: Instant
     recipients: Sequence[NodeNumber]
     record: Record | None = None
-    """For an expired hint, the hint's record. The hint is dropped once w owners are known to have
-    it.
+    """The record of an expired hint, or None for an ordinary delivery. An expired hint is dropped
+    once w owners are known to have this record.
     """
     w: int = 0
     covered_by: list[NodeNumber] = field(default_factory=list)
@@ -120,7 +120,9 @@ class _Request:
 
 
 class Handoff(Service):
-    """Delivers all the hints that this node holds."""
+    """Hinted handoff: delivers this node's hints to the replicas that missed the writes, and drops
+    expired hints that are no longer needed.
+    """
 
     __slots__ = (
         "_hints", "_limits", "_placement", "_requests", "_tokens", "_tokens_at", "_up", "_wakes_at",
@@ -157,14 +159,17 @@ class Handoff(Service):
 
     @property
     def in_flight(self) -> int:
-        """The number of outstanding requests."""
+        """The number of hints that are being delivered, or checked before they are dropped as
+        expired.
+        """
         return len(self._requests)
 
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         """Start delivering hints to a node that has become reachable."""
         self._up[peer] = None
         for owner, walk in self._walks.items():
-            # A hint for another owner may now be addressed to this node.
+            # A hint that was stored for another owner may have to go to this peer, if its key has
+            # moved.
             if owner == peer or walk.reroutes:
                 walk.rests_until, walk.cursor = Instant(0), b""
 
@@ -175,10 +180,10 @@ class Handoff(Service):
             walk.reroutes, walk.cursor, walk.rests_until = True, b"", _NEVER_YET
 
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
-        """Abort the hint deliveries to a node that has gone down, and keep those hints.
+        """Abort the hint deliveries to a peer that has gone down, and keep those hints.
 
-        If a hint has several recipients and only this node has acknowledged it, that delivery is
-        aborted too, because the node may return with an empty disk.
+        A delivery with several recipients is aborted even if this peer has already acknowledged it,
+        because the peer may return with an empty disk.
         """
         self._up.pop(peer, None)
         for request_id, request in list(self._requests.items()):
@@ -219,7 +224,9 @@ class Handoff(Service):
         self._wakes_at = self._earliest(walking, is_busy=is_busy)
 
     def needs(self, message: Message) -> Needs:
-        """Return the hints that a scan has found."""
+        """Return the hints that a scan has found, so that their current contents are read before
+        they are sent.
+        """
         pairs = message.pairs if isinstance(message, Scanned) else None
         return Needs(hints=[name for name, _ in pairs or ()])
 
@@ -314,7 +321,8 @@ class Handoff(Service):
     def _has_capacity(self, walk: _Walk, *, is_busy: bool) -> bool:
         """Return whether another batch of hints may be read for this owner.
 
-        If not, a scan or delivery is still outstanding, and its completion triggers the next check.
+        When the result is False, a scan or delivery is still outstanding, and its completion
+        triggers the next check.
         """
         if walk.scan:
             return False
@@ -354,7 +362,9 @@ class Handoff(Service):
         out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
-        """Return whether the owner is reachable or has expired hints."""
+        """Return whether scanning an owner's hints is useful: the owner is reachable, or some of
+        its hints have expired.
+        """
         # The oldest hint's creation time is rounded down to a second, so assume the end of that
         # second.
         oldest_ms = self._hints.ledgers[owner].oldest_ms + 999
@@ -385,8 +395,9 @@ class Handoff(Service):
             for target in targets:
                 out.send(target, write)
         elif self._is_aged(hint.created_ms, wall_ms) and not self._placement.is_moving(key):
-            # An expired hint may be dropped once a write quorum has it. That does not hold during a
-            # move, when a quorum of the old replicas is not necessarily a quorum of the new ones.
+            # An expired hint may be dropped once a write quorum has its record. That is unsafe
+            # while the key is moving, because a quorum of the old replicas is not necessarily a
+            # quorum of the new ones.
             self._check_expired(name, hint, walk, deadline, out)
 
     def _addressees(self, owner: NodeNumber, key: StorageKey) -> list[NodeNumber]:

@@ -1,12 +1,13 @@
 """The fallback role: handles writes and reads for a key that this node does not own.
 
 A fallback node merges writes as the unreachable owner would, and stores them as hints. It answers
-reads from those hints. If no owner is reachable, it also coordinates a client's write under a dot
-of its own. It casts no votes and does not update its node clock, because only owners do that.
+reads from those hints. If no owner is reachable, it also coordinates a client's write, and issues
+the version id (dot) itself. Unlike an owner, it casts no votes for conflict resolution and does not
+update its node clock (its summary of seen writes).
 
 Invariants:
 - A write is acknowledged or returned only once it is durable.
-- The node abstains if a hint is damaged.
+- If a hint is damaged, the node replies that it cannot answer for the key (it abstains).
 - The absence of a hint is never reported as the absence of the key.
 
 See Dynamo (SOSP 2007), section 4.6, and docs/internals/hinted-handoff.md.
@@ -43,7 +44,9 @@ _NOTHING = Encoded(b"")
 
 
 class Fallback:
-    """Serves coordinators' reads and writes from this node's hints."""
+    """Acts for unreachable replicas in a sloppy quorum: stores their writes as hints, and answers
+    reads from those hints.
+    """
 
     __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced", "is_syncing")
 
@@ -53,18 +56,20 @@ class Fallback:
         self._unsynced = UnsyncedKeys()
         self._last_own: dict[StorageKey, tuple[Timestamp, int]] = {}
         """For each key: the newest timestamp and the last counter of the writes that this process
-        has coordinated as a fallback node. Delivered hints are deleted, so without this memory a
-        later write could supersede such a write by accident.
+        has coordinated as a fallback node. Delivered hints are deleted, so without this map a later
+        write could accidentally supersede one of those earlier writes.
         """
         self._forgot_own = False
         self.is_syncing = False
-        """Whether any hint is not durable yet. If none is, `on_synced` need not be called."""
+        """Whether some hint has been written but is not durable yet. While this is False,
+        `on_synced` need not be called.
+        """
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
         """Return the nodes that replicate a key, including pending replicas.
 
-        For a dropped keyspace these are all owners of the partition. For an unknown one there are
-        none.
+        If the key's keyspace was dropped, return all owners of the partition. If the keyspace is
+        unknown, return no nodes.
         """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
@@ -93,7 +98,9 @@ class Fallback:
         return [hint_key(owner, key) for owner in self.owners_of(key)]
 
     def on_synced(self, turn: int) -> None:
-        """Record that the write-ahead log is durable up to and including this turn."""
+        """Record that the write-ahead log is durable up to and including `turn`, the number of an
+        iteration of the node's main loop.
+        """
         self._unsynced.on_synced(turn)
         self.is_syncing = bool(self._unsynced)
 
@@ -103,7 +110,7 @@ class Fallback:
 
     def can_coordinate(self, owner: NodeNumber, key: StorageKey) -> bool:
         """Return whether the hint for this owner and key was read from the store for the current
-        turn, which `coordinate` requires.
+        iteration of the main loop. `coordinate` does no I/O, so it requires that.
         """
         return self._hints.has_fetched(owner, key)
 
@@ -118,7 +125,8 @@ class Fallback:
         key = request.key
         mine = self._held(key, (owner,))
         earlier = request.operation.earlier_attempt(request, mine)
-        # Only a replica may conclude that a write was superseded. A hint is not the whole record.
+        # Only a replica may conclude that an earlier attempt of this write was superseded, because
+        # a hint holds only some of the key's versions.
         if earlier is not None and not earlier.is_superseded:
             return AppliedWrite.of(earlier, self._keep(owner, key, mine, w=request.w))
         site = self._replica.site(key, holds_all=self._covers_own(mine, request))
@@ -189,12 +197,12 @@ class Fallback:
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _covers_own(self, mine: Record, request: ClientWrite) -> bool:
-        """Return whether a write supersedes all writes of its key that this process has
-        coordinated.
+        """Return whether a write supersedes all earlier writes that this process has coordinated
+        for the same key.
 
-        It does if it has a later timestamp, or if its client has seen all those writes. Otherwise
-        the write's version id (dot) must be listed separately in the causal context, and many such
-        dots would fill the context.
+        A write does so if it has a later timestamp, or if its client has seen all the earlier
+        writes. Otherwise the write's version id (dot) must be listed separately in the causal
+        context, and many such dots would fill the context.
         """
         last = self._last_own.get(request.key)
         if last is None:

@@ -1,7 +1,7 @@
 """Stores hints: writes that this node holds for unreachable owners.
 
-There is one hint for each owner and key, in a column family of its own. Later writes are merged
-into it as the owner would merge them.
+There is one hint for each owner and key, and hints have a column family of their own. Later writes
+to the key are merged into the hint, just as the owner would merge them.
 
     key: u32 owner, big-endian | storage key
     value, format 1: u8 1 | u64 created | u8 w | encoded record
@@ -9,16 +9,16 @@ into it as the owner would merge them.
         encoded record
 
 `created` is the time of the oldest write in ms since 1970, and w is the number of owners that must
-have the record before an expired hint is dropped. The dots (`gone`) belong to writes that were
-superseded on this node. No owner would otherwise learn of them, and node clocks would never advance
-past them.
+have the record before an expired hint is dropped. The dots (`gone`) are the version ids of writes
+that were superseded on this node. No owner would otherwise learn of those writes, and the owners'
+node clocks (summaries of the writes seen) would never advance past them.
 
 Invariants:
 - A hint is removed only if its owner has it durably, it has expired and w owners have it, or it is
   damaged.
 - A write that would exceed `hint_bytes` is refused.
 - A hint that receives a newer write during its delivery is kept.
-- The ledger always equals a fresh count of the stored hints.
+- The per-owner statistics (`HintLedger`) always equal a fresh count of the stored hints.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ from kvnode.core.versions.record_size import fits
 
 FORMAT, _WITH_GONE = 1, 2
 GONE_MAX = 64
-"""The maximum number of superseded version ids (dots) that a hint lists. The lowest are kept,
-because the owner's node clock cannot advance past the first missing dot.
+"""The maximum number of superseded version ids (dots) that a hint lists. The lowest ids are kept,
+because the owner tracks the writes it has seen as a gap-free prefix, which cannot grow past the
+first missing id.
 """
 _OWNER = struct.Struct(">I")
 _HEAD = struct.Struct("<BQB")
@@ -54,11 +55,13 @@ class UnreadableHint(Exception):
 
 
 class HintsFull(Exception):
-    """Storing a hint would exceed `hint_bytes`."""
+    """Raised when storing a hint would take this node's hints over the `hint_bytes` size limit."""
 
 
 class Hint(NamedTuple):
-    """The hint for one owner and key."""
+    """The writes to one key that this node holds for one unreachable owner, merged into one
+    record.
+    """
 
     created_ms: int
     """When this node accepted the oldest write in the hint, in ms since 1970."""
@@ -87,8 +90,8 @@ class HintLedger:
     bytes: int = 0
     delivered: int = 0
     aged: int = 0
-    """The number of hints that were dropped because they had expired and w owners had their
-    records.
+    """The number of expired hints that were dropped undelivered, because w owners already had the
+    hinted writes.
     """
     damaged: int = 0
     """The number of hints that were dropped because their checksums were wrong."""
@@ -106,7 +109,7 @@ class HintLedger:
 
 
 def hint_key(owner: NodeNumber, key: StorageKey) -> bytes:
-    """Return the key under which a hint is stored."""
+    """Return a hint's key in the hint store: the owner's number, followed by the record's key."""
     return _OWNER.pack(owner) + key
 
 
@@ -121,7 +124,9 @@ def owner_bounds(owner: NodeNumber) -> tuple[bytes, bytes]:
 
 
 def encode_hint(hint: Hint) -> bytes:
-    """Return the stored form of a hint."""
+    """Encode a hint for storage: in format 2 if it lists superseded versions, otherwise in format
+    1.
+    """
     if not hint.gone:
         return _HEAD.pack(FORMAT, hint.created_ms, hint.w) + hint.record
     head = _HEAD.pack(_WITH_GONE, hint.created_ms, hint.w) + bytes((len(hint.gone),))
@@ -171,8 +176,8 @@ def hint_record(key: StorageKey, hint: Hint) -> Encoded:
 
 
 def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
-    """Return the version ids (dots) that a hint lists as superseded after `record` has replaced its
-    previous record.
+    """Return the ids (dots) of a hint's superseded versions, given the hint `before` a write and
+    its new `record`.
     """
     try:
         dots = {version.dot for version in decode(key, before.record).versions}
@@ -185,8 +190,9 @@ def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
 class Hints:
     """The hint store of one node.
 
-    It does no I/O: each turn passes in the stored hints that it needs. Only the per-owner
-    statistics (ledgers) stay in memory between turns.
+    This class does no I/O: each iteration of the node's main loop (a turn) passes in the stored
+    hints that the iteration needs. Only the per-owner statistics (ledgers) stay in memory between
+    turns.
     """
 
     __slots__ = (
@@ -204,8 +210,8 @@ class Hints:
         self.ledgers: dict[NodeNumber, HintLedger] = {}
         self._sent: dict[bytes, _Sent] = {}
         self.is_active = False
-        """Whether the latest turn has fetched hints, or a delivery is in flight. If neither is the
-        case, a turn that fetches no hints cannot change any, and need not call `begin`.
+        """Whether the latest iteration of the main loop fetched hints, or a delivery is in flight.
+        While this is False, an iteration that fetches no hints need not call `begin`.
         """
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
@@ -224,7 +230,10 @@ class Hints:
         batch: WriteBatch,
         wall_ms: int,
     ) -> None:
-        """Start a turn with the hints that were fetched for it. Changes are added to `batch`."""
+        """Start an iteration of the main loop with the hints that were read from the store for it.
+
+        Changes to hints are added to `batch`.
+        """
         self._found = dict(found)
         self._unreadable = unreadable
         self._batch = batch
@@ -242,8 +251,8 @@ class Hints:
         return 0 if ledger is None else ledger.pending
 
     def has_fetched(self, owner: NodeNumber, key: StorageKey) -> bool:
-        """Return whether the current turn has read this hint from the store, or tried to and
-        failed.
+        """Return whether this hint was read from the store for the current iteration of the main
+        loop. A failed read also counts.
         """
         name = hint_key(owner, key)
         return name in self._found or name in self._unreadable
@@ -322,8 +331,8 @@ class Hints:
             self._ledger(split_hint_key(name)[0]).delivered += 1
 
     def give_up(self, name: bytes, request: int) -> None:
-        """Remove an expired hint whose write w owners already have, unless the hint has since
-        received a newer write.
+        """Remove an expired hint after w owners have confirmed that they have its write. Keep the
+        hint if it has since received a newer write.
         """
         if self._remove(name, request):
             self._ledger(split_hint_key(name)[0]).aged += 1
@@ -340,8 +349,8 @@ class Hints:
     def check(self) -> None:
         """Assert that the per-owner hint counts and sizes are consistent with their totals."""
         assert self._bytes == sum(ledger.bytes for ledger in self.ledgers.values())
-        # No upper bound is checked: the total size exceeds `hint_bytes` if an operator has lowered
-        # it.
+        # No upper bound is checked, because the total size can exceed `hint_bytes` after an
+        # operator has lowered that limit.
         assert self._bytes >= 0
         for ledger in self.ledgers.values():
             assert ledger.pending == sum(ledger.by_second.values()) >= 0

@@ -2,12 +2,12 @@
 
 A dispute means that replicas hold different payloads for the same version.
 
-Damage is found by the scrub or by any read. The node then discards the partition's node clock (its
-summary of the writes it has seen) at once. Otherwise it would treat the versions that were lost
-with the record as superseded.
+Damage is found by the scrub (the background checksum scan) or by any read. The node then discards
+the partition's node clock (its summary of the writes it has seen) at once. Otherwise the node would
+treat the versions that were lost with the record as superseded.
 
-The node abstains from reads of a damaged key until the record has been recovered. It never replaces
-a valid record.
+The node does not answer reads of a damaged key until the record has been recovered. Recovery never
+replaces a valid record.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ class Integrity(Service):
         )
 
     def needs(self, message: Message) -> Needs:
-        """Return the damaged record that a reply may replace."""
+        """If the message is a reply for the recovery of a damaged record, return that record's key,
+        so that the record is fetched before the reply is handled.
+        """
         key = self.recovery.key_of(message.id)
         return Needs(() if key is None else [key])
 
@@ -61,12 +63,16 @@ class Integrity(Service):
         self.scrub.on_scanned(event.id, event.pairs, tick.now)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
-        """Handle another owner's record for a damaged or disputed key."""
+        """Handle an owner's copy of a record that is damaged here, or for which replicas hold
+        different payloads under one version id.
+        """
         self.recovery.on_read_reply(sender, reply, tick.now)
         self.disputes.on_read_reply(sender, reply, tick.now, tick.out)
 
     def on_time(self, tick: Tick) -> None:
-        """Queue the damaged and disputed keys that this turn has found, and run the timers."""
+        """Queue the keys for which this node has just found a damaged record, or different payloads
+        under one version id (a dispute). Then run the scrub, recovery and dispute work that is due.
+        """
         self._now = now = tick.now
         out = tick.out
         for key in self._replica.damaged:

@@ -1,13 +1,14 @@
-"""Resolves disputes: owners that hold different payloads for one dot, all with valid checksums.
+"""Resolves disputes, in which owners hold different payloads for one version id (dot).
 
-A dispute can only result from a bug, or from corruption before the checksum was computed. The
-payload that most owners hold wins, and a tie goes to the greater bytes, so every node reaches the
-same result in any order.
+All the payloads have valid checksums, so a dispute can only result from a bug, or from corruption
+before the checksum was computed. The payload that most owners hold wins, and a tie goes to the
+payload that sorts last bytewise, so every node reaches the same result in any order.
 
-An owner notices a dispute when it refuses a conflicting record. It then requests the records of all
-n owners and overrules those that differ. If an owner does not respond, it retries after a pause. An
-overruled owner raises an alarm and keeps its votes. Reads apply the same rule to the responses that
-they received (kvnode.core.quorum.replies).
+An owner notices a dispute when it refuses a peer's record because of such a payload. It then
+requests the records of all n owners, and overwrites the records that differ from the result. If any
+owner does not respond, the query is retried after a pause. An owner whose payload is overwritten
+raises an alarm and keeps its votes. Reads apply the same rule to the responses that they receive
+(kvnode.core.quorum.replies).
 """
 
 from __future__ import annotations
@@ -36,12 +37,16 @@ from kvnode.core.versions.record import DamagedRecord, decode, encode, metadata_
 from kvnode.core.versions.record_size import fits
 
 _WINDOW = 8
-"""The maximum number of disputed keys whose owners are being queried at the same time."""
+"""The maximum number of disputes (keys whose replicas hold different payloads for one version) that
+are being resolved at the same time.
+"""
 
 
 @dataclass(slots=True)
 class _Job(Inquiry):
-    """The owners' responses for one disputed key."""
+    """The records that the owners have returned for a key with differing payloads under one version
+    id.
+    """
 
     owners: tuple[NodeNumber, ...]
     held: dict[NodeNumber, Record] = field(default_factory=dict)
@@ -66,7 +71,9 @@ class Disputes:
 
     @property
     def open(self) -> int:
-        """The number of unresolved disputes that this node knows of."""
+        """The number of keys for which this node has seen different payloads under one version id,
+        and has not yet chosen between them.
+        """
         return self._inquiries.keys
 
     def on_dispute(self, key: StorageKey, now: Instant) -> None:
@@ -80,13 +87,17 @@ class Disputes:
         self._inquiries.on_time(now, out)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if there is no dispute."""
+        """Return when `on_time` must be called next, or None if no key is queued or being
+        queried.
+        """
         return self._inquiries.next_wake()
 
     def on_read_reply(
         self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant, out: Outbox
     ) -> None:
-        """Handle an owner's record for a disputed key."""
+        """Collect an owner's record. Once all owners have replied, choose the majority payload and
+        overwrite the records that differ.
+        """
         job = self._inquiries.get(reply.id)
         if job is None or sender not in job.owners:
             return
@@ -103,12 +114,14 @@ class Disputes:
     def _settle(self, job: _Job, now: Instant, out: Outbox) -> None:
         chosen = majority_payloads([job.held[node] for node in job.owners])
         if not chosen:
-            return  # Another node has resolved the dispute.
+            return  # The owners' payloads agree now, so another node has already repaired them.
         joined = EMPTY
         for node in job.owners:
             joined = sync(joined, with_payloads(job.held[node], chosen))
         if not fits(joined):
-            return  # No owner could store the result. A client must merge the siblings first.
+            # The merged record exceeds the record limits, so no owner could store it. A client must
+            # merge the siblings first.
+            return
         self.settled += 1
         state, deadline = encode(job.key, joined), Instant(now + TIMEOUT_US)
         for node in job.owners:

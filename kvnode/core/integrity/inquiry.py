@@ -1,10 +1,12 @@
 """A bounded queue of keys for which this node requests the other owners' records.
 
-Record recovery and disputes both use it. The caller sends the requests, interprets the responses
-and closes the inquiry. An inquiry that times out is retried after a pause.
+The queue is used to recover damaged records, and to resolve differing payloads for one version
+(disputes). An *inquiry* is one attempt to collect the records of a key. The caller sends the
+requests, interprets the responses and closes the inquiry. An inquiry that times out is retried
+after a pause.
 
-A key is queued only once, however often it is found. At most `window` inquiries are open at a time,
-and keys that are found while the queue is full are ignored.
+A key is queued only once, however often it is added. At most `window` inquiries are open at a time,
+and keys that are added while the queue is full are ignored.
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ class Inquiry:
 InquiryT = TypeVar("InquiryT", bound=Inquiry)
 
 Begin = Callable[[Inquiry, Outbox], InquiryT | None]
-"""A callback that sends the read requests for a key and returns the new inquiry, or None if the key
-no longer needs one.
+"""A callback that sends the read requests for a key to its owners. It returns the object that
+collects their replies, or None if the key no longer needs to be read.
 """
 
 
@@ -56,7 +58,9 @@ class Inquiries(Generic[InquiryT]):
         window: int,
         waiting_most: int,
     ) -> None:
-        """Create an empty queue."""
+        """Create an empty queue that queries at most `window` keys at a time, and accepts new keys
+        while fewer than `waiting_most` are waiting.
+        """
         self._new_id = new_id
         self._begin = begin
         self._window = window
@@ -71,7 +75,9 @@ class Inquiries(Generic[InquiryT]):
         return len(self._waiting) + len(self._open)
 
     def add(self, key: StorageKey, now: Instant) -> bool:
-        """Queue a key. Return False if it is already known or the queue is full."""
+        """Queue a key. Return False if the key is already queued or being queried, or if the queue
+        is full.
+        """
         known = key in self._waiting or any(each.key == key for each in self._open.values())
         if known or len(self._waiting) >= self._most:
             return False
@@ -79,25 +85,29 @@ class Inquiries(Generic[InquiryT]):
         return True
 
     def get(self, number: int) -> InquiryT | None:
-        """Return the open inquiry with this request id, if any."""
+        """Return the attempt in progress whose read requests have this id, or None."""
         return self._open.get(number)
 
     def close(self, inquiry: InquiryT) -> None:
-        """Close an inquiry that has enough responses."""
+        """Stop tracking a key, because enough owners have returned their records."""
         del self._open[inquiry.id]
 
     def retry(self, inquiry: InquiryT, now: Instant) -> None:
-        """Close an inquiry that has too few responses, and queue its key for a later attempt."""
+        """End an attempt that got too few responses, and queue its key to be queried again
+        later.
+        """
         del self._open[inquiry.id]
         self._waiting[inquiry.key] = (Instant(now + REST_US), inquiry.attempt)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Time out open inquiries, and start new ones up to the concurrency limit."""
+        """Requeue the keys whose owners did not respond in time, and query waiting keys up to the
+        concurrency limit.
+        """
         if not self._open and not self._waiting:
             return
         for inquiry in [*self._open.values()]:
             if now < inquiry.ends_at:
-                break  # All inquiries have the same timeout, so they expire in order.
+                break  # All attempts have the same timeout, so they expire in order.
             self.retry(inquiry, now)
         for key, (not_before, attempts) in [*self._waiting.items()]:
             if len(self._open) >= self._window:

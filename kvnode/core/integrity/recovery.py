@@ -3,12 +3,12 @@
 The node requests the record from all other owners, and replaces its own with the merge of their
 responses. The damaged record itself is never merged or sent anywhere.
 
-The first attempt waits for all other owners. Later attempts also accept n - w + 1 proven owners,
-which together hold every acknowledged write. The record is replaced by nothing only if that many
-proven owners report the key as absent.
+The first attempt waits for all other owners. Later attempts also accept n - w + 1 owners that have
+caught up (are proven), because together those hold every acknowledged write. The damaged record is
+deleted without a replacement only if that many proven owners report the key as absent.
 
-A version that only this node held is lost. kvnode.core.integrity.damaged therefore discards the
-partition's node clock first.
+A version that only this node held is lost. kvnode.core.integrity.damaged therefore first discards
+the partition's node clock, which would claim that this node has seen the lost version.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
 _WINDOW = 16
-"""The most damaged keys that are queried at a time."""
+"""The maximum number of damaged records that are being fetched from other owners at the same
+time.
+"""
 
 
 class RecoveryRule(NamedTuple):
@@ -42,7 +44,9 @@ class RecoveryRule(NamedTuple):
 
 
 Overwrite = Callable[[StorageKey, Record], None]
-"""Replaces a damaged record. An empty record means that the key is absent."""
+"""A callback that replaces a damaged record with the recovered one. An empty record means that the
+key is absent.
+"""
 
 
 @dataclass(slots=True)
@@ -63,7 +67,7 @@ class _Job(Inquiry):
 
 
 class RecordRecovery:
-    """Recovers the damaged records of one node."""
+    """Replaces this node's damaged records with the merge of the other owners' copies."""
 
     __slots__ = ("_inquiries", "_overwrite", "_rule_of", "recovered")
 
@@ -73,7 +77,11 @@ class RecordRecovery:
         overwrite: Overwrite,
         new_id: NewId,
     ) -> None:
-        """`rule_of` returns None for a key without owners, which is then not recovered."""
+        """Create the recovery queue.
+
+        `rule_of` returns the owners to query for a key, or None if the key has no owners and is not
+        to be recovered. `overwrite` stores a recovered record.
+        """
         self._rule_of = rule_of
         self._overwrite = overwrite
         self._inquiries: Inquiries[_Job] = Inquiries(
@@ -87,7 +95,9 @@ class RecordRecovery:
         return self._inquiries.keys
 
     def on_damage(self, key: StorageKey, now: Instant) -> bool:
-        """Queue a damaged key. Return whether it was newly queued."""
+        """Queue a damaged key for recovery. Return False if the key was already known or the queue
+        is full.
+        """
         return self._inquiries.add(key, now)
 
     def key_of(self, number: int) -> StorageKey | None:
@@ -106,7 +116,9 @@ class RecordRecovery:
         return self._inquiries.next_wake()
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant) -> None:
-        """Handle another owner's record for a damaged key."""
+        """Merge another owner's copy of a damaged record, and replace the local record once enough
+        owners have replied.
+        """
         job = self._inquiries.get(reply.id)
         if job is None or sender not in job.rule.others or sender in job.answered:
             return

@@ -1,12 +1,13 @@
 """The scrub periodically reads the whole store to find damaged data.
 
-Without it, corruption in a record that nobody reads might be found only after the other replicas
-are lost too. Reading verifies RocksDB's block checksums in every column family. The scrub also
-verifies each record's own checksums, which catch data that was already wrong when its block was
-written. If a slice cannot be read at all, the runtime rebuilds the store.
+Without the scrub, corruption in a record that nobody reads might be found only after the other
+replicas are lost too. Reading verifies RocksDB's block checksums in every column family. The scrub
+also verifies each record's own checksums, which catch data that was already wrong when its block
+was written. If a batch cannot be read at all, the runtime rebuilds the store.
 
 Invariants:
-- One slice of about `SLICE_BYTES` is in flight at a time, so the scrub delays no turn much.
+- One batch (slice) of about `SLICE_BYTES` is in flight at a time, so the scrub never holds up the
+  node's main loop for long.
 - The read rate stays within its limit over any few seconds.
 - A pass starts at least `PASS_US` after the start of the previous one.
 """
@@ -26,8 +27,8 @@ SLICE_BYTES = 128 << 10
 about 50 µs.
 """
 SLICE_KEYS_MAX = 128
-"""The maximum number of records in one batch of the scrub. It is low because the batch is sized
-from the previous records, and the next ones may be far larger.
+"""The maximum number of records in one batch of the scrub. The limit is low because the batch size
+is estimated from the previous records, and the next records may be far larger.
 """
 FIRST_US = 10_000_000
 """Microseconds between a node's start and the scrub's first read, since a starting node is busy."""
@@ -44,7 +45,7 @@ _TIMEOUT_US = 10_000_000
 
 
 class Scrub:
-    """The position and statistics of this node's scrub."""
+    """Reads the whole store in the background, at a limited rate, to verify its checksums."""
 
     __slots__ = (
         "_began_at", "_due_at", "_family", "_limit", "_new_id", "_on_damage", "_per_s", "_place",
@@ -81,7 +82,9 @@ class Scrub:
         return int.from_bytes(self._place[:8].ljust(8, b"\x00")) / (1 << 64)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next. The node must call it once at startup."""
+        """Return when `on_time` must be called next. The result is None if the scrub is disabled,
+        and also before the first call of `on_time`, which the node must therefore make at startup.
+        """
         return self._due_at if self._per_s and self._due_at != _NOT_YET else None
 
     def on_time(self, now: Instant, out: Outbox) -> None:

@@ -1,1 +1,1 @@
-"""Background services: their interface, their registry, and how a node contains a bug in one."""
+"""Background services: their interface, their registry, and the handling of their exceptions."""

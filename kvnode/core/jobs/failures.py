@@ -18,9 +18,14 @@ PAUSE_GROWTH = 4
 LONGEST_PAUSE_US = 3_600_000_000
 STAGGER_US = 10_000_000
 STAGGER_SLOTS = 8
-"""Neighbouring members retry this far apart, which is longer than a node takes to start."""
+"""The number of different delays, `STAGGER_US` apart, that members add before they retry a failed
+job. `STAGGER_US` is longer than a node takes to start, so neighbouring members do not restart at
+the same time.
+"""
 PROBATION_US = 3_600_000_000
-"""A job's failures are forgotten once it has run for this long without another one."""
+"""A job's failure count is reset once the job has run for this many microseconds without
+failing.
+"""
 
 
 class JobName(StrEnum):
@@ -45,7 +50,9 @@ class JobFailed(Exception):
 
 
 class JobFailure(NamedTuple):
-    """A series of failures of one job."""
+    """The failure history of one background job: how often it has failed recently, when its pause
+    ends, and the latest error.
+    """
 
     failures: int
     resumes_at: Instant
@@ -53,7 +60,7 @@ class JobFailure(NamedTuple):
     """The type and source location of the latest exception. It never contains keys or values."""
 
     def is_recent(self, now: Instant) -> bool:
-        """Return whether the job is still paused, or has not been running for long since."""
+        """Return whether the job is still paused, or resumed less than `PROBATION_US` ago."""
         return now < self.resumes_at + PROBATION_US
 
 
@@ -63,14 +70,14 @@ JobFailures = Mapping[JobName, JobFailure]
 def after_failure(
     previous: JobFailure | None, error: str, now: Instant, *, position: int
 ) -> JobFailure:
-    """Return a job's record after one more failure.
+    """Return a job's failure history after one more failure, including the end of its next pause.
 
     Args:
-        previous: The job's record so far, if it has one.
+        previous: The job's failure history so far, if it has one.
         error: A description of the exception.
         now: The monotonic time.
-        position: The node's index among the members. It lengthens the pause, so that nodes which
-            failed together do not retry, and restart, together.
+        position: The node's index among the members. A delay derived from it is added to the pause,
+            so that nodes which failed together do not retry, and restart, together.
     """
     earlier = previous.failures if previous is not None and previous.is_recent(now) else 0
     pause_us: int = min(FIRST_PAUSE_US * PAUSE_GROWTH**earlier, LONGEST_PAUSE_US)

@@ -1,17 +1,18 @@
 """The interface of a background service, and the registry that connects services to their node.
 
-A service is a component that works on its own initiative, such as hinted handoff or the reaper. It
-subclasses `Service`, overrides the handlers that it needs, and is created in
+A service is a component that works on its own initiative, such as hinted handoff or tombstone
+purging. It subclasses `Service`, overrides the handlers that it needs, and is created in
 kvnode.core.background. Several services can belong to one *job*, which is the unit that operators
 see and that is paused after a failure (kvnode.core.jobs.supervisor).
 
 The registry numbers the services, and puts a service's number into each id that the service takes
 from `_new_id`. The response to a request, or the result of a scan, is routed by that number. The
-registry thus stores nothing per request, and an unanswered request leaves nothing behind in it. The
+registry thus stores nothing per request, and an unanswered request leaks no memory there. The
 service itself remembers its outstanding ids, times them out, and ignores any other id.
 
-The registry also holds the one timer of all services. The node calls `on_time` at the end of a turn
-in which that timer is due or in which any service has handled an event. Other turns call nothing.
+The registry also holds one timer that all services share. The node calls `on_time` at the end of a
+turn (an iteration of its main loop) if that timer is due or any service has handled an event in the
+turn. In other turns no service is called.
 """
 
 from __future__ import annotations
@@ -39,16 +40,20 @@ _LABELS = {
     JobName.ANTI_ENTROPY: 0b1010,
     JobName.SCRUBBING: 0b1101,
 }
-"""The labels that tell a peer which job has sent a replica read or write, so that the peer can
-attribute a failure to that job. They are part of the wire format, and are not used for routing. A
-job without a label counts as anti-entropy.
+"""The label that each job puts into the ids of its replica reads and writes, so that a peer that
+fails while handling one can attribute the failure to the job. The labels are part of the wire
+format, and are not used for routing. A job without a label counts as anti-entropy.
 """
 _JOBS = {label: job for job, label in _LABELS.items()} | {0b1111: JobName.SCRUBBING}
-"""The job for each label. Releases up to 0.2.0 use the additional label for disputes."""
+"""The job for each label in a request id. Releases up to 0.2.0 also send 0b1111, when they resolve
+differing payloads for one version.
+"""
 _IMMEDIATELY = Instant(0)
 
 NewId = Callable[[], int]
-"""Returns an id for a request or a scan, whose result is then delivered to the same service."""
+"""A function that returns a new id for a request or a scan. The id routes the result back to the
+service that obtained the id.
+"""
 Message = BackgroundRequest | BackgroundResponse | ReplicaReadReply | Scanned
 
 
@@ -58,16 +63,21 @@ def job_of_request(request_id: int) -> JobName:
 
 
 class Tick(NamedTuple):
-    """What a service needs to know about the current turn."""
+    """The time, the outbox and the node's condition, as passed to background services in one
+    iteration of the node's main loop.
+    """
 
     now: Instant
     wall_ms: int
     out: Outbox
     is_busy: bool = False
-    """The node is serving clients, so services throttle themselves."""
+    """Whether the node is serving clients, in which case background services throttle
+    themselves.
+    """
     is_time_sure: bool = True
-    """A majority of the members confirm this node's clock. Irreversible work that depends on the
-    time of day, such as reaping, waits until they do."""
+    """Whether a majority of the members confirm this node's wall clock. Irreversible work that
+    depends on the time of day, such as purging tombstones, runs only while this is True.
+    """
     has_disk_space: bool = True
 
 
@@ -80,7 +90,10 @@ class Needs(NamedTuple):
 
 
 class Service:
-    """A background service. Every handler does nothing unless it is overridden."""
+    """The base class of background services, such as hinted handoff and anti-entropy.
+
+    Every handler does nothing unless it is overridden.
+    """
 
     __slots__ = ("_new_id", "_registry")
 
@@ -88,15 +101,16 @@ class Service:
     serves: ClassVar[tuple[type, ...]] = ()
     """The types of the peers' requests that `on_request` handles."""
     needs_disk_space: ClassVar[bool] = True
-    """Whether `on_time` must wait while the disk is full. A batch that finds the disk full would
-    block every later turn, including those that only serve reads."""
+    """Whether this service's `on_time` is skipped while the disk is full. A write batch that cannot
+    be stored would block the node's main loop, and with it even reads.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self._new_id = registry.add(self)
 
     def on_time(self, tick: Tick) -> None:
-        """Do the work that is due. The node may call this before any is."""
+        """Do the background work that is due. The node may also call this when nothing is due."""
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if only an event can add work."""
@@ -112,7 +126,10 @@ class Service:
         """Handle a new topology, in which the `changed` partitions have different replicas."""
 
     def needs(self, message: Message) -> Needs:
-        """Return the data that the handler of a message will read. This must change nothing."""
+        """Return the stored data that the node must fetch before this service handles the message.
+
+        This method must have no side effects.
+        """
         return Needs()
 
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
@@ -132,7 +149,9 @@ class Service:
 
 
 class Registry:
-    """A node's background services, the routes to them, and their timer."""
+    """Holds a node's background services, routes requests and responses to the right service, and
+    keeps the timer that all services share.
+    """
 
     __slots__ = ("_by_tag", "_ids", "by_request_type", "due_at", "services")
 
@@ -146,7 +165,9 @@ class Registry:
         """When the services' `on_time` must be called next."""
 
     def add(self, service: Service) -> NewId:
-        """Register a service, and return the source of its ids."""
+        """Register a service, and return the function that generates ids for its requests and
+        scans.
+        """
         self.services.append(service)
         label = _LABELS.get(service.job, _LABELS[JobName.ANTI_ENTROPY])
         tag = make_tag(label, len(self.services))
@@ -155,9 +176,13 @@ class Registry:
         return partial(self._ids.next, tag)
 
     def owner_of(self, request_id: int) -> Service | None:
-        """Return the service that an id belongs to, if any."""
+        """Return the service that issued the request or scan with this id, or None if no service
+        did.
+        """
         return self._by_tag.get(request_id & TAG_MASK)
 
     def wake(self, at: Instant = _IMMEDIATELY) -> None:
-        """Make the services' timer due no later than `at`, or by default in the next turn."""
+        """Have the services' `on_time` called no later than `at`, or by default as soon as
+        possible.
+        """
         self.due_at = min(self.due_at, at)

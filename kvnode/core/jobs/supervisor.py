@@ -1,12 +1,14 @@
 """Runs background services, attributes exceptions to their jobs, and keeps failed jobs paused.
 
-Every step of a service runs through `Supervisor.run`, and so does the work that this node does for
-the same job on a peer, such as storing a repair. An exception leaves as `JobFailed`. The turn is
-then abandoned: nothing it wrote or sent takes effect, and the node's memory must not be used again.
+Every step of a service runs through `Supervisor.run`. So does the work that this node does on
+behalf of a peer's job, such as storing a repair. An exception is re-raised as `JobFailed`. The
+current iteration of the node's main loop is then abandoned: none of its writes or messages take
+effect, and the node's in-memory state must not be used again.
 
-A pause always begins when the process starts, so a paused job has nothing in flight. Its services
-receive no events, and peers' requests to them are refused. When the job resumes, they are given the
-current topology and the reachable peers, just as if the node had only now started.
+A pause always begins when the process starts, so a paused job has nothing in flight. The job's
+services receive no events, and peers' requests to those services are refused. When the job resumes,
+its services are given the current topology and the reachable peers, just as if the node had only
+now started.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.replica.replica import Replica
 
 _DISK_POLL_US = 1_000_000
-"""How often a node with a full disk checks whether its services can run again."""
+"""Microseconds between checks whether a full disk has space again, so that background services can
+resume.
+"""
 _NEVER = Instant(1 << 62)
 
 _Arguments = TypeVarTuple("_Arguments")
@@ -29,12 +33,16 @@ _Result = TypeVar("_Result")
 
 
 class Supervisor:
-    """The only caller of a node's background services."""
+    """Makes all calls to a node's background services, in order to skip the services of paused jobs
+    and to attribute each exception to a job.
+    """
 
     __slots__ = ("_paused", "_peers", "_registry", "_replica", "failures")
 
     def __init__(self, replica: Replica, registry: Registry, failures: JobFailures) -> None:
-        """Pause the jobs that `failures` names, each until its `resumes_at`."""
+        """Create the supervisor. Each job in `failures` stays paused until its `resumes_at`
+        time.
+        """
         self.failures = failures
         self._replica = replica
         self._registry = registry
@@ -102,6 +110,8 @@ class Supervisor:
             self.run(service.job, service.on_down, peer, tick)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
-        """Notify the services of a new topology, in which `changed` have different replicas."""
+        """Notify the services of a new topology, in which the `changed` partitions have different
+        replicas.
+        """
         for service in self._registry.services:
             self.run(service.job, service.on_topology, changed, tick)

@@ -1,1 +1,3 @@
-"""Reaping: removes tombstones and expired records once no replica can bring back older data."""
+"""Tombstone garbage collection (reaping): removes tombstones and expired records once no replica
+can bring back older data.
+"""

@@ -1,9 +1,10 @@
-"""Tracks the owners' node clocks, to prove that a record is safe to reap.
+"""Tracks the owners' node clocks, to prove that a record is safe to purge (reap).
 
-A record that contains only tombstones and expired values may be removed once the node clocks of all
-its owners cover its whole context. No owner would then accept a version that the record supersedes.
-Only clocks of proven owners count, and only those reported since the last change of owners. While a
-partition moves, the nodes of both preference lists count as owners.
+A node clock summarizes the writes that a node has seen in a partition. A record that contains only
+tombstones and expired values may be removed once the node clocks of all its owners cover the
+record's whole causal context. No owner would then accept a version that the record supersedes. A
+clock counts only if its owner has caught up (is proven), and only if it was reported since the last
+change of owners. While a partition moves, both its old and its new replicas count as owners.
 
 A later report replaces an earlier one, and the report of an owner that has gone down is discarded.
 """
@@ -37,8 +38,8 @@ class ReapBlocker(NamedTuple):
 
 
 class ReapProof:
-    """Decides whether a tombstone is safe to purge (reap), from the node clocks in which the owners
-    have reported the writes that they have seen.
+    """Decides whether a tombstone is safe to purge (reap), using each owner's node clock (its
+    summary of the writes it has seen).
     """
 
     __slots__ = ("_holdings", "_replica", "_reports", "_seen")
@@ -51,12 +52,14 @@ class ReapProof:
         """A cache of decoded node clocks, keyed by their encoded form."""
 
     def on_report(self, peer: NodeNumber, partition: Partition, clocks: PeerClocks) -> None:
-        """Record a peer's node clock, replacing its earlier report."""
+        """Store a peer's node clock (its summary of seen writes) for a partition, replacing the
+        previous one.
+        """
         self._reports[peer, partition] = clocks
 
     def on_down(self, peer: NodeNumber) -> None:
-        """Discard the node clocks of a peer that has gone down, because it may return with an empty
-        store.
+        """Discard the node clocks of a peer that has gone down, because the peer may return with an
+        empty store.
         """
         for name in [name for name in self._reports if name[0] == peer]:
             del self._reports[name]
@@ -113,7 +116,8 @@ class ReapProof:
             try:
                 seen = ClockReport.decode(report)
             except BadClockReport:
-                # Treat a malformed clock as empty, so that it permits no reaping.
+                # Treat a malformed node clock as empty, so that no tombstone is purged on its
+                # evidence.
                 seen = ClockReport({}, {})
             self._seen[report] = seen
         return seen
@@ -138,9 +142,11 @@ class ReapProof:
         return next(unreported, self._replica.number)
 
     def is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
-        """Return whether an owner's node clock has advanced far enough to unblock a tombstone.
+        """Return whether an owner has now seen enough writes to unblock the purging of a tombstone.
 
-        `need` is (owner, actor), and the owner must have seen that actor's writes up to `counter`.
+        `need` is (owner, actor), where the actor is the id of a writing node. The owner must have
+        caught up, and must have seen that actor's writes up to `counter`. For actor 0 it only has
+        to have caught up.
         """
         node, actor = need
         if not actor or not self._is_proven(node, partition):

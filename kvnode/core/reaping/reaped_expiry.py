@@ -26,8 +26,8 @@ from kvnode.core.replica.tombstones import ReapedRecord, due_of, reaped_of
 
 
 class ReapedExpiry:
-    """Decides when this node may delete the timestamps (traces) that it keeps of purged
-    tombstones.
+    """Decides when this node may delete a *trace*: the timestamp that it keeps of a purged
+    tombstone, so that an older hint cannot resurrect the key.
     """
 
     __slots__ = ("_changed", "_kept", "_nothing_kept", "_replica", "_request")
@@ -35,27 +35,27 @@ class ReapedExpiry:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._request = 0
-        """The number of the latest request that asked all members whether they hold hints for this
-        node.
+        """The sequence number of the latest request in which this node asked all members whether
+        they hold hints for it.
         """
         self._nothing_kept: dict[NodeNumber, int] = {}
         """For each member, the number of the latest request that it answered with "no hints for
         this node".
         """
         self._changed: dict[Partition, int] = {}
-        """For each partition, this node's latest request number when the partition's owners
-        changed. Replies up to that number do not count, because hints for former owners may have
-        been redirected to this node since.
+        """For each partition, this node's latest request number at the time when the partition's
+        owners changed. "No hints" replies to requests up to that number do not count, because hints
+        for former owners may have been redirected to this node since.
         """
         self._kept: dict[Partition, int] = {}
-        """For each partition, how many traces of purged tombstones the latest scan could not delete
-        yet.
+        """For each partition, how many timestamps of purged tombstones (traces) the latest scan had
+        to keep.
         """
 
     @property
     def remembered(self) -> int:
-        """The number of traces of purged tombstones that are still needed, as of the latest
-        scans.
+        """The number of timestamps of purged tombstones (traces) that are still needed to reject
+        older hints, as of the latest scans.
         """
         return sum(self._kept.values())
 
@@ -75,7 +75,7 @@ class ReapedExpiry:
 
     def is_nothing_kept(self, partition: Partition) -> bool:
         """Return whether every other member has replied to the latest request that it holds no
-        hints.
+        hints for this node. A request from before the partition's owners changed does not count.
         """
         return self._request > self._changed.get(partition, 0) and self._have_all_replied
 
@@ -84,28 +84,32 @@ class ReapedExpiry:
         return all(self._nothing_kept.get(node) == self._request for node in self._others())
 
     def due(self) -> list[Partition]:
-        """Return the partitions whose traces of purged tombstones need a scan, because they may
-        have expired or have never been scanned.
+        """Return the partitions in which the kept timestamps of purged tombstones (traces) need a
+        scan, because some may no longer be needed or the partition has never been scanned.
         """
         all_of_them = self._have_all_replied
         known = self._replica.tombstones.remembered
         return [each for each in known if all_of_them or each not in self._kept]
 
     def on_given_up(self, partition: Partition) -> None:
-        """Reset the number of tombstone traces for a partition that this node has dropped."""
+        """Reset the count of kept tombstone timestamps (traces) for a partition whose local data
+        this node has dropped.
+        """
         if partition in self._kept:
             self._kept[partition] = 0
 
     def begin(self, partition: Partition) -> None:
-        """Start scanning the traces of purged tombstones in a partition.
+        """Start scanning a partition's traces (the kept timestamps of purged tombstones).
 
-        The partition is removed from the set of those with traces. Reaping a record adds it again.
+        The partition is removed from the set of partitions with traces. It is added again if a
+        trace remains after the scan, or a new one is stored.
         """
         self._replica.tombstones.remembered.pop(partition, None)
         self._kept[partition] = 0
 
     def take(self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Delete the expired traces of purged tombstones in a batch of index entries.
+        """Delete the timestamps of purged tombstones (traces) in this batch that are no longer
+        needed.
 
         Tombstone index entries in the format of release 0.1.0 are converted to the current format.
         """
@@ -120,8 +124,8 @@ class ReapedExpiry:
                 tombstones.queue(partition, due_of(value), StorageKey(name), batch)
 
     def end(self, partition: Partition) -> None:
-        """Finish scanning a partition's traces of purged tombstones, and note whether any
-        remain.
+        """Finish scanning a partition's traces (the kept timestamps of purged tombstones), and note
+        whether any remain.
         """
         if self._kept[partition]:
             self._replica.tombstones.remembered[partition] = None
@@ -129,13 +133,16 @@ class ReapedExpiry:
             del self._kept[partition]
 
     def _is_forgettable(self, partition: Partition, reaped: ReapedRecord) -> bool:
-        """Return whether no member can still hold a hint from before the record was reaped."""
+        """Return whether a purged tombstone's timestamp can be deleted, because no member can still
+        hold a hint from before the purge.
+        """
         kept, last = self._nothing_kept, self._replica.request_ids.last
         changed = self._changed.get(partition, 0)
         return all(
-            # Keep the trace if the record was reaped after the member's last "no hints" reply was
-            # requested: its request number then lies in this range. A record reaped before this
-            # process started has a number outside the range.
+            # Keep the timestamp if the tombstone was purged after this node sent the request that
+            # the member last answered with "no hints". `reaped.asked`, the latest request number at
+            # the purge, then lies in this range. For a purge before this process started, it lies
+            # outside the range.
             kept.get(node, 0) > changed and not kept[node] <= reaped.asked <= last
             for node in self._others()
         )

@@ -1,10 +1,11 @@
-"""Removes tombstones and expired records once no replica can bring back older data.
+"""Purges (reaps) tombstones and expired records once no replica can bring back older data.
 
-A record is never reaped on a timer alone. All owners of its key must have reported node clocks that
-cover its whole context (kvnode.core.reaping.reap_proof). Each of them then treats every dot that
-the record covered as superseded, and rejects it from any source: a hint, a former owner, a restored
-backup or an old client context. A write that the record superseded only by timestamp is covered by
-no clock, so a trace is kept for it (kvnode.core.reaping.reaped_expiry).
+A record is never reaped on a timer alone. All owners of its key must have reported node clocks
+(summaries of the writes seen) that cover the record's whole causal context
+(kvnode.core.reaping.reap_proof). Each owner then treats every version that the record covered as
+superseded, and rejects such a version from any source: a hint, a former owner, a restored backup or
+an old client context. No clock covers a write that the record superseded only by timestamp, so the
+record's timestamp is kept for a while as a *trace* (kvnode.core.reaping.reaped_expiry).
 
 Each partition gets one pass per `exchange_interval_ms`, and the partitions are staggered. A pass
 has three steps:
@@ -16,8 +17,8 @@ has three steps:
 
 Each owner reaps independently. All start a pass at the same wall-clock time and use that time as
 the cutoff, so they normally remove the same records. A blocked record is not read again until the
-clock that blocks it has advanced. A pass is throttled while the node serves clients, unless it has
-fallen behind.
+node clock that blocks it has advanced. A pass is throttled while the node serves clients, unless
+the pass has fallen behind schedule.
 
 See docs/internals/anti-entropy.md, and DottedDB (SRDS 2017), section 4.4.
 """
@@ -54,21 +55,21 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 
 _SLICE, _SLICE_BUSY = 512, 128
-"""The total number of tombstone index entries that one step of the reaper reads: normally, and
-while it is throttled in favor of clients.
+"""How many tombstone index entries one step of tombstone purging reads in total. The smaller number
+applies while purging is throttled in favor of clients.
 """
 _AT_ONCE = 4
-"""The number of partitions whose tombstone index the reaper scans in one step."""
+"""The number of partitions that one step of tombstone purging scans together."""
 _SHARES, _SHARE_MS = 8, 500
-"""The reaper spreads its work by handling one group of partitions at a time. These are the maximum
-number of groups, and the minimum time in ms between two groups.
+"""Tombstone purging spreads its work by handling one group of partitions at a time. These are the
+maximum number of groups, and the minimum time in ms between two groups.
 """
 _LINES = 32
 """The maximum number of partitions in one request for a member's node clocks."""
 _ANSWERS_US = 1_000_000
 _OFF_US = 1_000_000
-"""Reaping stops while a majority of members do not confirm this node's wall clock. This is the
-interval, in microseconds, at which it checks whether it can resume.
+"""Tombstone purging stops unless a majority of the members confirm this node's wall clock. While it
+is stopped, the node checks again at this interval, in microseconds.
 """
 
 
@@ -79,8 +80,9 @@ class _Stretch(NamedTuple):
     start: bytes
     limit: int
     is_queue: bool
-    """True if the scan reads the queue of records to purge. False if it reads the traces of purged
-    records, among which index entries of release 0.1.0 are stored too.
+    """True if the scan reads the queue of tombstones to purge. False if it reads the timestamps
+    that are kept of already purged tombstones (traces). Index entries of release 0.1.0 share the
+    key range of the traces.
     """
 
 
@@ -92,8 +94,9 @@ class _Left:
     """The lowest tombstone index key of these blocked records, where the next scan must start."""
     count: int = 0
     needs: dict[tuple[NodeNumber, int], int] = field(default_factory=dict)
-    """For each (owner, actor): the lowest write counter that the owner's node clock must reach to
-    unblock a record. Actor 0 means that the owner must first report its clock and catch up.
+    """For each pair of an owner and a writing node (actor): the lowest counter up to which the
+    owner must have seen that actor's writes to unblock a record. Actor 0 means that the owner must
+    first catch up and report which writes it has seen.
     """
 
 
@@ -117,7 +120,7 @@ class Reaper(Service):
         self.proof = ReapProof(replica, holdings)
         self._of = max(1, min(_SHARES, limits.exchange_interval_ms // _SHARE_MS))
         self._share_ms = limits.exchange_interval_ms // self._of
-        """The time in ms between two passes of the reaper. Each pass handles one group of
+        """The time in ms between two passes of tombstone purging. Each pass handles one group of
         partitions.
         """
         self._shares: frozenset[int] = frozenset()
@@ -129,17 +132,18 @@ class Reaper(Service):
         self._unanswered = 0
         self._is_collecting = False
         self._todo: deque[tuple[Partition, bytes | None]] = deque()
-        """The scans that remain in this pass, as (partition, start key). A start key of None means
-        the queue of records to purge; any other lies in the traces of purged records.
+        """The scans that remain in this pass, as (partition, start key). With a start key of None,
+        the scan reads the queue of tombstones to purge. Otherwise it reads the timestamps that are
+        kept of already purged tombstones.
         """
         self._left: dict[Partition, _Left] = {}
         self._scans: dict[int, _Stretch] = {}
         self._wakes_at = self._next_pass = self._began = Instant(0)
         self._pass_began = Instant(-1_000 * limits.exchange_interval_ms)
         self._wall_ms = 0
-        """The wall-clock time in ms against which this pass judges whether records are old enough
-        to purge. It is rounded down to the start of the pass's time slot, so all owners use the
-        same.
+        """The wall-clock time in ms that this pass uses to decide whether records are old enough to
+        purge. It is rounded down to the start of the pass's time slot, so that all owners use the
+        same time.
         """
         self._is_busy = False
         self.reaped = 0
@@ -154,7 +158,9 @@ class Reaper(Service):
     # ---- events ----------------------------------------------------------------------------
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
-        """Discard what is known about partitions whose owners have changed."""
+        """Discard the peers' reports for partitions whose owners have changed, and schedule a new
+        scan of the tombstones in those partitions.
+        """
         self.proof.forget(changed)
         self.expiry.follow(changed)
         for partition in sorted(changed):
@@ -162,15 +168,21 @@ class Reaper(Service):
             self._replica.tombstones.rescan(partition)
 
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
-        """Discard the peer's reports. One may have arrived after its previous process went down."""
+        """Discard the node clocks (summaries of seen writes) that a reconnected peer reported
+        earlier.
+
+        A report from the peer's previous process may have arrived after `on_down` was called.
+        """
         self.proof.on_down(peer)
 
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
-        """Discard the reports of a peer that has gone down."""
+        """Discard the node clocks (summaries of seen writes) of a peer that has gone down, because
+        the peer may return with an empty store.
+        """
         self.proof.on_down(peer)
 
     def on_given_up(self, partition: Partition) -> None:
-        """Forget a partition that this node has dropped."""
+        """Stop tracking the tombstones of a partition whose local data this node has dropped."""
         self._left.pop(partition, None)
         self.expiry.on_given_up(partition)
 
@@ -195,7 +207,9 @@ class Reaper(Service):
         return None if self._scans else self._wakes_at
 
     def on_time(self, tick: Tick) -> None:
-        """Run the next step of reaping if it is due and other members confirm the clock."""
+        """Run the next step of tombstone purging if it is due and a majority of the members confirm
+        this node's wall clock.
+        """
         self._is_busy = tick.is_busy
         if self._scans or tick.now < self._wakes_at:
             return
@@ -285,7 +299,7 @@ class Reaper(Service):
         self._replica.tombstones.rescan_from(partition, self._left.pop(partition).first)
 
     def _step(self, now: Instant, out: Outbox) -> None:
-        """Request scans for the next few partitions."""
+        """Request scans of the tombstone index for the next few partitions of this pass."""
         self._began = now
         self.proof.clear_cache()
         entries = _SLICE_BUSY if self._is_yielding(now) else _SLICE
@@ -308,7 +322,9 @@ class Reaper(Service):
         return None if is_last else self._replica.tombstones.start(Partition(partition + 1))
 
     def needs(self, message: Message) -> Needs:
-        """Return the records and traces that a batch of tombstone index entries refers to."""
+        """Return the data to fetch for a batch of tombstone index entries: each due key's record,
+        and any timestamp kept from an earlier purge of that key.
+        """
         stretch = self._scans.get(message.id)
         if not (isinstance(message, Scanned) and stretch and stretch.is_queue):
             return Needs()
@@ -386,8 +402,8 @@ class Reaper(Service):
             self._leave(partition, name, self._replica.number, 0, 0)
             return
         if not record.versions or not self.is_over(record, self._wall_ms):
-            # The index entry is outdated: the record is gone, or can be purged only at another
-            # time. Correct the entry.
+            # The index entry is outdated: the record is gone, or its purge time has changed.
+            # Correct the entry.
             batch = self._replica.batch
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
@@ -412,9 +428,9 @@ class Reaper(Service):
     def is_over(self, record: Record, wall_ms: int) -> bool:
         """Return whether a record was deleted or expired at least `max_skew_ms` ago.
 
-        All clocks within the allowed skew then agree that it is gone, and give any later write a
-        newer timestamp. Otherwise a put from a slow clock could be acknowledged and then be
-        discarded as older than the purged tombstone.
+        All clocks within the allowed skew then agree that the record is gone, and give any later
+        write a newer timestamp. Without this wait, a put from a node with a slow clock could be
+        acknowledged and then be discarded as older than the purged tombstone.
         """
         latest = wall_ms - self._max_skew_ms
         return all(
