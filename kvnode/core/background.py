@@ -42,15 +42,23 @@ class Convergence:
 
     unproven: tuple[Partition, ...]
     unknown: tuple[Partition, ...]
-    """Partitions whose trees are being rebuilt."""
+    """The partitions whose Merkle trees are being rebuilt, so that their root hashes are
+    unknown.
+    """
     in_flight: int
-    """The exchanges, key repairs and scans for peers' exchanges that are in progress."""
+    """The amount of anti-entropy work in progress: this node's partition comparisons, its key
+    repairs, and the store scans that answer its peers' comparisons.
+    """
     roots: dict[tuple[NodeNumber, Partition], int] = field(default_factory=dict)
-    """For each other owner and partition: the Merkle root of the data that both replicate."""
+    """For each partition and each of its other replicas, this node's Merkle root hash of the data
+    that both nodes replicate.
+    """
 
 
 class Background:
-    """The background services of one node."""
+    """Holds one node's background services, such as anti-entropy, hinted handoff and
+    rebalancing.
+    """
 
     def __init__(
         self,
@@ -64,7 +72,7 @@ class Background:
         disk_usage: Callable[[], DiskUsage],
         failures: JobFailures,
     ) -> None:
-        """`failures` names the jobs that start paused."""
+        """Create the services. The jobs that `failures` names start paused."""
         self._replica = replica
         self._hints = hints
         self._epochs = OwnershipEpochs(replica.topology)
@@ -115,8 +123,11 @@ class Background:
         return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
 
     def _keeps(self) -> bool:
-        """Return whether this node holds data that it does not own and that others may need."""
-        # While settling is paused, nothing checks whether the conflict log must be handed over.
+        """Return whether this node holds data that it must hand over to other nodes: hints,
+        partitions that it no longer owns, or conflict log entries.
+        """
+        # While the conflict resolution job is paused, nothing checks whether the conflict log must
+        # be handed over, so assume that it must.
         keeps_log = self.log_handoff.keeps_any or self.supervisor.is_paused(JobName.SETTLING)
         return self._hints.pending > 0 or self.schedule.former.keeps_any or keeps_log
 

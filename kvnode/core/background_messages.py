@@ -1,7 +1,7 @@
-"""The requests and responses with which owners compare partitions and settle conflicts.
+"""The requests and responses with which replicas compare partitions and resolve conflicts.
 
 The requester keeps all state, and the responder answers from its stored data. Partition numbers
-refer to the epoch in the frame's header. Hashes cover the data that both nodes replicate
+refer to the topology epoch in the frame's header. Hashes cover the data that both nodes replicate
 (kvnode.core.antientropy.exchange.SharedRanges).
 """
 
@@ -33,7 +33,9 @@ class RootComparison(IntEnum):
     """The Merkle root hashes are equal, but the node clocks (summaries of seen writes) differ."""
     DIFFER = 2
     NOT_NOW = 3
-    """The responder is not an owner, or it is rebuilding its hash trees."""
+    """The responder cannot compare the partition, because it is not one of the replicas or is
+    rebuilding its Merkle trees.
+    """
 
 
 class PartitionRoot(NamedTuple):
@@ -71,8 +73,8 @@ class RootsResponse(NamedTuple):
     id: int
     answers: tuple[RootResult, ...]
     keeps_nothing: bool = False
-    """True if the responder holds no data that the requester may lack: neither hints for it, nor a
-    leftover copy of one of its partitions.
+    """True if the responder holds no data that the requester may lack: no hints, and no leftover
+    copy of one of the requester's partitions.
     """
     epoch: int = 0
     """The epoch of the responder's topology. Release 0.1.0, whose topology is fixed, sends 0."""
@@ -131,7 +133,9 @@ class KeysResponse(NamedTuple):
     is_last: bool
     """Whether the page reaches the end of the requested range."""
     covered: bytes
-    """The last key that was scanned, unless this is the last page."""
+    """The last key that the responder scanned, after which the next page begins. It is not set on
+    the last page.
+    """
     records: tuple[Encoded, ...] = ()
     """The whole encoded records, if the request set `wants_records`. They include the replicas'
     votes on conflicts. Release 0.1.0 sends record hashes instead.
@@ -141,13 +145,15 @@ class KeysResponse(NamedTuple):
 
 
 class TakeOver(NamedTuple):
-    """Notifies the peer that an exchange is complete, so that the peer can merge the node clock
-    (summary of seen writes) that the initiator had when the exchange began.
+    """Notifies the peer that an anti-entropy comparison of a partition is complete.
+
+    The peer can then merge the node clock (summary of seen writes) that the initiator had when the
+    comparison began.
     """
 
     roots_id: int
-    """The id of the RootsRequest that began the exchange. The receiver ignores this message if it
-    has restarted or discarded its node clock since that request.
+    """The id of the RootsRequest that began the anti-entropy comparison. The receiver ignores this
+    message if the receiver has restarted or discarded its node clock since that request.
     """
     partition: Partition
     report: bytes
@@ -155,7 +161,7 @@ class TakeOver(NamedTuple):
 
     @property
     def id(self) -> int:
-        """Return 0, because this message has no response."""
+        """Return the request id 0, which marks a message that gets no response."""
         return 0
 
 
@@ -163,16 +169,20 @@ class TakeOver(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """A precondition on a request to log or remove losing siblings.
+    """A precondition on a request to log or remove a conflict's losing siblings.
 
-    It repeats the state that the owner reported earlier. The owner carries out the request only if
-    that state is unchanged.
+    It repeats the state that the replica reported in its StateResponse. The replica carries out the
+    request only if that state is unchanged.
     """
 
     epoch: int
-    """The epoch of the StateRequest. The key must have had the same owners since then."""
+    """The topology epoch of the earlier StateRequest. The key's replicas must not have changed
+    since that epoch.
+    """
     actor: int
-    """The actor id that the owner reported. It changes when the owner restarts."""
+    """The replica's id in version vectors (its actor id), as the replica reported it. A restart of
+    the replica changes the id.
+    """
     digest: bytes
     """The hash of the whole record, including its votes (kvnode.core.conflicts.pruning.digest)."""
 
@@ -184,13 +194,13 @@ class StateRequest(NamedTuple):
     key: StorageKey
     epoch: int
     digest: bytes
-    """The hash of the requester's record. The responder omits its own record if that has the same
-    hash. If this field is empty, the record is always sent.
+    """The hash of the requester's record. If the responder's record has the same hash, the response
+    omits the record. If this field is empty, the record is always sent.
     """
 
 
 class StateResponse(NamedTuple):
-    """The response to StateRequest. It is sent only once the record is durable."""
+    """The response to StateRequest. A replica sends it only once the reported record is durable."""
 
     id: int
     is_known: bool
@@ -211,8 +221,8 @@ class LogLosers(NamedTuple):
     key: StorageKey
     fence: Fence
     time_ms: int
-    """When the conflict was settled, in ms since 1970. Every owner uses this same time in the keys
-    of its conflict log entries.
+    """When the conflict was resolved, in ms since 1970. Every replica uses this same time in the
+    keys of its conflict log entries.
     """
     winner: Dot
     losers: tuple[Dot, ...]
@@ -224,7 +234,7 @@ class KeepLosers(NamedTuple):
 
     id: int
     entries: tuple[tuple[bytes, bytes], ...]
-    """The entries' keys and values as they are stored, in order."""
+    """The stored keys and values of the conflict log entries, in order."""
 
 
 class LoggedResponse(NamedTuple):
@@ -235,8 +245,9 @@ class LoggedResponse(NamedTuple):
 
 
 class Prune(NamedTuple):
-    """Requests that an owner remove a conflict's losing siblings from its record. It is sent once w
-    owners have copied them to their conflict logs.
+    """Requests that a replica remove a conflict's losing siblings from its record.
+
+    The request is sent once w replicas have copied those siblings to their conflict logs.
     """
 
     id: int
@@ -246,7 +257,7 @@ class Prune(NamedTuple):
 
 
 class PrunedResponse(NamedTuple):
-    """Reports whether the losing versions were removed."""
+    """The response to Prune. It reports whether the replica removed the losing siblings."""
 
     id: int
     is_done: bool
@@ -289,7 +300,7 @@ def refuse(request: BackgroundRequest) -> BackgroundResponse | None:
 
 @dataclass(slots=True)
 class BackgroundRequests:
-    """An event: a peer's requests for anti-entropy, conflict settlement or scans."""
+    """An event: a peer's requests for anti-entropy, conflict resolution or scans."""
 
     sender: int
     requests: Sequence[BackgroundRequest]

@@ -1,9 +1,10 @@
-"""Limits how much data one turn reads, and queues the remaining operations for later turns.
+"""Limits how much data one turn (iteration of the node's loop) reads, and queues the remaining
+operations for later turns.
 
 A node handles no messages during a turn, and its peers suspect it after 200 ms of silence. Reading
 two hundred records of a megabyte each would take half a second. A turn therefore reads at most
-`TURN_BYTES`, and operations that need more are spread over several turns. New events are read
-first, so that they do not wait behind the backlog.
+`TURN_BYTES`, and operations that need more are spread over several turns. The records for new
+events are read first, so that new events do not wait behind the backlog.
 
 Invariants:
 - Every turn handles the first queued operation, however large it is, so no operation starves.
@@ -27,9 +28,9 @@ from kvnode.core.turns.prefetch import PrefetchKeys
 
 _FIRST_KEYS = 4
 _GROWTH = 4
-"""The factor by which the number of keys grows from one read to the next within a turn, as long as
-the records are small. A turn starts with few keys, because a record's size is unknown until it is
-read.
+"""The factor by which the number of keys grows from one multi-get to the next, as long as the
+records are small. The first multi-get has few keys, because a record's size is unknown until the
+record is read.
 """
 
 Plan = Callable[[Sequence[Event]], PrefetchKeys]
@@ -49,7 +50,9 @@ class Portion(NamedTuple):
 
 
 class Backlog:
-    """The queue of events that were deferred because an earlier turn reached its read limit."""
+    """The queue of events that were deferred because an iteration of the node's loop (a turn)
+    reached its limit on bytes read from the store.
+    """
 
     __slots__ = ("_plan", "_read", "_waiting")
 
@@ -64,18 +67,16 @@ class Backlog:
 
     @property
     def first(self) -> Event | None:
-        """The first queued event, which the next turn is certain to handle."""
+        """The first queued event. The next iteration of the node's loop is certain to handle it."""
         return self._waiting[0][1] if self._waiting else None
 
     @property
     def since(self) -> Instant | None:
-        """The time at which the event at the head of the queue was queued, or None if it is
-        empty.
-        """
+        """The time at which the first queued event was queued, or None if the queue is empty."""
         return self._waiting[0][0] if self._waiting else None
 
     def put(self, events: Iterable[Event], now: Instant) -> None:
-        """Queue events for a later turn."""
+        """Queue events for a later iteration of the node's loop."""
         self._waiting.extend((now, event) for event in events)
 
     def take(self, fresh: list[Event], needs: PrefetchKeys, now: Instant) -> Portion:
@@ -106,7 +107,9 @@ class Backlog:
         return Portion(ready, load.records, load.hints, kept)
 
     def _take_older(self, older: list[tuple[Instant, Event]], load: _Load) -> list[Event]:
-        """Return the queued events that fit into this turn, and put the others back."""
+        """Return the queued events whose data fits within the read limit, and requeue the
+        others.
+        """
         events = [event for _, event in older]
         if load.add(self._plan(events)):
             return events
@@ -125,7 +128,7 @@ class Backlog:
 
 
 class _Load:
-    """The records and hints that one turn has read so far."""
+    """The records and hints read so far for one iteration of the node's loop, and their size."""
 
     __slots__ = ("_bytes", "_read", "hints", "records")
 
@@ -136,14 +139,16 @@ class _Load:
         self.hints: dict[bytes, bytes | None] = {}
 
     def add(self, needs: PrefetchKeys) -> bool:
-        """Read keys in order until the turn's limit is reached. Return whether all were read."""
+        """Read keys in order until `TURN_BYTES` have been read. Return whether all keys were
+        read.
+        """
         is_whole = self._add(Family.RECORDS, needs.records, self.records)
-        if needs.hints:  # Few turns need to read hints.
+        if needs.hints:  # Most events need no hints.
             is_whole = self._add(Family.HINTS, needs.hints, self.hints) and is_whole
         return is_whole
 
     def add_all(self, needs: PrefetchKeys) -> None:
-        """Read all the keys that one operation needs, regardless of the limit."""
+        """Read all the keys that one operation needs, even if that exceeds `TURN_BYTES`."""
         self.records |= self._read(Family.RECORDS, _missing(needs.records, self.records))
         self.hints |= self._read(Family.HINTS, _missing(needs.hints, self.hints))
 

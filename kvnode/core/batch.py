@@ -1,9 +1,9 @@
-"""The write batch of a turn, which the local store applies atomically.
+"""The write batch of one iteration of the node's loop, which the local store applies atomically.
 
 An operation's record, node clock, conflict index and counters are in the same batch, so a crash
 keeps all of them or none. The core fills the batch, and an engine of `kvnode.storage` applies it.
-Range deletions are applied first, whenever they were added. If a key is written more than once, the
-last write wins.
+Range deletions are applied before all other writes, regardless of the order in which they were
+added. If a key is written more than once, the last write wins.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Family(IntEnum):
     """A column family of the local store. The numbers are part of the disk format."""
 
     RECORDS = 0
-    """Encoded records by storage key, which orders them by partition (kvnode.core.keys)."""
+    """Encoded records by storage key. Storage keys sort by partition (kvnode.core.keys)."""
     FLOORS = 1
     """Node clocks, which summarize the writes that this node has seen, by partition and actor
     (kvnode.core.replica.node_clock).
@@ -35,31 +35,36 @@ class Family(IntEnum):
     progress of cleanup.
     """
     CONFLICTS = 3
-    """The storage keys of open conflicts: records whose siblings differ in value."""
+    """An index of the unresolved conflicts: the storage keys of records whose siblings differ in
+    value.
+    """
     HINTS = 4
     """Hints for unreachable owners, by owner and storage key (kvnode.core.handoff.hints)."""
     TOMBSTONES = 5
-    """The index of tombstones and other records that can be purged (reaped) later, and traces of
-    those already purged (kvnode.core.replica.tombstones).
+    """The index of tombstones and other records that can be purged later, and markers that remember
+    recently purged records (kvnode.core.replica.tombstones).
     """
     TREES = 6
-    """The stored form of the hash trees (kvnode.core.replica.hash_trees)."""
+    """The stored form of the Merkle trees for anti-entropy (kvnode.core.replica.hash_trees)."""
     CONFLICT_LOG = 7
     """The conflict log: losing siblings that were removed from their records when a conflict was
-    settled, ordered by time (kvnode.core.conflicts.settler).
+    resolved, ordered by time (kvnode.core.conflicts.settler).
     """
 
 
 def is_end(pairs: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
-    """Return whether a scan with this limit has reached the end of its range.
+    """Return whether a store scan that returned `pairs` has reached the end of its range.
 
-    A scan returns fewer than `limit` pairs only at the end, or once they total SCAN_BYTES.
+    A scan returns fewer than `limit` pairs only at the end of its range, or if the pairs total
+    SCAN_BYTES.
     """
     return len(pairs) < limit and sum(len(key) + len(value) for key, value in pairs) < SCAN_BYTES
 
 
 class WriteBatch:
-    """The writes of one turn: range deletions, followed by single-key writes in order."""
+    """Writes that the store applies atomically: range deletions, then single-key writes in
+    order.
+    """
 
     __slots__ = ("changes", "ranges")
 

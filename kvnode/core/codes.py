@@ -15,8 +15,8 @@ class WriteKind(IntEnum):
     REPAIR = 1
     """A write from read repair or anti-entropy. The replica merges it and casts no vote."""
     HANDOFF = 2
-    """A hint delivered by a fallback node. If it is a put without a context, it supersedes older
-    versions. The replica casts no vote.
+    """A hinted write that a fallback node delivers. If the client wrote it without a context, it
+    replaces older versions. The replica casts no vote.
     """
     OVERRULE = 3
     """A correction after replicas stored different payloads for the same version id (dot). It
@@ -25,7 +25,7 @@ class WriteKind(IntEnum):
 
 
 class Status(IntEnum):
-    """The status of a replica's response."""
+    """Whether a replica served a request, and otherwise why it refused or cannot be counted."""
 
     DONE = 0
     ABSTAINED = 1

@@ -1,9 +1,9 @@
-"""Splits a turn's events into those that can be handled now and those that must wait for data.
+"""Splits a batch of events into those that can be handled now and those that must wait for data.
 
-An operation waits if its record must come from the disk (kvnode.runtime.disk.cold_reads), or if the
-turn has reached its read limit (kvnode.core.backlog). The other operations of the same event need
-not wait with it. The core accepts frames in any order, so it makes no difference that one frame's
-operations are handled in several turns.
+An operation waits if its record must come from the disk (kvnode.runtime.disk.cold_reads), or if
+this iteration of the node's loop has reached its read limit (kvnode.core.backlog). The other
+operations of the same event need not wait with it. The core accepts frames in any order, so it
+makes no difference that one frame's operations are handled in several iterations.
 
 The result of a scan is cut before the first entry that must wait, as if the scan had ended there.
 The component that requested the scan continues after the last entry.
@@ -47,7 +47,7 @@ def split(
 
 
 def pieces(event: Event) -> list[Event]:
-    """Return one event for each of an event's operations or scanned entries."""
+    """Split an event into smaller events that each hold one operation or one scanned entry."""
     match event:
         case ClientOps(session, gets, puts, digests):
             ones: list[Event] = [ClientOps(session, (get,), ()) for get in gets]
@@ -68,11 +68,14 @@ def pieces(event: Event) -> list[Event]:
             ones = [Scanned(number, [pair], is_cut=True) for pair in pairs]
         case _:
             return [event]
-    # A single operation keeps its event object, because callers identify waiting events by it.
+    # Return an event with a single operation unchanged, because callers recognize waiting events by
+    # object identity.
     return ones if len(ones) > 1 else [event]
 
 
 def _beginning(event: Scanned, waits: Callable[[Event], bool]) -> Scanned | None:
-    """Return a scan's result up to the first entry that must wait, or None if that is empty."""
+    """Return a scan's result up to the first entry that must wait for data, or None if the very
+    first entry must wait.
+    """
     ready = next(at for at, one in enumerate(pieces(event)) if waits(one))
     return Scanned(event.id, (event.pairs or [])[:ready], is_cut=True) if ready else None

@@ -24,10 +24,12 @@ class FeatureLevel(IntEnum):
     V0_2 = 2
     """Release 0.2.0."""
     TOPOLOGY_CHANGES = V0_2
-    """Votes on changes to the topology. An older node would store only a part of a changed one."""
+    """Takes part in Paxos rounds that change the topology. An older node would drop the fields of a
+    changed topology that it does not know.
+    """
     COUNTERS = V0_2
-    """Counters and touches. An older node would treat concurrent increments as a conflict, and a
-    touch as an ordinary write.
+    """Counters and touches (TTL updates). An older node would treat concurrent increments as a
+    conflict, and a touch as an ordinary write.
     """
     ACK_RANGES = V0_2
     """Accepts one acknowledgement for a range of consecutive replica writes."""
@@ -37,11 +39,13 @@ class FeatureLevel(IntEnum):
     ENCRYPTED_CURSORS = V0_3
     """Continues a scan from an encrypted cursor."""
     LARGE_COLLECTION_EXCHANGES = V0_3
-    """Compares large collections without crashing (kvnode.core.antientropy.legacy_guard)."""
+    """Compares large collections during anti-entropy without crashing
+    (kvnode.core.antientropy.legacy_guard).
+    """
 
 
 CURRENT_LEVEL = max(FeatureLevel)
-"""The level of this node."""
+"""The feature level that this node supports and announces to its peers."""
 
 
 class PeerLevels:
@@ -58,7 +62,9 @@ class PeerLevels:
         self._levels = {own_number: CURRENT_LEVEL}
 
     def record(self, node: int, level: FeatureLevel) -> None:
-        """Record the level that a peer announced. It is lower than before after a downgrade."""
+        """Record the feature level that a peer announced. A downgrade of the peer lowers its
+        level.
+        """
         self._levels[node] = level
 
     def supports(self, node: int, feature: FeatureLevel) -> bool:

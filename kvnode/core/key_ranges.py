@@ -12,7 +12,7 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import KeyRange
 
 _FIRST = bytes(8)
-"""The lowest token."""
+"""The lowest token (key hash), with which the range of all storage keys begins."""
 
 
 def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -> KeyRange:
@@ -25,7 +25,9 @@ def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -
 
 
 def all_entries_of(keyspace: Keyspace, *, prefix: bytes = b"") -> KeyRange:
-    """Return the range of the entries of all collections whose names begin with `prefix`."""
+    """Return the storage key range that holds the entries of every collection whose name begins
+    with `prefix`.
+    """
     return keys_of(keyspace, prefix=prefix, is_plain=False)._replace(is_entries_only=True)
 
 
@@ -50,6 +52,9 @@ def entries_of(
 
 
 def behind_all(prefix: bytes) -> bytes:
-    """Return the lowest key after all keys that begin with `prefix`, which must not be all 0xFF."""
+    """Return the lowest key that sorts after every key with this prefix.
+
+    The prefix must contain a byte other than 0xFF.
+    """
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))

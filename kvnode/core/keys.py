@@ -40,7 +40,9 @@ See kvproto.parts.
 
 
 class KeyName(NamedTuple):
-    """A key as the user names it."""
+    """A key as the user names it: a keyspace and a key, or a keyspace, a collection and an entry's
+    key.
+    """
 
     keyspace: str
     partition_part: bytes
@@ -57,7 +59,9 @@ def stored_name(keyspace: str, life: int) -> str:
 
 
 def split_stored(stored: str) -> tuple[str, int]:
-    """Split a stored keyspace name into the name and the generation."""
+    """Split a stored keyspace name into the user's name for it and its generation (the epoch of its
+    creation).
+    """
     name, _, life = stored.partition(_LIFE)
     return name, int(life or 0)
 
@@ -114,7 +118,7 @@ def is_storage_key(key: bytes) -> bool:
 
 
 def keyspace_of(key: StorageKey) -> str:
-    """Return the stored name of the key's keyspace, including its generation."""
+    """Return the stored name of the key's keyspace, which includes the epoch of its creation."""
     return key[_TOKEN_BYTES : key.index(b"\x00", _TOKEN_BYTES)].decode()
 
 
@@ -135,8 +139,10 @@ def is_plain(key: bytes) -> bool:
 
 
 def is_part(key: bytes) -> bool:
-    """Return whether this key holds a chunk (part) of a large value, or the record (card) that
-    names the key to which those chunks belong.
+    """Return whether this is an internal key of a large value.
+
+    Such a key holds either a chunk of the value, or the record that names the user's key to which
+    the chunks belong.
     """
     return key.startswith(_HIDDEN, key.index(b"\x00", _TOKEN_BYTES) + 2) and not is_entry(key)
 
@@ -147,30 +153,34 @@ def is_entry(key: bytes) -> bool:
 
 
 def has_head(key: bytes, head: bytes) -> bool:
-    """Return whether the bytes after the key's token begin with `head`."""
+    """Return whether a storage key, without its leading 8-byte token (hash), begins with `head`."""
     return key.startswith(head, _TOKEN_BYTES)
 
 
 def head_of(stored: str, prefix: bytes = b"") -> bytes:
-    """Return the storage key prefix, without the token, of a keyspace's keys that begin with
-    `prefix`.
+    """Return the bytes that follow the token (hash) in every storage key of the keyspace `stored`
+    whose user key begins with `prefix`.
     """
     return stored.encode() + _END + prefix.replace(b"\x00", b"\x00\xff")
 
 
 def keyspace_of_head(head: bytes) -> bytes:
-    """Return the stored keyspace name in a result of `head_of`, or empty bytes if it has none."""
+    """Return the stored keyspace name with which a result of `head_of` begins, or empty bytes if
+    `head` contains no complete name.
+    """
     name, end, _ = head.partition(_END)
     return name if end else b""
 
 
 def partition_of_key(key: StorageKey, bits: int) -> Partition:
-    """Return the partition: the top `bits` of the token."""
+    """Return a storage key's partition, which is the top `bits` bits of the key's token (hash)."""
     return Partition(int.from_bytes(key[:_TOKEN_BYTES], "big") >> (64 - bits))
 
 
 def partition_bounds(partition: Partition, bits: int) -> tuple[bytes, bytes | None]:
-    """Return the range [first, end) of a partition's storage keys; the last one has no end."""
+    """Return the range [first, end) of a partition's storage keys. For the last partition, `end` is
+    None.
+    """
     width = 64 - bits
     first = (partition << width).to_bytes(_TOKEN_BYTES, "big")
     if partition + 1 == 1 << bits:
@@ -189,7 +199,8 @@ def _is_text(data: bytes) -> bool:
 def _take(data: bytes) -> tuple[bytes, bytes]:
     """Split off and unescape the first field of a storage key, and return it with the remainder.
 
-    The field ends at the first 00 01. That is unambiguous, because a NUL in a field is 00 FF.
+    The field ends at the first 00 01. That is unambiguous, because a NUL in a field is escaped as
+    00 FF.
     """
     end = data.find(_END)
     if end < 0:

@@ -55,7 +55,7 @@ _LEFT = 0x80
 
 
 class CleanupProgress(NamedTuple):
-    """The stored progress of the cleanup."""
+    """How far the removal of obsolete data has got. It is stored so that a restart can resume."""
 
     cleaned: int = 0
     """The latest topology epoch up to which all obsolete data has been removed."""
@@ -64,28 +64,28 @@ class CleanupProgress(NamedTuple):
     passes.
     """
     family: int = 0
-    """The index of the current family in `_FAMILIES`."""
+    """The index in `_FAMILIES` of the column family that is being scanned."""
     place: bytes = b""
     has_left: bool = False
     """Whether some data was skipped because its partition was moving."""
 
     def encode(self) -> bytes:
-        """Return the stored form."""
+        """Return the progress as the bytes that are stored under `CLEANED`."""
         cleaned, aim, family, place, has_left = self
         return _ROW.pack(cleaned, aim, family | _LEFT * has_left) + place
 
     @classmethod
     def decode(cls, data: bytes) -> CleanupProgress:
-        """Decode the stored form."""
+        """Return the progress that `encode` has turned into these bytes."""
         cleaned, aim, family = _ROW.unpack_from(data)
         return cls(cleaned, aim, family & ~_LEFT, data[_ROW.size :], family >= _LEFT)
 
 
 def _latest(topology: Topology, number: NodeNumber) -> int:
-    """Return the latest epoch that may have left obsolete data on this node, or 0."""
-    # Keyspaces with less than the largest n can leave obsolete data, because not every owner of a
-    # partition replicates them. When the largest n grows, a node can regain a partition in which it
-    # still holds old data of such keyspaces.
+    """Return the latest topology epoch that may have left obsolete data on this node, or 0."""
+    # A keyspace whose n is below the cluster's largest n can leave obsolete data, because only some
+    # owners of a partition replicate that keyspace. When the largest n grows, a node can regain a
+    # partition in which it still holds old data of such a keyspace.
     settled = 0
     if any(each.n < topology.replicas for each in topology.keyspaces):
         settled = max((each.since for each in topology.keyspaces if each.other is None), default=0)
@@ -111,12 +111,12 @@ class KeyspaceCleanup(Service):
         super().__init__(registry)
         self._replica = replica
         self._progress: CleanupProgress | None = None
-        """The cleanup's position, or None until it has been read from the store."""
+        """The cleanup's progress, or None until the saved progress has been read from the store."""
         self._topology: Topology | None = None
         self._latest = 0
         """The latest epoch that may have left obsolete data here, cached for `_topology`."""
         self._scan = 0
-        """The id of the outstanding scan, or 0."""
+        """The id of the store scan whose result is outstanding, or 0."""
         self._limit = _SLICE
         self._state = (0, 0, 0, 0)
         """The topology epoch and several change counters at the time of the outstanding scan. If
@@ -130,8 +130,8 @@ class KeyspaceCleanup(Service):
         """The number of whole partitions dropped since the process started."""
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` must be called next, or None if it is idle or waiting for a
-        scan.
+        """Return when `on_time` must be called next, or None if no cleanup is due or a store scan
+        is outstanding.
         """
         return self._wakes_at if self._is_due and not self._scan else None
 
@@ -218,15 +218,18 @@ class KeyspaceCleanup(Service):
         self._replica.batch.put(Family.META, CLEANED, progress.encode())
 
     def _is_left(self, family: Family, key: StorageKey) -> bool:
-        """Return whether an entry is obsolete on this node."""
+        """Return whether an entry is obsolete, because its keyspace was dropped or this node no
+        longer replicates its key. Conflict log entries become obsolete only in the first way.
+        """
         replica = self._replica
         if replica.is_dropped(key) or family is Family.CONFLICT_LOG:
             return replica.is_dropped(key)
         return replica.is_misrouted(key)
 
     def _may_go(self, key: StorageKey) -> bool:
-        """Return whether an obsolete key may be removed now, which it may if its keyspace is
-        dropped or its partition is not moving.
+        """Return whether an obsolete key may be removed now.
+
+        Removal is safe if the key's keyspace was dropped, or if its partition is not moving.
         """
         replica = self._replica
         partition = replica.trees.partition_of(key)

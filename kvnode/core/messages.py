@@ -1,8 +1,8 @@
 """The events that a node's core receives and the messages that it sends.
 
-A turn takes a batch of events and produces messages for the runtime to deliver. Nodes are
-identified by their member numbers. Instants are monotonic microseconds, and `deadline_us` refers to
-the clock of the node that holds the message.
+Each turn (iteration of the node's loop) takes a batch of events and produces messages for the
+runtime to deliver. Nodes are identified by their member numbers. Instants are monotonic
+microseconds, and `deadline_us` refers to the clock of the node that holds the message.
 
 Messages that exist once per operation are named tuples, which cost a third as much to create as
 frozen dataclasses.
@@ -54,7 +54,7 @@ SessionId = NewType("SessionId", int)
 
 
 class ReplicaWrite(NamedTuple):
-    """Requests that a replica merge this record."""
+    """Requests that a replica merge `record` into its stored record of the key."""
 
     id: int
     key: StorageKey
@@ -64,7 +64,9 @@ class ReplicaWrite(NamedTuple):
     version: int
     """If `kind` is WRITE, the index of the newly written version among the record's siblings."""
     fallback_for: NodeNumber = 0
-    """If the receiver is a fallback node, the owner to store a hint for; otherwise 0."""
+    """If the receiver is a fallback node, the unreachable replica for which it must store a hint;
+    otherwise 0.
+    """
 
 
 class ReplicaWriteReply(NamedTuple):
@@ -73,7 +75,9 @@ class ReplicaWriteReply(NamedTuple):
     id: int
     status: Status
     record: Encoded
-    """The replica's merged record if it differs from the one that was sent; otherwise empty."""
+    """The replica's record after the merge, if it differs from the record in the request; otherwise
+    empty.
+    """
     more: int = 0
     """The reply also acknowledges this many further writes, whose ids directly follow `id`."""
 
@@ -88,18 +92,20 @@ class ReplicaRead(NamedTuple):
     is_fallback: bool = False
     """Whether the receiver is a fallback node, which answers from its hints."""
     metadata_only: bool = False
-    """Whether the reply may omit the values and votes, like a digest read. The sender sets this if
-    it holds a replica itself.
+    """Whether the reply may omit the values and votes, like a digest read. The coordinator sets
+    this if it has a large local copy of the record.
     """
 
 
 class ReplicaReadReply(NamedTuple):
-    """The reply to ReplicaRead. Its record is durable and has valid checksums."""
+    """The reply to ReplicaRead. The returned record is durable and has valid checksums."""
 
     id: int
     status: Status
     record: Encoded
-    """The record, or only its metadata if that was requested. It is empty if the key is absent."""
+    """The record, or only its metadata if the request set `metadata_only`. It is empty if the key
+    is absent.
+    """
     covers: bool
     """Whether the replica has seen every write in the request's watermark, which summarizes the
     writes that the client's session has seen.
@@ -122,12 +128,16 @@ class ClientGet(NamedTuple):
     if this node must coordinate a quorum read.
     """
     sealed: bytes = b""
-    """The causal context `seen`, encoded and signed as the client sent it."""
+    """The causal context of the field `seen` in its encoded and signed form, as the client sent
+    it.
+    """
 
 
 class ClientDigest(NamedTuple):
-    """A client's request for the hash of this owner's record. Clients send it when they compare the
-    replicas themselves instead of using a coordinator (a direct read).
+    """A client's request for the hash of this replica's record.
+
+    A client sends this request when it compares the replicas itself instead of using a coordinator
+    (a direct read).
     """
 
     id: int
@@ -158,7 +168,7 @@ PeerMessage = (
     | MemberStatus
 )
 """Any message between nodes. A ClientWrite here is a write forwarded to another coordinator, which
-replies with PutResult or Failure. Every request gets a response, unless its id is 0.
+replies with PutResult or Failure. Every request gets a response, unless the request's id is 0.
 """
 
 
@@ -168,8 +178,8 @@ replies with PutResult or Failure. Every request gets a response, unless its id 
 class Scan(NamedTuple):
     """A request to read up to `limit` entries of a key range from the local store.
 
-    A `Scanned` event delivers the result in a later turn. The result shows the store at the time of
-    the scan, and later writes may have changed it since.
+    A `Scanned` event delivers the result in a later iteration of the node's loop. The result shows
+    the store at the time of the scan, so later writes may have made the result stale.
     """
 
     id: int
@@ -197,7 +207,9 @@ class ClientOps:
 
 @dataclass(slots=True)
 class PeerRequests:
-    """Requests from a node, which may be this node itself."""
+    """An event: replica reads, replica writes and forwarded writes from one node, which may be this
+    node itself.
+    """
 
     sender: NodeNumber
     writes: Sequence[ReplicaWrite] = ()
@@ -209,7 +221,9 @@ class PeerRequests:
 
 @dataclass(slots=True)
 class PeerReplies:
-    """Replies from another node, or from this node once its write-ahead log is durable."""
+    """An event: replies from another node, or from this node once its write-ahead log is
+    durable.
+    """
 
     sender: NodeNumber
     writes: Sequence[ReplicaWriteReply] = ()
@@ -233,7 +247,7 @@ class PeerDown:
 
 @dataclass(slots=True)
 class PeerSuspect:
-    """A peer is suspected: it is unresponsive or shutting down, but it may still respond."""
+    """An event: a peer is unresponsive or shutting down, but is not yet considered down."""
 
     node: NodeNumber
 
@@ -256,7 +270,7 @@ class PeerClock:
 
 @dataclass(slots=True)
 class SyncedUpTo:
-    """An event: the write-ahead log is durable for all turns (write batches) up to this number."""
+    """An event: the write-ahead log is durable for all write batches up to number `turn`."""
 
     turn: int
 
@@ -272,8 +286,8 @@ class Scanned:
     id: int
     pairs: list[tuple[bytes, bytes]] | None
     is_cut: bool = False
-    """Whether the result was truncated to limit the work of one turn. If so, the range has not
-    ended, and the next scan must start after the last pair.
+    """Whether the result was truncated to limit the work in one iteration of the node's loop. If
+    so, the range has not ended, and the next scan must start after the last pair.
     """
 
 
@@ -287,7 +301,9 @@ class PeerBallots:
 
 @dataclass(slots=True)
 class PeerStatus:
-    """A member's status report, which rebalancing uses."""
+    """An event: a member has reported its epoch, catch-up progress and disk usage, on which
+    rebalancing bases its steps.
+    """
 
     sender: NodeNumber
     standing: MemberStatus
@@ -305,7 +321,7 @@ class ConflictsRestored:
     """An operator is restoring conflict log entries from a backup."""
 
     entries: Sequence[tuple[bytes, bytes]]
-    """The entries' keys and values as they are stored."""
+    """The stored keys and values of the conflict log entries."""
     id: int
     """The id of the restore request, which is answered once the entries are durable."""
 
@@ -345,7 +361,9 @@ class Outbox:
     scans: list[Scan] = field(default_factory=list)
     pages: list[tuple[SessionId, ListResult | Failure]] = field(default_factory=list)
     held_restored: list[tuple[int, bool]] = field(default_factory=list)
-    """The id of each `ConflictsRestored` event, and whether the log had space for its entries."""
+    """The id of each `ConflictsRestored` event, and whether the conflict log had space for the
+    event's entries.
+    """
 
     @property
     def is_holding(self) -> bool:
@@ -353,7 +371,9 @@ class Outbox:
         return bool(self.held_peers or self.held_clients or self.held_restored)
 
     def send(self, node: NodeNumber, message: PeerMessage, *, durable: bool = False) -> None:
-        """Queue a message for a node. With `durable`, it is held until the log has been synced."""
+        """Queue a message for a node. With `durable`, the message is held until the write-ahead log
+        has been synced.
+        """
         box = self.held_peers if durable else self.peers
         queue = box.get(node)
         if queue is None:
@@ -362,6 +382,8 @@ class Outbox:
             queue.append(message)
 
     def answer(self, session: SessionId, result: Result, *, durable: bool = False) -> None:
-        """Queue a result for a client. With `durable`, it is held until the log has been synced."""
+        """Queue a result for a client. With `durable`, the result is held until the write-ahead log
+        has been synced.
+        """
         box = self.held_clients if durable else self.clients
         box.setdefault(session, []).append(result)

@@ -91,7 +91,9 @@ _NOTHING = Encoded(b"")
 
 @dataclass(slots=True)
 class Turn:
-    """The writes and messages that one turn has decided on."""
+    """The output of one iteration of the node's loop: a write batch to store and messages to
+    send.
+    """
 
     number: int
     batch: WriteBatch
@@ -144,14 +146,16 @@ class Node:
         self._services = background.registry
         self._skews = ClockSkews(max_skew_ms=limits.max_skew_ms)
         self.plan = PrefetchPlanner(self.coordinator, self.fallback, self._services, self.jobs).plan
-        """Returns the keys that must be fetched before a turn with these events is applied."""
+        """Returns the keys that must be fetched from the store before `apply` handles these
+        events.
+        """
         self._now, self._wall_ms, self._out = Instant(0), 0, Outbox()
         self._served_at = Instant(-SERVED_US)
         """When a client's request last arrived, directly or through another node."""
         self._pages_due_at: Instant | None = None
         """When the scan coordinator must run next, or None if no client's scan is in progress."""
         self._conflict_changes = 0
-        """The value of `ConflictLog.changes` when the services last ran."""
+        """The value of `ConflictLog.changes` when the background services last ran."""
 
     @property
     def number(self) -> NodeNumber:
@@ -165,7 +169,7 @@ class Node:
 
     def take_alarms(self) -> list[str]:
         """Return the messages for the operator that have accumulated since the last call."""
-        # The list is emptied in place, because the services append to it too.
+        # The list is emptied in place, because the background services hold references to it.
         alarms = self.replica.alarms[:]
         self.replica.alarms.clear()
         return alarms
@@ -175,19 +179,20 @@ class Node:
         return now < self._served_at + SERVED_US or self.coordinator.in_flight > 0
 
     def time_for_clients(self, wall_ms: int) -> int:
-        """Return the hybrid time that a client may adopt, or 0 while this clock seems wrong.
+        """Return the hybrid clock time that a client may adopt, or 0 while this node's clock seems
+        wrong.
 
-        Other nodes would refuse the writes of a client whose clock was dragged ahead.
+        If a client adopted a time in the future, other nodes would refuse its writes.
         """
         return 0 if self._skews.is_off else self.clock.read(wall_ms)
 
     def propose(self, proposal: Proposal) -> None:
-        """Queue a topology change, which the next turn starts to propose."""
+        """Queue a topology change. The next call of `apply` starts a Paxos round for it."""
         self.proposer.submit(proposal)
         self._services.wake()
 
     def next_wake(self) -> Instant | None:
-        """Return the earliest time at which a turn without events has something to do."""
+        """Return when the next timer is due, at which time `apply` must run even without events."""
         due_at = self._services.due_at
         for at in (self.coordinator.next_wake(), self._pages_due_at):
             if at is not None and at < due_at:
@@ -195,10 +200,10 @@ class Node:
         return due_at
 
     def apply_acks(self, event: PeerReplies, now: Instant, wall_ms: int) -> Outbox | None:
-        """Count write acknowledgements without a turn, if they need no stored data.
+        """Count write acknowledgements without the cost of `apply`, if they need no stored data.
 
         The caller must have no earlier event queued and no batch left to write. Returns the
-        messages to send, or None if the event was not handled and needs a turn.
+        messages to send, or None if the event was not handled and must go through `apply`.
         """
         if event.reads or event.forwards:
             return None
@@ -217,7 +222,7 @@ class Node:
         now: Instant,
         wall_ms: int,
     ) -> Turn:
-        """Run one turn.
+        """Run one turn: handle a batch of events, and return the resulting writes and messages.
 
         Args:
             events: The events, in order.
@@ -265,7 +270,8 @@ class Node:
                 case _:
                     self._on_cluster_event(event)
         self.coordinator.end()
-        # A scan's own quorum read can finish after the scan has ended.
+        # A quorum read that a client's scan started can finish after that scan has ended. The scan
+        # coordinator must still collect the result.
         if self._pages_due_at is None and INSIDE in out.clients:
             self._begin_pages()
         if self._pages_due_at is not None:
@@ -274,8 +280,8 @@ class Node:
         if now >= self._services.due_at or replica.damaged or replica.disputed:
             self._run_services()
         elif hints or replica.conflicts.changes != self._conflict_changes:
-            # The turn may have stored a hint or opened a conflict. The delay lets the services
-            # handle the work of many such turns together.
+            # These events may have stored a hint or created a conflict. Wake the background
+            # services after a delay, so that they handle many such changes together.
             self._services.wake(Instant(now + SERVICE_DELAY_US))
         return Turn(replica.turn, replica.end(), out)
 
@@ -329,10 +335,11 @@ class Node:
         out: Outbox,
         now: Instant,
     ) -> bool:
-        """Serve a request of a peer's background job as a step of the same job here.
+        """Serve a request from a peer's background job as a step of the same job on this node.
 
-        A repair that raises an exception on the receiving replica would otherwise crash it every
-        time it is sent. Returns False, without serving the request, if the job is paused.
+        An exception then counts as a failure of that job, which can be paused. Otherwise a faulty
+        repair would crash this node every time the peer sends it. Returns False, without serving
+        the request, if the job is paused.
         """
         name = job_of_request(request.id)
         self.jobs.run(name, serve, sender, request, out, now)
@@ -399,13 +406,15 @@ class Node:
     def _deliver(
         self, service: Service, handler: Callable[[*_Arguments, Tick], None], *event: *_Arguments
     ) -> None:
-        """Call one of a service's handlers, and let the services run at the end of this turn."""
+        """Call a handler of a background service, and schedule the services to run at the end of
+        `apply`.
+        """
         self._services.wake()
         self.jobs.run(service.job, handler, *event, self._tick())
 
     def _run_services(self) -> None:
-        # The proposer is not a service, because it must never be paused. It runs after the
-        # rebalancer, whose steps it proposes.
+        # The Paxos proposer is not a background service, because it must never be paused. It runs
+        # after the services, so that it can propose the rebalancer's new steps at once.
         self.jobs.on_time(self._tick())
         self.proposer.on_time(self._now, self._out)
         if (proposes_at := self.proposer.next_wake()) is not None:
@@ -433,7 +442,9 @@ class Node:
             case ConflictsRestored():
                 restore(self.replica, event, self._out)
             case TopologyChanged(topology) if topology.epoch < self.topology.epoch:
-                pass  # A newer topology has been applied meanwhile, and its event follows.
+                # A newer topology has been applied meanwhile, and the event for that one comes
+                # next.
+                pass
             case TopologyChanged(topology):
                 self.proposer.follow(topology)
                 self.replica.follow(topology)

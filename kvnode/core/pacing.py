@@ -14,7 +14,7 @@ from kvnode.core.messages import Instant
 def rests_until(
     began: Instant, now: Instant, *, times: int = REST_TIMES, most_us: int = REST_US_MAX
 ) -> Instant:
-    """Return when the pause ends after a step that ran from `began` until `now`."""
+    """Return when background work may resume after a step that ran from `began` until `now`."""
     return Instant(now + min(times * (now - began), most_us))
 
 

@@ -1,12 +1,13 @@
-"""Caches the results that reader threads have computed for large values before a turn.
+"""Caches the results that reader threads have computed for large values, to relieve the node's
+loop.
 
 Hashing and copying a megabyte takes as long as a hundred small operations. These are pure
-functions, so a reader thread can call them right after reading the record, and the turn finds the
-result here. If another write has changed the arguments meanwhile, the turn calls the function
+functions, so a reader thread can call them right after reading the record, and the loop finds the
+result here. If another write has changed the arguments meanwhile, the loop calls the function
 itself.
 
-Each result is used at most once. The cache is bounded and forgets results after a few turns,
-because every operation must search it while it is not empty.
+Each result is used at most once. The cache is bounded and forgets results after a few turns
+(iterations of the loop), because every operation must search the cache while it is not empty.
 """
 
 from __future__ import annotations
@@ -48,22 +49,23 @@ class Precomputed:
 
     def __init__(self) -> None:
         self.done: deque[_Done] = deque(maxlen=AHEAD_MAX)
-        """The cached results. This is almost always empty, and hot paths check that first, which
-        saves half a microsecond per call.
+        """The cached results. The cache is almost always empty, so hot paths test for emptiness
+        before they use `call`, which saves half a microsecond each time.
         """
         self._turn = 0
 
     def begin_turn(self) -> None:
-        """Start a new turn, and evict the cached results that have gone unused for several
-        turns.
+        """Count one iteration of the node's loop, and evict the results that have gone unused for
+        several iterations.
         """
         self._turn += 1
         while self.done and self.done[0].turn < self._turn - AHEAD_MAX:
             self.done.popleft()
 
     def work(self, function: Callable[[A, *Ts], T], about: A, *arguments: *Ts) -> T:
-        """Call a pure function and cache its result. `about` is the key or request that it
-        concerns.
+        """Call a pure function and cache its result.
+
+        `about` is the function's first argument: the key or request that the call concerns.
         """
         result = function(about, *arguments)
         self.done.append(_Done(function, about, arguments, result, self._turn))
@@ -76,7 +78,7 @@ class Precomputed:
         # Remove the matching result. If none matches, all results for this key are outdated, so
         # remove them all.
         for each in same if found is None else (found,):
-            with suppress(ValueError):  # Another thread may have evicted it.
+            with suppress(ValueError):  # Another thread may have evicted the result.
                 self.done.remove(each)
         if found is None:
             return function(about, *arguments)

@@ -2,9 +2,10 @@
 
     12 bits: tag | 52 bits: sequence number
 
-The tag identifies the sender within this process (kvnode.core.jobs.service). All senders share one
-sequence, which starts at a position derived from the process's random actor id. A peer with a slow
-disk can still respond to an earlier process, and that response must match no current request.
+The tag identifies the sending service within this process (kvnode.core.jobs.service). All services
+share one sequence, which starts at a position derived from the process's random actor id. The start
+is random because a peer with a slow disk may still respond to this node's previous process, and
+such a response must match no current request.
 
 Client operations have ids of their own (kvnode.core.quorum.operations). Every release treats an id
 above `OPERATION_ID_MAX` as background work, so one of a tag's top two bits must be set.
@@ -18,23 +19,31 @@ TAG_MASK = (1 << 64) - 1 - _SEQUENCE_MASK
 
 
 def make_tag(label: int, number: int) -> int:
-    """Return the tag, shifted into place, for a 4-bit job label and an 8-bit service number."""
+    """Return the top 12 bits of a request id (its tag), made of a 4-bit job label and an 8-bit
+    service number. The other bits are zero.
+    """
     assert 0b0100 <= label <= 0b1111
     assert 0 <= number <= 0xFF
     return (label << 8 | number) << _SEQUENCE_BITS
 
 
 CLIENT_SCAN_TAG = make_tag(0b0101, 0)
-"""The tag of the requests and scans that serve a client's scan. No service has the number 0."""
+"""The id tag of the peer requests and store scans that serve a client's scan. It uses service
+number 0, which no background service has.
+"""
 
 
 def label_of(request_id: int) -> int:
-    """Return the job label in an id."""
+    """Return the top 4 bits of a request id, which identify the background job that sent the
+    request.
+    """
     return request_id >> 60
 
 
 class RequestIdAllocator:
-    """Allocates the background ids of one process."""
+    """Allocates ids for background requests. Ids differ across restarts, so a late response matches
+    no new request.
+    """
 
     __slots__ = ("_last",)
 
@@ -43,10 +52,14 @@ class RequestIdAllocator:
 
     @property
     def last(self) -> int:
-        """A counter that rises with each allocated id. It orders other events relative to them."""
+        """The sequence number of the latest id. Callers record it to find out later whether a
+        request was sent before or after an event.
+        """
         return self._last
 
     def next(self, tag: int) -> int:
-        """Return a new id with this tag."""
+        """Return a new request id whose top bits are `tag`, which identifies the sending
+        service.
+        """
         self._last += 1
         return tag | self._last & _SEQUENCE_MASK

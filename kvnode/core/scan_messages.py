@@ -1,8 +1,9 @@
-"""The messages of scans: clients' page requests, and the slices that owners return.
+"""The messages of scans: clients' page requests, and the requests and responses with which a
+coordinator reads key ranges (slices) from replicas.
 
 A range has an inclusive `start` and an exclusive `end`, and an empty `end` means no bound. A result
 is complete up to a position (`place`), which is a storage key or lies between two. The scan
-continues from that position, or before it if it runs in reverse.
+continues from that position, or before it if the scan runs in reverse.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class KeyRange(NamedTuple):
     start: bytes
     end: bytes
     head: bytes
-    """The bytes that must follow a key's token: the stored keyspace name and an optional prefix."""
+    """The filter: the bytes that must follow a storage key's token (hash). They are the stored
+    keyspace name and an optional key prefix.
+    """
     is_plain: bool
     """Whether to return only ordinary keys, without collection entries and chunks of large
     values.
@@ -63,7 +66,7 @@ class SliceRequest(NamedTuple):
     partition: Partition
     span: KeyRange
     limit: int
-    """The most records to examine."""
+    """The maximum number of records to examine, whether or not they match the filter."""
     max_bytes: int
     """The maximum total bytes of records to return. A single record above this limit is returned
     only if the limit is the full SLICE_BYTES.
@@ -143,7 +146,7 @@ class ListedKey(NamedTuple):
 
 
 class ListResult(NamedTuple):
-    """One scan page."""
+    """One page of a scan's results, as it is returned to the client."""
 
     id: int
     listed: tuple[ListedKey, ...]

@@ -57,7 +57,7 @@ class TimerWheel:
             self._next = notch
 
     def next_due(self, live: Container[int]) -> Instant | None:
-        """Return the earliest deadline of an operation in `live`.
+        """Return the earliest deadline of an operation whose id is in `live`.
 
         Earlier timers of finished operations are discarded, so they do not wake the node. The cost
         is amortised O(1) per timer, plus one scan of all slots for each slot that empties.
@@ -73,7 +73,9 @@ class TimerWheel:
         return None
 
     def take_due(self, now: Instant) -> list[int]:
-        """Remove and return the due operations in order. This scans all slots."""
+        """Remove the timers that are due, and return their operation ids, earliest first. This
+        scans all time slots.
+        """
         limit = now >> _NOTCH_BITS
         if self._next is None or self._next > limit:
             return []

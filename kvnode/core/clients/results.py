@@ -19,8 +19,8 @@ class PutResult(NamedTuple):
     context: bytes
     acked: tuple[NodeNumber, ...]
     newer: int
-    """The timestamp of a newer version that this put did not supersede, or 0. See
-    docs/internals/write-path.md.
+    """The timestamp of an existing version that is newer than this put and so was not replaced, or
+    0 if there is none. See docs/internals/write-path.md.
     """
     latest: int = 0
     """Nonzero if a later put without a context from the same client has already replaced this
@@ -39,7 +39,9 @@ class SiblingReport(NamedTuple):
     timestamp: int
     value: bytes
     is_tombstone: bool
-    """Whether the version is a delete, or had expired when it was read. If so, it has no value."""
+    """Whether the version is a delete, or had expired when it was read. In both cases `value` is
+    empty.
+    """
     expires_ms: int
     won: bool
     write_id: bytes
@@ -86,13 +88,16 @@ class GetResult(NamedTuple):
     detail: Detail | None
     expires_ms: int = 0
     digest: int = 0
-    """For a direct read from this node alone, the digest of its record; 0 for a quorum read."""
+    """The hash of this node's record if the client compares the replicas itself (a direct read), or
+    0 for a quorum read.
+    """
 
 
 class DigestResult(NamedTuple):
     """The response to ClientDigest: the hash of this node's record for a key.
 
-    A digest of 0 means that this node cannot answer authoritatively.
+    A digest of 0 means that this node's record must not count towards r, for example because the
+    node is still catching up.
     """
 
     id: int
@@ -100,7 +105,7 @@ class DigestResult(NamedTuple):
 
 
 class ReplyReport(NamedTuple):
-    """One node's response during a failed operation, and how long it took."""
+    """One node's response during a failed operation, and the latency of that response."""
 
     node: NodeNumber
     answer: str
@@ -108,7 +113,7 @@ class ReplyReport(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """The result of a failed operation. For a write, `outcome` says whether it may have been
+    """The result of a failed operation. For a write, `outcome` says whether the write may have been
     applied.
     """
 

@@ -13,15 +13,15 @@ from collections import deque
 
 WINDOW = 256
 """The number of round-trip samples kept. They span 50 s at the normal heartbeat rate, or 13 s at
-the faster rate used to probe a doubtful peer.
+the faster rate that is used while a peer is slow to respond.
 """
 _FEWEST = 4
 """The minimum number of round-trip samples needed for an estimate."""
 _DEVIATIONS = 10
 """The number of standard deviations above the mean at which a round trip counts as abnormal.
 
-On a link that loses frames, round-trip times are distributed geometrically and exceed this once in
-60,000 (a phi of 4.8). Normally distributed times practically never exceed it.
+On a link that loses frames, round-trip times are distributed geometrically, and one in 60,000
+exceeds this threshold (a phi of 4.8). Normally distributed times practically never exceed it.
 """
 
 

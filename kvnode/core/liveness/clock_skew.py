@@ -42,7 +42,9 @@ class PeerClockReport:
         return PeerClock(self._node, wall_ms, now)
 
     def forget(self) -> None:
-        """Forget the offset of a peer that has gone down, so that its next reading is reported."""
+        """Forget the clock offset of a peer that has gone down, so that `on_clock` reports the
+        peer's next reading.
+        """
         self._reported_ms = None
 
 
@@ -72,12 +74,14 @@ class ClockSkews:
         return True
 
     def is_confirmed(self, members: int) -> bool:
-        """Return whether a majority of the members, counting this node, agree with its clock."""
+        """Return whether a majority of the members, counting this node, agree with this node's
+        clock.
+        """
         return 2 * (1 + self._agreeing) > members
 
     def on_clock(self, clock: PeerClock) -> None:
-        """Record a reading of a peer's wall clock. It can arrive before the peer is marked as
-        up.
+        """Record a reading of a peer's wall clock. A reading can arrive before the peer is marked
+        as up.
         """
         self._offsets_ms[clock.node] = _offset_ms(clock.wall_ms, clock.at)
         self._evaluate()

@@ -40,7 +40,7 @@ from kvnode.core.settings import Limits
 
 _LONGEST = 1.75
 """The longest time before an unresponsive peer is marked down, as a multiple of `silence_ms`. With
-the default settings, that is within 2 s.
+the default settings, this time is under 2 s.
 """
 _REDIAL = 3
 """A connection that is silent for this multiple of `silence_ms` is closed and dialled again."""
@@ -65,7 +65,7 @@ link's normal latency, so a peer that is down gives no samples and a suspected p
 
 
 class PeerStateChange(NamedTuple):
-    """A change of a peer's state, with the reason for the log."""
+    """A change of a peer's state, with the reason that the node logs for it."""
 
     event: PeerUp | PeerDown | PeerSuspect | PeerResponsive
     why: str
@@ -109,19 +109,19 @@ class FailureDetector:
     # ---- link events ---------------------------------------------------------------------
 
     def add(self, node: NodeNumber, now: Instant) -> None:
-        """Start tracking a peer, which is initially down."""
+        """Start tracking a peer. It counts as down until its handshake completes."""
         self._peers[node] = PeerHealth(self._active_time_us(now))
 
     def drop(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
-        """Stop tracking a peer."""
+        """Stop tracking a peer, and return its change to DOWN unless it was already down."""
         changes = self.on_lost(node, why, now)
         self._peers.pop(node, None)
         return changes
 
     def on_opened(self, node: NodeNumber, incarnation: int, now: Instant) -> list[PeerStateChange]:
-        """Handle a completed handshake with a peer, which counts as its first response.
+        """Handle a completed handshake, which counts as the peer's first response.
 
-        `incarnation` changes when the peer restarts.
+        `incarnation` identifies one run of the peer's process, and changes when the peer restarts.
         """
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
@@ -204,7 +204,9 @@ class FailureDetector:
         return Instant(self._due_us)
 
     def poll(self, now: Instant) -> PollResult:
-        """Update the states of all peers. Takes a microsecond or two for each."""
+        """Check every peer's timeouts, and return the state changes, heartbeats and reconnections
+        that are due. This takes a microsecond or two per peer.
+        """
         at, found = self._active_time_us(now), PollResult([], [], [])
         # Local variables are faster in the loop.
         up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us
@@ -258,8 +260,8 @@ class FailureDetector:
         """Restart the peers' timeouts after this process has stalled, since their responses may be
         waiting unread.
 
-        A peer's timeout is restarted only once until it responds again. Otherwise a node that
-        stalls often would never notice a failure.
+        A peer's timeout is restarted at most once between two of its responses. Otherwise a node
+        that stalls often would never notice a failure.
         """
         for peer in self._peers.values():
             if peer.state is not PeerState.DOWN and not peer.is_timeout_restarted:
@@ -269,8 +271,8 @@ class FailureDetector:
     def _is_cut_off(self, at: int) -> bool:
         """Return whether this node itself appears to be cut off from the network.
 
-        That is so if no peer has responded for `failover_ms`, although several have outstanding
-        requests.
+        It appears so if no peer has responded for `failover_ms`, although several peers have
+        requests to answer.
         """
         since, unresponsive = at - self._failover_us, 0
         for peer in self._peers.values():
@@ -309,8 +311,8 @@ class FailureDetector:
     def _pace_us(self, peer: PeerHealth, at: int) -> int:
         """Return the heartbeat interval for a peer, in microseconds.
 
-        It is shorter while the peer's state is in question, for example while it is suspected or
-        has outstanding requests.
+        The interval is shorter while the peer's state is in question, for example while the peer is
+        suspected or has requests to answer.
         """
         silent_us = at - peer.responded_at
         if silent_us >= 2 * self._silence_us:

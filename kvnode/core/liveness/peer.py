@@ -56,8 +56,8 @@ class PeerHealth:
         """Whether a new connection has been opened since the peer was last up."""
         self.is_leaving = False
         self.is_timeout_restarted = False
-        """Whether the peer's timeout has been restarted, since its last response, because this
-        process stalled.
+        """Whether a stall of this process has already restarted the peer's timeout since the peer's
+        last response.
         """
         self.incarnation = 0
         self.returns = -1
@@ -82,7 +82,7 @@ class PeerHealth:
         """The number and send time of each heartbeat that has not been echoed yet."""
         self.round_trips = RoundTripWindow()
         self.was_brief = False
-        """Whether the peer failed again within a few seconds the last time that it was up."""
+        """Whether the peer's most recent period of being up lasted only a few seconds."""
 
     @property
     def skips_probation(self) -> bool:

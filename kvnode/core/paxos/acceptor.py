@@ -1,12 +1,13 @@
-"""The Paxos acceptor, which stores this member's promise and vote for the next epoch.
+"""The Paxos acceptor, which stores this member's promise and vote for the next topology epoch.
 
 There is one Paxos instance for each epoch. See Lamport, "Paxos Made Simple" (2001).
 
 Invariants:
 - A promise or an acceptance is sent only once it is durable.
-- A store that may have lost a promise does not vote until a topology names its new store id.
-- A restored store learns only from its peers that it is outdated, so a new process gives them time
-  to report that before it votes.
+- A member that may have lost a promise takes a new store id (data directory identity), and does not
+  vote until the topology lists that id.
+- A member that was restored from a backup learns only from its peers that its data is outdated. A
+  new process therefore gives its peers time to report this before it votes.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ BALLOT = b"ballot"
 The value is: u64 epoch | promised and accepted rounds | accepted topology.
 """
 VOTER = b"voter"
-"""The key in Family.META that holds this data directory's store id, a u64; absent means 0.
+"""The key in Family.META under which the id of this data directory (its store id) is stored, as a
+u64. An absent key means id 0.
 
-A member may vote only while the topology lists this id for it.
+A member may vote only while the topology lists this id for that member.
 """
 _HEAD = struct.Struct("<QQQQQ")
 _LIFE = struct.Struct("<Q")
@@ -49,7 +51,7 @@ class Acceptor:
     )
 
     def __init__(self) -> None:
-        """Start as a store that has never promised anything."""
+        """Create an acceptor that has never promised or accepted anything."""
         self.life = 0
         """The id of this member's data directory (its store id). The member may vote only while the
         topology lists this id for it.
@@ -64,7 +66,7 @@ class Acceptor:
         self._meets_until: int | None = None
 
     def on_time(self, now: int) -> None:
-        """Update whether voting is still delayed after startup. The first call starts that
+        """Update `is_meeting`, which delays voting after startup. The first call starts the
         delay.
         """
         if self._meets_until is None:
@@ -72,7 +74,9 @@ class Acceptor:
         self.is_meeting = now < self._meets_until
 
     def load(self, life: bytes | None, ballot: bytes | None) -> None:
-        """Load the stored state at startup."""
+        """Load the stored values of the keys `VOTER` (`life`) and `BALLOT` (`ballot`) at
+        startup.
+        """
         if life is not None:
             (self.life,) = _LIFE.unpack(life)
         if ballot is not None:
@@ -81,7 +85,9 @@ class Acceptor:
             self._topology = ballot[_HEAD.size :]
 
     def accepted_after(self, epoch: int) -> bytes:
-        """Return the encoded topology that was accepted to follow `epoch`, or empty bytes."""
+        """Return the encoded topology that this acceptor has accepted as the successor of `epoch`,
+        or empty bytes if there is none.
+        """
         return self._topology if self._epoch == epoch else b""
 
     def reset(self, life: int, batch: WriteBatch) -> None:
@@ -108,8 +114,8 @@ class Acceptor:
         """
         member = topology.by_number(number)
         if member is None or member.voter != self.life or ballot.epoch != topology.epoch:
-            # Ignore the ballot. If the sender's topology is older, it receives the newer one with
-            # the next message from this node.
+            # Ignore the ballot. If the sender's topology is older, the sender receives the newer
+            # one with the next message from this node.
             return None
         if self._epoch != topology.epoch:
             self._epoch, self._topology = topology.epoch, b""

@@ -1,9 +1,9 @@
 """The timeout after which a proposer starts a new Paxos round.
 
 A new round invalidates the replies to the previous one, and acceptors reply only after syncing
-their logs. With slow disks or many concurrent proposers, a fixed timeout could prevent any round
-from finishing. Each timeout therefore doubles the next one, up to a limit, and each decision halves
-it.
+their write-ahead logs. With slow disks or many concurrent proposers, a fixed timeout could prevent
+any round from finishing. The timeout therefore doubles whenever a round times out, up to a limit,
+and halves whenever a topology is decided.
 """
 
 from __future__ import annotations

@@ -20,11 +20,15 @@ class ProposalResult(Enum):
     UNKNOWN = auto()
     """The change names a node, keyspace or user that does not exist. Nothing was changed."""
     STALE = auto()
-    """The change was planned for another epoch. Nothing was changed."""
+    """The change was planned for an earlier topology, which has changed since. Nothing was
+    changed.
+    """
     UNAVAILABLE = auto()
     """Too few members responded. Nothing was changed."""
     UNCERTAIN = auto()
-    """The change may still be applied. A retry with the same id applies it at most once."""
+    """The change may still be applied. If it is retried with the same proposal id, it is applied at
+    most once.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +50,9 @@ class Proposal:
     ends_at: Instant
     """The deadline for reaching agreement."""
     done: Callable[[ProposalOutcome], None]
-    """Called exactly once, during a turn, with the outcome."""
+    """The callback that receives the proposal's outcome. The node's loop calls it exactly once."""
     epoch: int = 0
-    """The epoch that the changes must apply to, or 0 for any."""
+    """The topology epoch for which the changes were planned, or 0 if they apply to any epoch."""
     following: Topology | None = None
     """For a rebalancing step, the complete next topology. It is proposed instead of applying
     `changes`.
@@ -60,6 +64,6 @@ class Proposal:
 
     @property
     def lost(self) -> frozenset[str]:
-        """The members that the request declares permanently lost."""
+        """The ids of the members that this proposal removes or replaces as permanently lost."""
         gone = (each for each in self.changes if isinstance(each, RemoveNode | ReplaceNode))
         return frozenset(each.node for each in gone if each.lost)

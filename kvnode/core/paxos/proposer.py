@@ -1,10 +1,10 @@
 """The Paxos proposer, with which any node can have a topology change agreed on.
 
 Epoch e + 1 is one Paxos decision among the voters of epoch e, including those that are down. There
-is no leader and no log. The node that receives a request proposes it: it sends PREPARE, and after a
-majority has promised, ACCEPT. If a voter has already accepted another topology, that one is decided
-first, and the request is then applied on top of it. The runtime installs the decided topology and
-spreads it to all members.
+is no leader and no replicated log. The node that receives a change request proposes the change: it
+sends PREPARE, and after a majority has promised, ACCEPT. If a voter has already accepted another
+topology, that topology is decided first, and the requested change is then applied on top. The
+runtime installs the decided topology and spreads it to all members.
 
 Invariants:
 - At most one topology is decided for each epoch.
@@ -34,8 +34,8 @@ from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
 
 _AGAIN_US = 500_000
-"""While a proposal waits, microseconds between checks whether all members are known to run a
-release that supports Paxos voting.
+"""Microseconds between checks whether a waiting proposal can start. A proposal waits until all
+members are known to run a release that supports Paxos voting.
 """
 _YIELD_US = 20_000
 """The base backoff in microseconds after another proposer has preempted a round. The backoff grows
@@ -135,8 +135,8 @@ class Proposer:
         self._again_at = self._now
 
     def propose(self, following: Topology) -> None:
-        """Propose the complete next topology for a rebalancing step, unless one is already
-        queued.
+        """Propose the complete next topology for a rebalancing step, unless another rebalancing
+        step is already queued.
         """
         ends_at = Instant(self._now + _STEP_US)
         epoch = following.epoch - 1
@@ -144,7 +144,8 @@ class Proposer:
             self.submit(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
-        """If these changes request a recovery from a lost majority, check that it is allowed.
+        """If these changes request a recovery from a lost majority, check that the recovery is
+        allowed.
 
         Raises:
             InvalidChange: A recovery is not allowed in the current state.
@@ -181,7 +182,7 @@ class Proposer:
         self._near.pop(node, None)
 
     def follow(self, topology: Topology) -> None:
-        """Apply a new topology. Queued proposals are retried on top of it."""
+        """Switch to a new topology, and retry the queued proposals against it."""
         self._topology = topology
         self.recovery.follow(topology)
         members = {member.number for member in topology.members}
@@ -287,8 +288,8 @@ class Proposer:
     def _refusal(self, proposal: Proposal) -> ProposalOutcome | None:
         """Return why a proposal is invalid, or None if it is valid.
 
-        The answer is reliable only after a majority has promised. Until then this member may be cut
-        off and have an outdated topology.
+        The answer is reliable only after a majority has sent Paxos promises. Until then this member
+        may be cut off and have an outdated topology.
         """
         try:
             self._wanted(proposal)

@@ -1,17 +1,19 @@
 """Recovers a cluster that can no longer reach a majority, because members or disks are lost.
 
-The recovery is a Paxos round in which every remaining member must take part. Each promises and
-reports the newest topology that it knows. The result removes the lost members and makes all others
-voters again.
+The recovery is a Paxos round in which every remaining member must take part. Each member sends a
+promise and reports the newest topology that it knows. The resulting topology removes the lost
+members and makes all others voters again.
 
-The upper half of an epoch is its generation, which each recovery increases by one. The new epoch is
-therefore greater than any that the lost members may have decided. The lower half is random, so that
-two parts of a cluster that give each other up never use the same epoch.
+The upper 32 bits of an epoch are its generation, which each recovery increases by one. The new
+epoch is therefore greater than any that the lost members may have decided. The lower 32 bits are
+random, so that two parts of a cluster that declare each other lost never use the same epoch.
 
 Invariants:
-- Every member that is not named as lost must agree, and no named member may be reachable.
-- A recovery that a member has already accepted takes precedence.
-- A recovery is refused while a majority can still decide, because it could undo their decision.
+- Every member that is not declared lost must agree, and no member that is declared lost may be
+  reachable.
+- A recovery that a member has already accepted takes precedence over a new one.
+- A recovery is refused while a majority can still decide, because the recovery could undo that
+  majority's decision.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ class QuorumRecovery:
     # ---- voting --------------------------------------------------------------------------
 
     def load(self, row: bytes | None) -> None:
-        """Load the stored state at startup."""
+        """Load the promise and acceptance that are stored under `RECOVERY`, at startup."""
         if row is not None:
             self._generation, *rounds = _HEAD.unpack_from(row)
             self._promised, self._accepted = Round(*rounds[:2]), Round(*rounds[2:])
@@ -129,7 +131,7 @@ class QuorumRecovery:
             self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
 
     def follow(self, topology: Topology) -> None:
-        """Complete the proposal if the new topology contains it."""
+        """Report the pending recovery as successful if the new topology lists it as applied."""
         proposal = self._proposal
         if proposal is not None:
             for made in topology.made:
@@ -171,7 +173,9 @@ class QuorumRecovery:
     def on_answer(
         self, sender: NodeNumber, ballot: Ballot, topology: Topology, out: Outbox
     ) -> None:
-        """Handle a remaining member's reply."""
+        """Handle a member's Paxos reply, and enter the next phase once every member that is not
+        lost has replied.
+        """
         if ballot.kind is BallotKind.DECLINED:
             self._tries = max(self._tries, ballot.round.number)
             return
@@ -200,10 +204,11 @@ class QuorumRecovery:
     def _choose(
         self, answers: Mapping[NodeNumber, Ballot], proposal: Proposal, topology: Topology
     ) -> bytes:
-        """Return the topology to accept.
+        """Return the encoded topology to send in ACCEPT.
 
-        That is the one accepted in the latest round, if any. Otherwise the recovery is applied to
-        the newest topology that any member knows.
+        If any member has already accepted a topology, this is the one from the latest round.
+        Otherwise it is the result of applying the recovery to the newest topology that any member
+        knows.
 
         Raises:
             InvalidChange: The recovery is not allowed.
@@ -214,9 +219,10 @@ class QuorumRecovery:
         known = (self._decode(each.base) for each in answers.values())
         base = max(known, key=lambda each: each.epoch)
         lives = {number: each.voter for number, each in answers.items()}
-        # Check against the current topology, which is as new as any member's, because topologies
-        # spread with every message. A later topology that was only accepted might restore lost
-        # votes, but it cannot be decided without those votes.
+        # Check against this node's current topology, which is as new as any member's, because
+        # topologies spread with every message. A later topology that was accepted but not decided
+        # might give members their votes back. It can be ignored, because deciding it would need
+        # those very votes.
         check_recovery(topology, lost_in(proposal.changes), lives)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
@@ -241,7 +247,7 @@ class QuorumRecovery:
 
 
 def is_recovery(changes: Sequence[Change]) -> bool:
-    """Return whether these changes request a recovery."""
+    """Return whether these changes request a recovery from the loss of a majority."""
     return any(isinstance(change, Recover) for change in changes)
 
 
@@ -256,7 +262,8 @@ def check_names(
     here: NodeNumber,
     near: Collection[NodeNumber],
 ) -> None:
-    """Check that a recovery is the only change, and that it declares only unreachable members lost.
+    """Check that a recovery from a lost majority is the only change in `changes`, and that every
+    member declared lost is unreachable.
 
     Raises:
         InvalidChange: Either condition is not met.

@@ -54,8 +54,8 @@ _RETRY_MS_UNKNOWN = 100
 _RETRY_MS_LEAST = 10
 _RETRY_MS_MOST = 5_000
 _CAUTION = 1.5
-"""The safety factor on an operation's estimated run time when checking whether it can still meet
-its deadline. Without it, a slight slowdown would make all admitted operations late.
+"""The factor by which an operation's estimated run time is multiplied before it is compared with
+the deadline. Without this margin, a slight slowdown would make all admitted operations late.
 """
 _FEWEST = 4
 """Adaptive concurrency is never reduced below the configured limit divided by this number, because
@@ -102,7 +102,9 @@ class _Part:
 
 
 class _Pace:
-    """Measures how many operations complete each second while the node runs at its limit."""
+    """Measures how many operations complete each second while the node runs at its concurrency
+    limit.
+    """
 
     __slots__ = ("_began", "_count", "_rate", "_windows")
 
@@ -111,11 +113,12 @@ class _Pace:
         self._began: Instant | None = None
         self._count = 0
         self._windows = 0
-        """The number of measurement windows since the node last reached its limit."""
+        """The number of measurement windows since the node last reached its concurrency limit."""
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the completion rate has been measured since the node last reached its limit.
+        """Whether the completion rate has been measured since the node last reached its concurrency
+        limit.
 
         The first measurement window does not count, because it starts before any operation can
         complete.
@@ -271,7 +274,9 @@ class Admission:
         return free_to_run + min(most, max(in_turn, few, 0))
 
     def waited_us(self, now: Instant) -> int:
-        """Return how long the next operation to start has been queued, or 0 if none is."""
+        """Return for how many microseconds the next operation to start has been queued, or 0 if the
+        queue is empty.
+        """
         queue = next(iter(self._queues.values()), None)
         return now - queue[0].arrived if queue else 0
 
@@ -328,8 +333,10 @@ class Admission:
         now: Instant,
         verdict: AdmissionDecision,
     ) -> int:
-        """Start up to `left` operations of the queue's first frame. Return how many were
-        dequeued.
+        """Start up to `left` operations from the oldest request frame in a client's queue.
+
+        Returns the number of operations dequeued, including those refused because of their
+        deadlines.
         """
         part = queue[0]
         count = min(left, len(part.ops) - part.next, self._allowed - self.running)
@@ -364,7 +371,7 @@ class Admission:
         self._allowed = min(self._running_most, max(least, within))
 
     def _update_state(self, now: Instant) -> None:
-        """Update whether the queue is standing, that is, persistently longer than the target
+        """Update `has_standing_queue`: whether the queued work has persistently exceeded the target
         delay.
         """
         if not self.waiting:

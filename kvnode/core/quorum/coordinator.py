@@ -1,7 +1,8 @@
 """The coordinator role: starts clients' reads and writes, and passes events to those in flight.
 
-Any node accepts any request. Reads are kvnode.core.quorum.read, whose effects this module carries
-out. Writes are kvnode.core.quorum.write_coordinator and kvnode.core.quorum.replication.
+Any node accepts any request. The state machine of a read is in kvnode.core.quorum.read, and this
+module sends its messages and sets its timers. Writes are handled by
+kvnode.core.quorum.write_coordinator and kvnode.core.quorum.replication.
 
 Every operation gets exactly one result. The number of operations in flight is limited, and one that
 exceeds the limit is refused immediately.
@@ -79,7 +80,9 @@ class Coordinator:
 
     @property
     def clock_is_off(self) -> bool:
-        """Whether this node's clock differs so far from most peers' that it must not coordinate."""
+        """Whether this node's clock differs so much from most peers' clocks that the node must not
+        coordinate requests.
+        """
         return self._ops.clock_is_off
 
     @clock_is_off.setter
@@ -88,7 +91,9 @@ class Coordinator:
 
     @property
     def has_met(self) -> bool:
-        """Whether this process has connected to a peer, which would notice an outdated store."""
+        """Whether this process has connected to any peer since it started. Until then it cannot
+        know whether its own data directory is outdated.
+        """
         return self.direct.has_met
 
     @property
@@ -116,20 +121,27 @@ class Coordinator:
         return self._ops.is_healthy(node)
 
     def origin_of(self, op_id: int) -> tuple[int, int] | None:
-        """Return the origin of an operation in flight and its id there, or None if it has ended."""
+        """Return who requested an operation (a client session, or minus the number of a forwarding
+        node) and the id that the requester gave it. Return None if the operation has ended.
+        """
         op = self._ops.table.get(op_id)
         if isinstance(op, WriteOp):
             return op.origin, op.writes[op_id - op.id].id
         return None if op is None else (op.origin, op.request.id)
 
     def watch_touches(self, watcher: Callable[[StorageKey, bytes], None]) -> None:
-        """Call `watcher` with the key and each value of every touch that this node coordinates."""
+        """Register a callback for the touches (TTL updates) that this node coordinates.
+
+        `watcher` receives the key and each value that a touch has read and is about to store again.
+        """
         self._writes.on_required_read = watcher
 
     # ---- which records a turn needs ------------------------------------------------------
 
     def owns(self, key: StorageKey, n: int) -> bool:
-        """Return whether this node is one of the key's n replicas, or a pending one."""
+        """Return whether this node is one of the key's n replicas, or is becoming one during
+        rebalancing.
+        """
         return self._replica.number in self._ops.holders(key, n)
 
     def may_be_fallback(self, key: StorageKey, n: int) -> bool:
@@ -137,7 +149,9 @@ class Coordinator:
         return not any(map(self._ops.is_healthy, self._ops.holders(key, n)))
 
     def key_awaiting(self, reply: ReplicaReadReply) -> StorageKey | None:
-        """Return the key of the write that may continue after this reply, if there is one."""
+        """If this reply belongs to the read that precedes a write on this replica, return the
+        write's key, so that the local record can be fetched. Otherwise return None.
+        """
         op = self._ops.table.get(reply.id)
         if type(op) is not ReadOp or op.then is None or self._replica.number not in op.holders:
             return None
@@ -146,12 +160,14 @@ class Coordinator:
     # ---- turns ---------------------------------------------------------------------------
 
     def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
-        """Start a turn."""
+        """Set the outbox and the time for the iteration of the node's loop that is starting."""
         ops = self._ops
         ops.out, ops.now, ops.wall_ms = out, now, wall_ms
 
     def end(self) -> None:
-        """End the turn: run the timers that are due, and serve reads of the local replica."""
+        """Finish an iteration of the node's loop: run due timers, and serve reads of the local
+        replica.
+        """
         ops, writes = self._ops, self._writes
         for op_id in ops.wheel.take_due(ops.now):
             op = ops.table.get(op_id)
@@ -175,7 +191,7 @@ class Coordinator:
     # ---- clients -------------------------------------------------------------------------
 
     def on_get(self, origin: int, request: ClientGet) -> None:
-        """Start a read."""
+        """Start a client's read, or refuse it if this node cannot coordinate it now."""
         ops = self._ops
         if refusal := refuse(
             request,
@@ -189,11 +205,17 @@ class Coordinator:
             self._start_read(origin, request, None)
 
     def on_writes(self, origin: int, writes: Sequence[ClientWrite]) -> None:
-        """Start the writes of a frame. `origin` is a session, or minus the forwarding node."""
+        """Start the writes that arrived in one frame.
+
+        `origin` is the client's session id, or the negated number of the node that forwarded the
+        writes.
+        """
         self._writes.start(origin, writes)
 
     def _start_read(self, origin: int, request: ClientGet, then: Then | None) -> None:
-        """Start a quorum read. Its result goes to `then`, if given, instead of to `origin`."""
+        """Start a quorum read. Its result goes to the callback `then` if there is one, and
+        otherwise to the client session `origin`.
+        """
         ops, request = self._ops, self._ops.with_current_keyspace(request)
         owners, n = ops.owners(request.key, request.keyspace.n), request.keyspace.copies
         is_moving = self._replica.topology.transfers or n > len(owners)
@@ -235,7 +257,8 @@ class Coordinator:
                 first += len(op.writes)
                 self._writes.replication.on_reply(op, node, reply)
                 continue
-            if type(op) is ReadOp and first == reply.id:  # A range never includes a repair.
+            # A ranged acknowledgement never includes a read repair.
+            if type(op) is ReadOp and first == reply.id:
                 if reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
                     self._restart_read(op)
                 else:
@@ -250,9 +273,11 @@ class Coordinator:
         now: Instant,
         wall_ms: int,
     ) -> bool:
-        """Count plain acknowledgements of writes between turns, since they need no stored record.
+        """Count write acknowledgements that need no stored record, outside a full iteration of the
+        node's loop.
 
-        Returns False, without handling any reply, if one of them needs a turn.
+        Returns False, without handling any reply, if one of the replies is a refusal, returns a
+        record, or belongs to a read repair or a background job.
         """
         for reply in replies:
             if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
@@ -270,9 +295,12 @@ class Coordinator:
         if not isinstance(op, ReadOp):
             return
         if reply.status is Status.REFUSED_EPOCH and op.epoch < self._ops.epoch:
-            self._restart_read(op)  # By now this node has the topology that the other one required.
+            # This node has since received the newer topology that the replica required.
+            self._restart_read(op)
             return
-        if len(op.asked) <= op.request.r:  # Otherwise this node may have been asked later.
+        # Sample the latency only while the read has sent just its first r requests. A later request
+        # was sent after `started_us`, so its latency would be overstated.
+        if len(op.asked) <= op.request.r:
             self._hedging.note(node, self._ops.now - op.started_us)
         op.on_reply(node, reply, self._ops.now, self)
 
@@ -285,7 +313,10 @@ class Coordinator:
     # ---- the cluster. These methods visit every operation in flight. ----------------------
 
     def follow(self) -> None:
-        """Apply a new topology: writes of moved keys keep what still counts, and reads restart."""
+        """Apply a new topology to the operations whose keys have new replicas.
+
+        Reads restart. Writes continue, and keep the acknowledgements of the replicas that remain.
+        """
         self._ops.follow()
         for _, op in self._ops.each():
             if isinstance(op, ForwardOp) or not self._ops.has_moved(op):
@@ -296,7 +327,9 @@ class Coordinator:
                 self._restart_read(op)
 
     def on_peer_up(self, node: NodeNumber) -> None:
-        """Handle a link that has opened."""
+        """Mark a peer as reachable, and resend the unfinished writes that it acknowledged before it
+        reconnected.
+        """
         self.direct.has_met = True
         self._ops.reachable.add(node)
         self._ops.suspects.discard(node)
@@ -309,7 +342,9 @@ class Coordinator:
         self._ops.suspects.discard(node)
 
     def on_peer_suspect(self, node: NodeNumber) -> None:
-        """Send the outstanding requests of a node that is now suspected to other nodes too."""
+        """Mark a node as suspected, and send the requests that it has not answered to other nodes
+        too.
+        """
         self._ops.suspects.add(node)
         for op_id, op in self._awaiting(node):
             if isinstance(op, ReadOp):
@@ -320,7 +355,9 @@ class Coordinator:
                 self._writes.forwards.on_suspect(op_id, op)
 
     def on_peer_down(self, node: NodeNumber) -> None:
-        """Handle a lost link, whose outstanding requests will get no response."""
+        """Mark a peer as unreachable, and notify the operations that are waiting for its
+        response.
+        """
         self._ops.reachable.discard(node)
         self._ops.suspects.discard(node)
         self._hedging.forget(node)
@@ -338,7 +375,11 @@ class Coordinator:
     # ---- ReadEffects ----------------------------------------------------------------------
 
     def ask(self, op: ReadOp, node: NodeNumber) -> None:
-        """Request a node's record. This node responds within the turn if it has fetched it."""
+        """Request a node's record of the key.
+
+        If that node is this one and the record is already fetched, `end` serves the request without
+        a message.
+        """
         request, is_owner = op.request, node in op.holders
         read = ReplicaRead(op.id, request.key, request.deadline_us, request.watermark, not is_owner)
         is_own = node == self._replica.number
@@ -362,7 +403,9 @@ class Coordinator:
         return self._ops.fallbacks(op.request.key, op.holders)[: len(op.owners)]
 
     def others(self, op: ReadOp) -> Sequence[NodeNumber]:
-        """Return the reachable replicas that are not in the preference list that reads use."""
+        """Return the reachable replicas that do not count towards r, such as those that are still
+        receiving the key's partition.
+        """
         return self._ops.nearest([node for node in op.holders if node not in op.owners])
 
     def is_suspect(self, node: NodeNumber) -> bool:
@@ -370,11 +413,11 @@ class Coordinator:
         return node in self._ops.suspects
 
     def hedge_delay_us(self, op: ReadOp) -> int:
-        """Return how long the read waits before it sends a hedged request."""
+        """Return how many microseconds the read waits before it sends a hedged request."""
         return self._hedging.hedge_delay_us(op.owners)
 
     def pay_for_one_more(self) -> bool:
-        """Pay for one hedged request. Return False if the budget is too low."""
+        """Take one token from the budget for hedged requests. Return False if none is left."""
         return self._hedging.spend()
 
     def wake(self, op: ReadOp, at: Instant) -> None:
@@ -382,10 +425,11 @@ class Coordinator:
         self._ops.wheel.add(at_common_instant(at, now=self._ops.now), op.id)
 
     def finish(self, op: ReadOp, decision: Decision, merged: Record) -> None:
-        """Complete a read."""
+        """Remove a successful read, and pass its result to the client or to the read's callback."""
         del self._ops.table[op.id]
         if len(merged.versions) > 1:
-            # A client that updates the winner must get a timestamp above all the siblings.
+            # Advance the clock past all siblings, so that a client that updates the winning value
+            # gets a higher timestamp than any of them.
             for version in merged.versions:
                 self._replica.clock.observe(version.timestamp, self._ops.wall_ms)
         if op.then is None:
@@ -394,7 +438,7 @@ class Coordinator:
             op.then(merged, op.replies.usable_owners >= op.request.r)
 
     def fail(self, op: ReadOp, failure: Failure) -> None:
-        """Complete a read with an error."""
+        """Remove a failed read, and report the failure to the client or to the read's callback."""
         del self._ops.table[op.id]
         if op.then is None:
             self._ops.answer(op.origin, failure)
@@ -402,8 +446,9 @@ class Coordinator:
             op.then(None, False)
 
     def wall_ms(self) -> int:
-        """Return the physical time, by which expiry is evaluated."""
-        # With the hybrid clock, one node whose clock is ahead would expire values on all nodes.
+        """Return the wall-clock time in ms since 1970, against which TTLs are checked."""
+        # The hybrid clock is not used here, because one node whose clock is ahead would then expire
+        # values early on all nodes.
         return self._ops.wall_ms
 
     # ---- this node's own replica ---------------------------------------------------------
@@ -418,9 +463,10 @@ class Coordinator:
             self.on_read_reply(self._replica.number, reply)
 
     def _must_be_current(self, op_id: int) -> bool:
-        """Return whether a read must see every acknowledged write.
+        """Return whether a read must see every acknowledged write, because r + w > n.
 
-        A node does not count for such a read until a peer has confirmed that its store is current.
+        This node's own record does not count for such a read until the node has connected to a
+        peer, which would notice an outdated data directory.
         """
         op = self._ops.table.get(op_id)
         if not isinstance(op, ReadOp) or len(op.owners) < 2:

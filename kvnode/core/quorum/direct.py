@@ -1,15 +1,15 @@
-"""Serves direct reads, in which a client asks r owners itself instead of using a coordinator.
+"""Serves direct reads, in which a client asks r replicas itself instead of using a coordinator.
 
-If r owners return the same digest, a coordinator that had asked them would have found one record
-and returned it. An owner therefore answers only if a coordinator would count its answer:
+If r replicas return the same digest, a coordinator would have found a single record on those
+replicas and returned it. A replica therefore answers only if a coordinator would count its answer:
 
-- It is one of the owners that reads use, and the partition is not moving.
-- Its epoch equals the client's, and therefore that of the other owners that answer.
-- It has connected to another node since it started, and the partition is proven.
+- The replica is one of those that reads use, and the partition is not moving.
+- Its topology epoch equals the client's, and therefore that of the other replicas that answer.
+- It has connected to another node since it started, and has caught up on the partition (is proven).
 - Its record is readable and durable.
 
-The owner that is asked for the value also checks that the record has at most one version and covers
-the session's context. Otherwise it coordinates an ordinary quorum read.
+The replica that is asked for the value also checks that the record has at most one version and
+covers the session's context. Otherwise it coordinates an ordinary quorum read.
 
 kvclient._routing.direct_reads is the client's side. See Dynamo (SOSP 2007), section 6.4.
 """
@@ -31,7 +31,7 @@ from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import visible
 
 NO_DIGEST = 0
-"""The digest value with which a node indicates that it cannot answer authoritatively for a key."""
+"""The digest that a node returns when its record of a key must not count towards r."""
 _NOTHING_HELD = 1
 _AGREED = Confidence.AGREED  # Looked up once, because access to enum members is slow.
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.

@@ -34,10 +34,12 @@ from kvnode.core.versions.types.table import type_of
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
-    """Return the details of a finished read."""
+    """Return a finished read's siblings, votes and repairs, and each replica's response if the
+    client asked for an explanation.
+    """
     if decision.winner is not None and type_of(merged).is_convergent:
-        # The versions together form one value with one expiry, so report them as a single version
-        # and not as siblings.
+        # The versions of a convergent type, such as a counter, together form one value with one
+        # expiry. Report them as a single version and not as siblings.
         merged = Record(merged.context, (decision.winner,), ())
     index = {version.dot: at for at, version in enumerate(merged.versions)}
     explained = op.request.explain
@@ -79,7 +81,7 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
     """Return two causal contexts: one for all versions that a read found, and one for only the
     versions that the client is shown.
 
-    They are the same object if no losing sibling is hidden from the client.
+    The two contexts are the same object if no losing sibling is hidden from the client.
     """
     heard = merged.context
     if len(merged.versions) < 2 and op.replies.reaped is NOTHING_SEEN:

@@ -11,8 +11,9 @@ from kvnode.core.messages import ClientWrite, ErrorCode, Failure, NodeNumber, Ou
 class ForwardOp:
     """A write that another node coordinates for one of this node's clients.
 
-    If that node is suspected, the write is also sent to a second one. Its write id keeps it one
-    write, but one node's `not applied` then no longer decides the outcome.
+    If that node is suspected, the write is also sent to a second node. The write id makes both
+    copies count as one write. However, a `not applied` from one node is then not final, because the
+    other node may have applied the write.
     """
 
     request: ClientWrite
@@ -21,12 +22,16 @@ class ForwardOp:
     epoch: int
     """The epoch of the topology with which the write was last forwarded."""
     failed: dict[NodeNumber, Outcome] = field(default_factory=dict)
-    """The outcome of each node that has failed. It is UNCERTAIN if the response was lost."""
+    """For each node that failed to complete the write, whether it may have applied the write. The
+    outcome is UNCERTAIN if the node's response was lost.
+    """
     late_until_us: int = 0
-    """When the wait for suspected nodes ends, once no other node is left. Otherwise 0."""
+    """When the write stops waiting for suspected nodes, or 0 until only suspected nodes are
+    left.
+    """
 
     def is_awaiting(self, node: NodeNumber) -> bool:
-        """Return whether this node's response is outstanding."""
+        """Return whether the write was forwarded to `node`, and `node` has not failed yet."""
         return node in self.sent_to and node not in self.failed
 
     def on_answer(self, node: NodeNumber, reply: PutResult | Failure) -> PutResult | Failure | None:
@@ -48,6 +53,8 @@ class ForwardOp:
         return None if len(self.failed) < len(self.sent_to) else self.uncertain(why)
 
     def uncertain(self, why: str) -> Failure:
-        """Return the failure of a write that the other node may have applied."""
+        """Return an UNCERTAIN failure, because a node to which the write was forwarded may have
+        applied it.
+        """
         text = f"the write was forwarded to a replica of the key, but {why}"
         return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, ())

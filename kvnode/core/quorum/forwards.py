@@ -1,8 +1,8 @@
 """Forwards writes to a node that can coordinate them: a replica of the key, or a fallback node.
 
 A write goes to a second node only if the first is suspected, or runs an older version that rejects
-the request as invalid. If a node replies that the topology has changed, it has not applied the
-write. This node has the new topology by then, and starts the write again without involving the
+the request as invalid. A node that replies that the topology has changed has not applied the write.
+The forwarding node has the new topology by then, and starts the write again without involving the
 client.
 
 kvnode.core.quorum.write_coordinator chooses the first node. See docs/internals/write-path.md.
@@ -20,19 +20,24 @@ _UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
 
 
 class Forwards:
-    """The writes that other nodes are coordinating for this one."""
+    """Forwards writes to other coordinators, and relays the results to this node's clients."""
 
     __slots__ = ("_ops", "_start")
 
     def __init__(
         self, ops: Operations, *, start: Callable[[int, Sequence[ClientWrite]], None]
     ) -> None:
-        """`start` starts writes from the beginning, including the choice of their coordinator."""
+        """Create the forwarder. It calls `start` to restart a write, which chooses a new
+        coordinator.
+        """
         self._ops = ops
         self._start = start
 
     def forward(self, origin: int, request: ClientWrite, node: NodeNumber) -> None:
-        """Send a write to a coordinator. That may be this node itself, in its next turn."""
+        """Send a write to the node that will coordinate it.
+
+        If `node` is this node, the write is retried in the next iteration of the node's loop.
+        """
         ops = self._ops
         op_id = ops.take_id()
         ops.table[op_id] = op = ForwardOp(request, origin, [node], ops.epoch)
@@ -44,7 +49,7 @@ class Forwards:
     def on_reply(
         self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure
     ) -> None:
-        """Handle the coordinator's result."""
+        """Handle the result of a forwarded write: relay it to the client, or retry the write."""
         if isinstance(reply, Failure) and reply.code is ErrorCode.STALE_EPOCH:
             if op.epoch < self._ops.epoch and reply.outcome is Outcome.NOT_APPLIED:
                 self._on_stale_epoch(op_id, op, node)
@@ -67,12 +72,14 @@ class Forwards:
         self._complete(op_id, op, op.on_unreachable(node, "the connection to it was lost"))
 
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:
-        """Send the write to another node too, because its coordinator is suspected."""
+        """Send a forwarded write to another node too, because the node that has it is suspected."""
         if not self._try_another(op_id, op) and not self._expects_response(op):
             self._ops.wait_for_suspects(op_id, op)
 
     def on_wake(self, op_id: int, op: ForwardOp) -> None:
-        """Handle one of the write's timers."""
+        """Handle a timer of a forwarded write. Fail the write as uncertain if its deadline has
+        passed or the wait for suspected nodes is over.
+        """
         now = self._ops.now
         if now >= op.request.deadline_us:
             self._complete(op_id, op, op.uncertain("the deadline passed"))
@@ -99,7 +106,7 @@ class Forwards:
         op.sent_to.remove(node)
         op.epoch = self._ops.epoch
         if op.sent_to:
-            self.on_suspect(op_id, op)  # A suspected node still has the write.
+            self.on_suspect(op_id, op)  # The write is still outstanding at a suspected node.
         else:
             del self._ops.table[op_id]
             self._start(op.origin, (op.request,))

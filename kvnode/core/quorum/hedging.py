@@ -1,12 +1,12 @@
-"""Decides when a slow read sends a hedged request to one more owner.
+"""Decides when a slow read sends a hedged request to one more replica.
 
-The coordinator estimates the 97th percentile of each owner's latency. A read that waits longer than
-the median of its owners' estimates asks one more owner, so one slow owner among three does not
-delay it. The wait lies between 5 ms and `widen_after_ms`.
+The coordinator estimates the 97th percentile of each replica's latency. A read asks one more
+replica once it has waited longer than the median of its replicas' estimates. One slow replica among
+three therefore does not delay the read. The wait lies between 5 ms and `widen_after_ms`.
 
-Each hedged request is paid from a token bucket that gains `hedge_share` with every read. Hedging
-therefore adds at most that share of requests, even when everything is slow. Requests to owners that
-are down or suspected are redirected regardless of the budget.
+Each hedged request takes a token from a bucket that gains `hedge_share` tokens with every read.
+Hedging therefore adds at most that share of requests, even when everything is slow. Requests to
+replicas that are down or suspected are redirected regardless of the budget.
 
 See Dean and Barroso, "The Tail at Scale" (CACM 2013).
 """
@@ -51,7 +51,7 @@ class Hedging:
         self._savings = min(self._savings + self._share, _SAVINGS_MOST)
 
     def spend(self) -> bool:
-        """Pay for one hedged request. Return False if the budget is too low."""
+        """Take one token from the budget for hedged requests. Return False if none is left."""
         if self._savings < 1.0:
             return False
         self._savings -= 1.0
@@ -59,17 +59,17 @@ class Hedging:
         return True
 
     def note(self, node: NodeNumber, latency_us: int) -> None:
-        """Update an owner's estimate with the latency of a response."""
+        """Update a replica's latency estimate with the measured latency of one response."""
         usual = self._usual_us.get(node)
         if usual is None:
             self._usual_us[node] = float(latency_us)
             return
-        # The steps up and down are weighted so that the estimate converges to the quantile.
+        # Steps up and down are weighted so that the estimate converges to the quantile `_USUAL`.
         step = max(usual * _STEP, _STEP_LEAST_US)
         self._usual_us[node] = max(1.0, usual + step * (_USUAL - (latency_us <= usual)))
 
     def forget(self, node: NodeNumber) -> None:
-        """Forget the estimate of an owner that has gone down."""
+        """Forget the latency estimate of a replica that has gone down."""
         self._usual_us.pop(node, None)
 
     def usual_us(self, node: NodeNumber) -> float | None:

@@ -1,7 +1,7 @@
 """The state that all reads and writes on one coordinator share.
 
-That is the table of operations in flight with their ids and timers, the current turn's time and
-outbox, and which nodes are reachable. This module also finds the nodes that an operation uses.
+This state is the table of operations in flight with their ids and timers, the current time and
+outbox, and the set of reachable nodes. This module also finds the nodes that an operation uses.
 
 Ids start at a random number in each process, so a late response to an earlier process matches no
 operation. kvnode.core.quorum.refusals limits the size of the table.
@@ -43,27 +43,27 @@ _Request = TypeVar("_Request", ClientGet, ClientWrite)
 InFlight = ReadOp | WriteOp | ForwardOp
 
 OPERATION_ID_MAX = (1 << 62) - 1
-"""Higher ids belong to background jobs."""
+"""The highest id of a client's operation. Higher ids belong to background jobs."""
 _LAP_US = 1_000_000
 _ROUTES_MAX = 16_384
 
 
 class Route(NamedTuple):
-    """Where writes go, for one partition, keyspace and w."""
+    """The replicas and quorums for writes that have the same partition, keyspace and w."""
 
     topology: Topology
     keyspace: Keyspace
     holders: tuple[NodeNumber, ...]
-    """The replicas, including pending ones."""
+    """The partition's replicas, including those that are still receiving its data."""
     joint: JointQuorum
     is_holder: bool
     """Whether this node is one of `holders`."""
     peers: frozenset[NodeNumber]
-    """The holders other than this node."""
+    """The replicas in `holders` other than this node."""
     can_meet_w: bool
-    """Whether there are enough holders for the quorum."""
+    """Whether the partition has enough replicas to meet the write quorum."""
     batch: Hashable
-    """Is equal for all routes whose writes can share a batch."""
+    """A grouping key. Writes whose routes have equal keys can be replicated in one batch."""
 
 
 class Operations:
@@ -90,7 +90,9 @@ class Operations:
         self.suspects: set[NodeNumber] = set()
         """The reachable nodes that the failure detector suspects."""
         self.clock_is_off = False
-        """Whether this node's clock differs so far from most peers' that it must not coordinate."""
+        """Whether this node's clock differs so much from most peers' clocks that the node must not
+        coordinate requests.
+        """
 
     @property
     def epoch(self) -> int:
@@ -106,12 +108,14 @@ class Operations:
         return first
 
     def add_writes(self, op: WriteOp) -> None:
-        """Give a batch new ids, and enter it in the table."""
+        """Give each write of a batch a new id, and add the batch to the operations in flight."""
         op.id = self.take_id(len(op.writes))
         self._enter(op)
 
     def remove_writes(self, op: WriteOp) -> bool:
-        """Remove a batch from the table. Return False if it had already completed."""
+        """Remove a batch of writes from the operations in flight. Return False if the batch had
+        already completed.
+        """
         if op.id not in self.table:
             return False
         for number in range(op.id, op.id + len(op.writes)):
@@ -119,7 +123,9 @@ class Operations:
         return True
 
     def split(self, op: WriteOp, count: int) -> WriteOp:
-        """Make a batch's first `count` writes a batch of their own, and return that."""
+        """Split off the first `count` writes of a batch, and return them as a new batch in
+        flight.
+        """
         if count >= len(op.writes):
             return op
         head = op.split(count)
@@ -138,7 +144,8 @@ class Operations:
         return [*self.table.items()]
 
     def _enter(self, op: WriteOp) -> None:
-        # The timer uses the last id, which stays with this object when the batch is split.
+        # The timer uses the batch's last id, because `split` removes writes from the front, so that
+        # id keeps referring to `op`.
         ids = range(op.id, op.id + len(op.writes))
         self.table.update(dict.fromkeys(ids, op))
         self.wake_by(op.deadline_us, ids[-1])
@@ -146,13 +153,16 @@ class Operations:
     def wake_by(self, deadline_us: Instant, op_id: int) -> None:
         """Wake an operation at its deadline, or after a second if that is sooner.
 
-        Most operations end long before their deadline, and the wheel then forgets them sooner.
+        Most operations end long before their deadline, so the earlier timer lets the timer wheel
+        discard their entries sooner.
         """
         lap = at_common_instant(self.now + _LAP_US, now=self.now)
         self.wheel.add(min(deadline_us, lap), op_id)
 
     def wait_for_suspects(self, op_id: int, op: WriteOp | ForwardOp) -> None:
-        """Start the short wait of a write that only suspected nodes can still complete."""
+        """Start a short timeout for a write that can now succeed only if suspected nodes
+        respond.
+        """
         if op.late_until_us <= self.now:
             op.late_until_us = until = Instant(self.now + 1_000 * SILENT_MS)
             self.wheel.add(until, op_id)
@@ -171,7 +181,7 @@ class Operations:
             self.out.send(-origin, result)
 
     def answer_writes(self, origin: int, results: Iterable[PutResult]) -> None:
-        """Send the results of successful writes, as `answer` does."""
+        """Send the results of successful writes to a client's session, or to node `-origin`."""
         if origin >= 0:
             self.out.clients.setdefault(origin, []).extend(results)  # type: ignore[arg-type]
         else:
@@ -181,19 +191,22 @@ class Operations:
         """Append the names of the nodes that are down to an error message."""
         members = filter(None, map(self._replica.topology.by_number, sorted(nodes)))
         names = [member.id for member in members]
-        if not names or message.endswith(" down"):  # A forwarded write's message has them already.
+        # The message of a forwarded write already names the nodes.
+        if not names or message.endswith(" down"):
             return message
         return f"{message}; {listed(names)} {'is' if len(names) == 1 else 'are'} down"
 
     # ---- the topology --------------------------------------------------------------------
 
     def follow(self) -> None:
-        """Start using the replica's new topology."""
+        """Switch to the local replica's new topology, and discard the cached routes."""
         self._ownership.follow(self._replica.topology)
         self._routes.clear()
 
     def owners(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
-        """Return the key's first n replicas in the preference list that reads use."""
+        """Return the key's n current replicas, without any that are still receiving its
+        partition.
+        """
         topology = self._replica.topology
         return topology.current_replicas(partition_of_key(key, topology.partition_bits), n)
 
@@ -206,7 +219,9 @@ class Operations:
         return topology.holders(Partition(partition), n)
 
     def route(self, write: ClientWrite) -> Route:
-        """Return a write's route under the current topology."""
+        """Return the replicas and quorums for a write under the current topology. They are
+        cached.
+        """
         topology, keyspace = self._replica.topology, write.keyspace
         partition = int.from_bytes(write.key[:8]) >> 64 - topology.partition_bits
         route = self._routes.get((partition, keyspace.name, write.w))
@@ -224,7 +239,11 @@ class Operations:
         return route
 
     def _joint_quorum(self, partition: Partition, keyspace: Keyspace, w: int) -> JointQuorum:
-        """Return a write's quorums, starting with that of the list which reads use."""
+        """Return all quorums that a write must meet while its partition moves or its keyspace's n
+        or w changes, and otherwise an empty tuple.
+
+        The quorum of the replicas that reads use comes first.
+        """
         topology = self._replica.topology
         transfer, sizes = topology.transfer(partition), [(keyspace.n, w)]
         if transfer is None and keyspace.other is None:
@@ -236,7 +255,8 @@ class Operations:
         return tuple(WriteQuorum(nodes[:n], needed) for nodes in lists for n, needed in sizes)
 
     def with_current_keyspace(self, request: _Request) -> _Request:
-        """Return a request with its keyspace's current n, r and w, which may have just changed.
+        """Return the request updated to its keyspace's current n, r and w, which may have just
+        changed.
 
         An r or w that the client chose itself is kept as far as possible.
         """
@@ -251,7 +271,7 @@ class Operations:
     def has_moved(self, op: ReadOp | WriteOp) -> bool:
         """Return whether the key's replicas have changed since the operation sent its requests.
 
-        That includes a replica that has started again with an empty store.
+        A replica that has restarted with an empty store also counts as a change.
         """
         bits = self._replica.topology.partition_bits
         return self._ownership.since(partition_of_key(op.request.key, bits)) > op.epoch
@@ -278,10 +298,10 @@ class Operations:
         return self._replica.peer_levels.supports(node, CURRENT_LEVEL)
 
     def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
-        """Return the reachable owners: first this node, then healthy nodes, then suspected ones.
+        """Return the reachable replicas: first this node, then healthy nodes, then suspected ones.
 
-        Nodes to which this turn already sends something are preferred, because a frame costs more
-        than the requests in it.
+        Among equals, nodes that already have messages in the outbox come first, because an extra
+        network frame costs more than an extra request in a frame.
         """
         near = [node for node in owners if node in self.reachable]
         if self.out.peers:
@@ -295,9 +315,10 @@ class Operations:
     def nearest_holders(
         self, request: ClientWrite, holders: Sequence[NodeNumber]
     ) -> list[NodeNumber]:
-        """Return the possible coordinators of a write, in the order of `nearest`.
+        """Return the replicas that could coordinate a write, best first, as `nearest` orders them.
 
-        Pending replicas come after equally healthy owners, since they may not have the record yet.
+        Replicas that are still receiving the partition come after equally healthy current replicas,
+        since they may not have the record yet.
         """
         near = self.nearest(holders)
         if self._replica.topology.transfers or request.keyspace.other is not None:

@@ -1,21 +1,23 @@
 """The state machine of one quorum read on its coordinator.
 
-- WAITING: the read asks r owners, and replaces those that fail or are suspected.
-- VOTING: it has found concurrent versions, so it asks all n owners and waits a bounded time.
-- REPAIRING: it repairs the owners whose responses were stale (read repair), and waits for that up
-  to `repair_wait_ms`. This makes quorum reads monotonic, and the result says if the repair failed.
-- DONE: it has returned a result or an error.
+- WAITING: the read asks r replicas, and replaces those that fail or are suspected.
+- VOTING: the read has found concurrent versions, so it asks all n replicas and waits a bounded
+  time.
+- REPAIRING: the read repairs the replicas whose responses were stale (read repair), and waits up to
+  `repair_wait_ms` for the repair. This makes quorum reads monotonic, and the result says if the
+  repair failed.
+- DONE: the read has returned a result or an error.
 
-In a sloppy keyspace, fallback nodes are asked in place of unreachable owners. While a partition
-moves, a read uses one of its two preference lists, and adds the other only if r owners do not cover
-the session.
+In a keyspace with sloppy quorums, fallback nodes are asked in place of unreachable replicas. While
+a partition moves, it has an old and a new preference list. A read uses one of them, and adds the
+other only if r replicas lack a write that the client's session has seen.
 
 Invariants:
-- A result needs r distinct usable responses, from proven owners or from fallback nodes that hold a
-  hint for the key.
+- A result needs r distinct usable responses, from caught-up (proven) replicas or from fallback
+  nodes that hold a hint for the key.
 - The result covers everything that the session has seen.
-- No node is asked twice for the same data, and none that has failed.
-- An abstention never counts as "absent".
+- No node is asked twice for the same data, and a node that has failed is not asked again.
+- A replica that cannot read its record (abstains) never counts as reporting the key absent.
 
 See Dynamo (SOSP 2007), sections 4.5 and 5, and docs/internals/read-path.md.
 """
@@ -55,7 +57,7 @@ _SESSION_UNMET = "no reachable replica has all the writes that this session has 
 
 
 class Phase(Enum):
-    """The phase of a read."""
+    """The state of a quorum read. The module's docstring describes each state."""
 
     WAITING = auto()
     VOTING = auto()
@@ -132,7 +134,7 @@ class ReadOp:
         """The replicas that count towards r."""
         self.holders = holders = owners if holders is None else holders
         self.epoch = epoch
-        """The epoch of the topology that determined the owners."""
+        """The epoch of the topology from which `owners` was taken."""
         self.started_us = started_us
         self.phase = Phase.WAITING
         self.replies = ReadReplies(request.key, owners, own=own, holders=holders)
@@ -150,8 +152,8 @@ class ReadOp:
         self._limits = limits
         self._phase_ends_us = Instant(0)
         self._late_until_us = Instant(0)
-        """When the read stops waiting for suspected nodes, once only they could complete the
-        quorum. It is 0 until that wait begins.
+        """When the read stops waiting for suspected nodes. It is 0 until the quorum depends on
+        suspected nodes.
         """
         self._reachable = list(reachable)
         self._may_add_fallbacks = request.keyspace.sloppy
@@ -181,7 +183,7 @@ class ReadOp:
     def on_reply(
         self, node: NodeNumber, reply: ReplicaReadReply, now: Instant, fx: Effects
     ) -> None:
-        """Handle a node's response."""
+        """Record a node's response, and then finish the read or query more nodes if that is due."""
         is_ours = node in self.owners or node in self.asked
         if self.phase is Phase.DONE or node in self.replies.answered or not is_ours:
             return
@@ -208,10 +210,11 @@ class ReadOp:
     def on_repaired(
         self, node: NodeNumber, reply: ReplicaWriteReply, now: Instant, fx: Effects
     ) -> None:
-        """Handle a stale owner's reply to the read repair.
+        """Handle a stale replica's reply to the read repair.
 
-        The owner returns a different record if it knows, from its node clock, that one of the
-        versions is already superseded. The winner is then decided again.
+        The replica returns a different record if its node clock (summary of seen writes) shows that
+        one of the repaired versions has already been replaced. The winning version is then chosen
+        again.
         """
         if self.phase is not Phase.REPAIRING or node not in self._repairing:
             return
@@ -225,7 +228,9 @@ class ReadOp:
         self._finish_if_repaired(fx)
 
     def on_wake(self, now: Instant, fx: Effects) -> None:
-        """Handle a timer that this read has requested."""
+        """Handle a timer: send a hedged request, end a phase that has timed out, or fail the read
+        at its deadline.
+        """
         if self.phase is Phase.DONE:
             return
         if now < min(self._phase_ends_us, self.request.deadline_us):
@@ -261,7 +266,9 @@ class ReadOp:
                 if not self.outstanding():
                     self._decide(now, fx)
             case Phase.REPAIRING | Phase.DONE:
-                pass  # The response is late. Anti-entropy repairs that replica if it is stale.
+                # The response came too late to affect the result. If its sender is stale,
+                # anti-entropy repairs it.
+                pass
 
     def _on_quorum(self, now: Instant, fx: Effects) -> None:
         """Merge a quorum of responses, then either choose the result or request more data.
@@ -347,10 +354,11 @@ class ReadOp:
             self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _retry_with_node_clocks(self, fx: Effects) -> bool:
-        """Retry the read, asking the owners whether their node clocks cover the session's versions.
+        """Retry the read, asking whether the replicas' node clocks (summaries of seen writes)
+        include the versions that the client's session has seen.
 
-        Those versions may have been deleted and purged (reaped), so that no record covers them any
-        more. Returns whether a retry was started.
+        Those versions may have been deleted and their tombstones purged, so that no record mentions
+        them any more. Returns whether a retry was started.
         """
         if (stricter := with_node_clock_check(self.request)) is None:
             return False
@@ -390,8 +398,8 @@ class ReadOp:
             self._fail(fx, ErrorCode.UNAVAILABLE, "the others are unavailable or catching up", now)
 
     def _wait_for_late(self, now: Instant, fx: Effects) -> bool:
-        """Start or continue the one short wait for suspected nodes. Return False once it is
-        over.
+        """Start or continue the read's single short wait for suspected nodes. Return False once the
+        wait is over.
         """
         if not self._late_until_us:
             self._late_until_us = Instant(now + 1_000 * SILENT_MS)
@@ -466,7 +474,9 @@ class ReadOp:
         return unsuspected
 
     def _ask_one(self, node: NodeNumber, fx: Effects) -> bool:
-        """Ask a node, and return whether it is likely to respond, that is, not suspected."""
+        """Request a node's record. Return False if the node is suspected, and so unlikely to
+        respond.
+        """
         self.asked.append(node)
         if is_late := fx.is_suspect(node):
             self._late.add(node)

@@ -1,4 +1,6 @@
-"""The interface through which a read acts on its coordinator, so that tests need no node."""
+"""The interface through which a quorum read uses its coordinator. It lets tests run a read without
+a node.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,8 @@ class ReadEffects(Protocol[Read]):
         """
 
     def others(self, op: Read) -> Sequence[NodeNumber]:
-        """While the key's partition is moving, return the reachable replicas of the preference list
-        that reads do not currently use.
+        """Return the reachable replicas that do not count towards r, such as those that are still
+        receiving the key's partition.
         """
 
     def is_suspect(self, node: NodeNumber) -> bool:
@@ -40,10 +42,10 @@ class ReadEffects(Protocol[Read]):
         """Return how many microseconds the read waits before it sends a hedged request."""
 
     def pay_for_one_more(self) -> bool:
-        """Pay for one hedged request. Return False if the budget is too low."""
+        """Take one token from the budget for hedged requests. Return False if none is left."""
 
     def wake(self, op: Read, at: Instant) -> None:
-        """Call `on_wake` no earlier than `at`."""
+        """Set a timer that calls the read's `on_wake` no earlier than `at`."""
 
     def finish(self, op: Read, decision: Decision, merged: Record) -> None:
         """Send the result to the client."""
@@ -52,4 +54,4 @@ class ReadEffects(Protocol[Read]):
         """Send an error to the client."""
 
     def wall_ms(self) -> int:
-        """Return the wall-clock time in ms since 1970, by which expiry is evaluated."""
+        """Return the wall-clock time in ms since 1970, against which TTLs are checked."""

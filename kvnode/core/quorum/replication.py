@@ -1,8 +1,9 @@
 """The write pipeline, from the moment a batch of writes has been applied on its coordinator.
 
-This module sends the batch to the other replicas, passes their responses to its state machine
-(kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica that is
-down or suspected gets a fallback node: the next healthy node on the ring that has no slot yet.
+This module sends the batch to the other replicas, passes their responses to the batch's state
+machine (kvnode.core.quorum.write_op), and answers the clients. With sloppy quorums, each replica
+that is down or suspected gets a fallback node: the next healthy node on the ring that is not yet
+part of the write.
 
 `start`, `on_reply` and `on_wake` take whole batches. All other methods take a batch of one.
 """
@@ -37,14 +38,18 @@ from kvnode.core.writes.writer_context import writer_context
 _NODE_REFUSALS = (
     Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,
 )  # fmt: skip
-"""The refusals that are caused by the node and not by the write, so a fallback node may help."""
+"""The refusals that are caused by a replica's own state and not by the write. A fallback node may
+therefore accept the same write.
+"""
 _DONE = Status.DONE  # Looked up once, because access to enum members is slow.
 _key_of = attrgetter("key")
 _new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class Replication:
-    """Drives the batches of writes that this node coordinates."""
+    """Sends the writes that this node coordinates to their replicas, and answers the clients once
+    the write quorum is met or has failed.
+    """
 
     __slots__ = ("_cluster_key", "_follow_ups", "_limits", "_ops", "_replica")
 
@@ -63,7 +68,9 @@ class Replication:
         self._cluster_key = cluster_key
 
     def start(self, op: WriteOp) -> None:
-        """Send a batch to the other replicas. This node acknowledges it once it is durable."""
+        """Send a batch of writes to the other replicas. This node's own acknowledgement counts once
+        its local copy is durable.
+        """
         ops, replica = self._ops, self._replica
         ops.add_writes(op)
         is_hint = replica.number not in op.holders
@@ -84,10 +91,14 @@ class Replication:
     # ---- events --------------------------------------------------------------------------
 
     def on_reply(self, op: WriteOp, node: NodeNumber, reply: ReplicaWriteReply) -> None:
-        """Handle a reply to the whole batch. Only plain acknowledgements cover several writes."""
+        """Handle a node's reply to a batch of writes.
+
+        A refusal, or a reply that returns a record, always concerns a batch of one.
+        """
         ops = self._ops
         if node == self._replica.number and not op.is_awaiting(node):
-            # The write's own acknowledgement came earlier, so this is for `_merge_returned`.
+            # This node has already acknowledged the write itself, so this reply confirms the merge
+            # that `_merge_returned` requested.
             if reply.status is _DONE and op.on_merged():
                 self._succeed(op)
         elif reply.status is _DONE:
@@ -95,13 +106,16 @@ class Replication:
             if op.on_ack(node, state, ops.now):
                 self._succeed(op)
         elif reply.status is Status.REFUSED_EPOCH and op.epoch < ops.epoch:
-            self.follow(op)  # By now this node has the topology that the other one required.
+            # This node has since received the newer topology that the replica required.
+            self.follow(op)
         else:
             answer = f"refused: {reply.status.name.lower()}"
             self.on_node_failed(op, node, answer, may_replace=reply.status in _NODE_REFUSALS)
 
     def on_wake(self, op: WriteOp) -> None:
-        """Handle one of the batch's timers."""
+        """Handle a timer of a batch. Fail the writes whose deadline has passed, or whose wait for
+        suspected nodes is over.
+        """
         ops = self._ops
         if len(op.writes) > 1 and ops.now >= op.deadline_us:
             for single in ops.singles(op):
@@ -114,12 +128,14 @@ class Replication:
             ops.wake_by(op.deadline_us, op.id + len(op.writes) - 1)
 
     def on_reconnected(self, op: WriteOp, node: NodeNumber) -> None:
-        """Send the write again to a node that acknowledged it before its link was lost."""
+        """Resend a write to a node that acknowledged it and has since reconnected, because the node
+        may have come back with another disk.
+        """
         if op.on_reconnected(node):
             self._send(op, node)
 
     def on_suspect(self, op: WriteOp, node: NodeNumber) -> None:
-        """Add a fallback node for the slot of a node that is now suspected."""
+        """Send the write to a fallback node too, in place of a node that is now suspected."""
         op.on_suspect(node)
         if not self._add_fallback(op, op.slot_of(node)) and op.depends_on_suspects():
             self._ops.wait_for_suspects(op.id, op)
@@ -127,7 +143,9 @@ class Replication:
     def on_node_failed(
         self, op: WriteOp, node: NodeNumber, answer: str = UNREACHED, *, may_replace: bool = True
     ) -> None:
-        """Replace a node that will not store the write, or fail if w is now impossible."""
+        """Use a fallback node in place of a node that will not store the write, or fail the write
+        if w acknowledgements are now impossible.
+        """
         is_impossible = op.on_failure(node, answer, self._ops.now)
         if may_replace and self._add_fallback(op, op.slot_of(node)):
             return
@@ -139,8 +157,8 @@ class Replication:
     def follow(self, op: WriteOp) -> None:
         """Continue a write with the replicas of the current topology.
 
-        The write gets a new id, because a node that responds to the old one may have given up its
-        copy since.
+        The write gets a new id, so that late acknowledgements of the old id are ignored. Their
+        senders may have dropped their copy of the partition since.
         """
         ops = self._ops
         op.writes = [ops.with_current_keyspace(op.request)]
@@ -157,7 +175,7 @@ class Replication:
     # ---- requests ------------------------------------------------------------------------
 
     def _request(self, op: WriteOp, node: NodeNumber) -> None:
-        """Send the write to a node, and to a fallback node too if the first is not healthy."""
+        """Send the write to `node`, and use a fallback node if `node` is down or suspected."""
         if node not in self._ops.reachable and node != self._replica.number:
             self.on_node_failed(op, node)
             return
@@ -169,7 +187,9 @@ class Replication:
         self._ops.out.peers.setdefault(node, []).extend(op.messages(node))
 
     def _add_fallback(self, op: WriteOp, slot: NodeNumber) -> bool:
-        """Send the write to a fallback node if the slot needs one. Return whether it was sent."""
+        """Send the write to a fallback node for the replica `slot`, unless that replica or an
+        earlier fallback node is likely to store it. Return whether the write was sent.
+        """
         if not op.request.keyspace.sloppy or not op.needs_fallback(slot):
             return False
         for node in self._ops.fallbacks(op.request.key, op.holders):
@@ -180,7 +200,9 @@ class Replication:
         return False
 
     def _merge_returned(self, op: WriteOp, data: Encoded) -> Record | None:
-        """Decode a record that a replica returned, and have this node merge it in its next turn."""
+        """Decode the record that a replica returned with its acknowledgement, and queue a repair
+        that merges the record into this node's copy. Return None if the record is damaged.
+        """
         key, number = op.request.key, self._replica.number
         try:
             state = decode(key, data)
@@ -203,7 +225,8 @@ class Replication:
         acked, results = tuple(op.acked), []
         for write, applied in zip(op.writes, op.applied, strict=True):
             if applied.change is None and not op.returned:
-                # The record has one version, so its own context is the writer's.
+                # The record has only this write's version, so the record's causal context is the
+                # one to return to the client.
                 context = sign_vector(self._cluster_key, write.key, vector_of(applied.encoded))
                 results.append(_new(PutResult, (write.id, context, acked, 0, 0, b"")))
             else:
@@ -215,8 +238,9 @@ class Replication:
         states = (change.record, *op.returned)
         newer, latest, number, follow_up = write.operation.outcome(write, change, states, wall_ms)
         if newer and self._replica.clock.is_too_far(Timestamp(newer), wall_ms):
-            # No write may have a timestamp above that one. The coordinator has merged the version
-            # by now, so a retry will supersede it as one from the future.
+            # The newer version's timestamp is so far in the future that no write may exceed it, so
+            # do not report it to the client. The coordinator has merged that version by now, and
+            # will replace it on a retry because its timestamp is in the future.
             newer = write.timestamp
         if follow_up is not None:
             self._follow_ups.request(write, follow_up)

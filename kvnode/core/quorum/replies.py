@@ -1,11 +1,11 @@
 """Collects and merges the responses to one read, and finds the stale replicas.
 
 Invariants:
-- An abstention or a damaged response never counts as "absent".
+- A replica whose record is unreadable or damaged never counts as reporting the key absent.
 - A fallback node without a hint for the key does not count towards r.
 - Only replicas are repaired, never fallback nodes.
-- While a partition moves, records from its other preference list are merged but do not count
-  towards r.
+- While a partition moves, it has two preference lists and reads use one. Records from the other
+  list are merged but do not count towards r.
 """
 
 from __future__ import annotations
@@ -90,13 +90,14 @@ class ReadReplies:
         `merged` contains the majority's payload.
         """
         self.reaped = NOTHING_SEEN
-        """On a retry, the session's context. The owners' node clocks must then cover it instead of
-        their records, because its versions may have been deleted and purged (reaped).
+        """On a retried read, the causal context of the client's session. Its versions may have been
+        deleted and purged, so they are looked up in the replicas' node clocks (summaries of seen
+        writes) instead of in their records.
         """
         self._is_unanimous = False
 
     def add(self, node: NodeNumber, reply: ReplicaReadReply, after_us: int) -> None:
-        """Add a response."""
+        """Record a node's response, and count it towards r if it is usable."""
         self.at[node] = after_us
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             self.failed[node] = reply.status.name.lower()
@@ -114,10 +115,10 @@ class ReadReplies:
         return node in self.answered or node in self.failed
 
     def lacks_payload(self) -> bool:
-        """Return whether the full record must be fetched from the owners that sent only metadata.
+        """Return whether the full record must be fetched from the replicas that sent only metadata.
 
-        That is necessary if their metadata matches no full response. It is also necessary in a
-        conflict, because metadata does not include the votes.
+        The fetch is necessary if their metadata matches no full response. It is also necessary in a
+        conflict, because metadata does not include the replicas' votes.
         """
         if not self.metadata_only:
             return False
@@ -149,7 +150,8 @@ class ReadReplies:
         return forgotten
 
     def merge(self, *, in_full: bool) -> None:
-        """Merge the responses. One that turns out to be damaged counts as an abstention.
+        """Merge the responses into `merged`. A response that turns out to be damaged stops counting
+        towards r.
 
         Args:
             in_full: Verify every response, even if all are equal.
@@ -182,7 +184,9 @@ class ReadReplies:
         self._is_unanimous = agreed and all(reply.record for reply in self.answered.values())
 
     def decide(self, request: ClientGet, *, now_ms: int) -> Decision:
-        """Return the winner of the merged record at cluster time `now_ms`."""
+        """Choose the version that the read returns from the merged record, judging expiry at
+        `now_ms`.
+        """
         decision = decide(
             self.merged,
             owners=self._holders,
@@ -202,7 +206,9 @@ class ReadReplies:
         )
 
     def learn(self, data: Encoded) -> bool:
-        """Merge the record that a repaired owner returned. Return whether that changed anything."""
+        """Merge the record that a replica returned after read repair. Return whether `merged`
+        changed.
+        """
         try:
             held = decode(self._key, data)
         except DamagedRecord:
@@ -238,7 +244,8 @@ class ReadReplies:
         """Return an empty set of responses for a retry of the read. Only the list of unreachable
         nodes is carried over.
 
-        In the retry, the owners' node clocks must cover the session's context `seen`.
+        In the retry, the replicas' node clocks (summaries of seen writes) must include the
+        session's causal context `seen`.
         """
         fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
         fresh.reaped = seen
@@ -250,8 +257,8 @@ class ReadReplies:
         return tuple(self.report(node, waited_us) for node in dict.fromkeys(nodes))
 
     def report(self, node: NodeNumber, waited_us: int) -> ReplyReport:
-        """Return one node's response and its latency, which is `waited_us` if it is still
-        pending.
+        """Return one node's response and its latency. If the node has not responded, the latency is
+        `waited_us`.
         """
         after = self.at.get(node, waited_us)
         if reply := self.answered.get(node):
@@ -281,8 +288,8 @@ class ReadReplies:
         if node in self._owners:
             self.usable += step
             self.usable_owners += step
-        # Count a fallback node, but not a replica from a moving partition's other preference list:
-        # such replicas cannot form a quorum of the list that is being read.
+        # A fallback node counts towards r. A replica that is only in the other preference list of a
+        # moving partition does not, because the quorum must come from the list that reads use.
         elif node not in self._holders:
             self.usable += step
 

@@ -1,17 +1,18 @@
 """The write pipeline, up to the point where a write has been applied on its coordinator.
 
-`start` takes the writes of one frame. For each it chooses the coordinator, reads the other replicas
-if the operation asks for that, and applies the operation. It then groups the applied writes into
-batches, which kvnode.core.quorum.replication replicates and answers.
+`start` takes the writes of one frame. For each write it chooses the coordinator, reads the other
+replicas if the operation needs their records, and applies the operation. It then groups the applied
+writes into batches, which kvnode.core.quorum.replication replicates and answers.
 
-A replica of the key coordinates a write. Any other node forwards it to one, and a forwarded write
-is never forwarded again. If no replica is reachable and the keyspace allows sloppy quorums, a
-fallback node coordinates it.
+A replica of the key coordinates a write. Any other node forwards the write to a replica, and a
+forwarded write is never forwarded again. If no replica is reachable and the keyspace allows sloppy
+quorums, a fallback node coordinates the write.
 
 Invariants:
 - Every write gets exactly one result.
 - A write is reported as `not applied` only if it had no effect on any node.
-- A write that cannot reach w slots is refused before it is applied.
+- A write for which fewer than w replicas or fallback nodes are reachable is refused before it is
+  applied.
 
 See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
 """
@@ -39,7 +40,9 @@ from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
 
 _BATCH_MAX = 128
-"""Splitting a batch takes time in proportion to its size, and can happen once for each write."""
+"""The maximum number of writes in one batch. It is limited because a batch may be split once for
+each write, and each split takes time in proportion to the batch's size.
+"""
 
 _Reason = tuple[ErrorCode, str]
 _NO_REPLICA = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
@@ -53,7 +56,7 @@ _READ_FAILED = (
 
 
 class WriteCoordinator:
-    """Starts the writes of one node."""
+    """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
         "_fallback", "_limits", "_ops", "_read", "_replica", "follow_ups", "forwards",
@@ -79,7 +82,9 @@ class WriteCoordinator:
         self.follow_ups = FollowUps(ops, replica, read=read, start=self.start)
         self.replication = Replication(ops, replica, self.follow_ups, limits, cluster_key)
         self.on_required_read: Callable[[StorageKey, bytes], None] = lambda _key, _value: None
-        """Is called with each value that an operation has read and is about to store again."""
+        """A callback that receives the key and each value that an operation, such as a TTL update,
+        has read and is about to store again.
+        """
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start writes in their order. The results go to `origin` (see `Operations.answer`)."""
@@ -126,8 +131,9 @@ class WriteCoordinator:
         elif not replica.has_fetched(write.key) or (
             write.remote and operation.requires_read and not replica.has_fetched_reaped(write.key)
         ):
-            # The topology has changed in this turn, or a read has just ended. The next turn will
-            # fetch what the write needs.
+            # The local data for this write was not prefetched, because the topology has just
+            # changed or the write's quorum read has just ended. Forward the write to this node
+            # itself, so that the next iteration of the loop fetches the data.
             self.forwards.forward(origin, write, replica.number)
         elif replica.refuses and replica.refusal(is_delete=operation.frees_space):
             self._forward(origin, write, route, _NO_SPACE)
@@ -146,7 +152,11 @@ class WriteCoordinator:
         return None
 
     def _on_unreadable(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
-        """Forward the write to another replica, or overwrite the damaged record if none exists."""
+        """Handle a write whose local record is unreadable by forwarding it to another replica.
+
+        If this is the key's only replica, a write without a context overwrites the damaged record
+        instead.
+        """
         is_only_copy = len(route.holders) == 1
         if is_only_copy and not write.operation.is_explicit and self._replica.is_damaged(write.key):
             self._replica.replace_damaged(write.key, EMPTY)
@@ -163,7 +173,7 @@ class WriteCoordinator:
     def _on_read(
         self, origin: int, write: ClientWrite, record: Record | None, is_complete: bool
     ) -> None:
-        """Continue a write with the result of its read, which is None if that failed."""
+        """Continue a write after its preceding quorum read. `record` is None if the read failed."""
         operation = write.operation
         if record is None:
             if operation.requires_read:
@@ -204,7 +214,10 @@ class WriteCoordinator:
             self._refuse(origin, write, why)
 
     def _apply_as_fallback(self, origin: int, write: ClientWrite, route: Route) -> bool:
-        """Coordinate a write in an unreachable replica's slot. Return False if not allowed."""
+        """Coordinate a write as the fallback node for an unreachable replica.
+
+        Returns False if this node may not do so, and True if the write was started or refused.
+        """
         healthy = [node for node in route.holders if self._ops.is_healthy(node)]
         away = [node for node in by_need(route.joint, route.holders) if node not in healthy]
         if not away or not write.keyspace.sloppy or write.operation.requires_read:
@@ -234,7 +247,9 @@ class WriteCoordinator:
     def _has_quorum(
         self, origin: int, write: ClientWrite, route: Route, near: list[NodeNumber]
     ) -> bool:
-        """Return whether the replicas `near` and the fallback nodes can meet w, or else refuse."""
+        """Return whether the reachable replicas `near` and the fallback nodes can meet w. If they
+        cannot, also send the client a refusal.
+        """
         away = [node for node in by_need(route.joint, route.holders) if node not in near]
         missing = lacking(route.joint, near, write.w)
         if missing and write.keyspace.sloppy:
@@ -247,7 +262,9 @@ class WriteCoordinator:
         return not missing
 
     def _refuse_unsupported(self, origin: int, write: ClientWrite) -> bool:
-        """Refuse an operation that some member's version does not know. Return whether it did."""
+        """Refuse a write if any member runs a release that does not support its operation. Return
+        whether the write was refused.
+        """
         replica, operation = self._replica, write.operation
         assert operation.feature is not None
         if not (older := replica.peer_levels.lacking(operation.feature, replica.topology.members)):

@@ -58,14 +58,16 @@ class WriteOp:
         started_us: Instant,
         epoch: int,
     ) -> None:
-        """Create an empty batch. The coordinator fills it, and then assigns its ids."""
+        """Create an empty batch. The coordinator adds the writes, and then assigns their ids."""
         self.id = 0
-        """The id of the first write."""
+        """The id of the batch's first write. The other writes have the ids that follow."""
         self.writes: list[ClientWrite] = []
         self.applied: list[AppliedWrite] = []
         self.origin = origin
         self.holders = holders
-        """The key's replicas, including pending ones."""
+        """The replicas of the batch's keys, including those that are still receiving the
+        partition.
+        """
         self.joint = joint
         self.started_us = started_us
         self.epoch = epoch
@@ -73,11 +75,15 @@ class WriteOp:
         self.acked: dict[NodeNumber, int] = {}
         """The nodes that hold the writes durably, each with its response time in microseconds."""
         self.returned: tuple[Record, ...] = ()
-        """For a single write, the records that replicas returned because they differ."""
+        """The records that replicas returned with their acknowledgements, because the result of
+        their merge differs from the record that was sent. Only a batch of one has any.
+        """
         self.late_until_us = 0
-        """When the wait for suspected nodes ends, once only they could meet w. Otherwise 0."""
+        """When the batch stops waiting for suspected nodes. It is 0 until meeting w depends on
+        suspected nodes.
+        """
         self._slot_of: dict[NodeNumber, NodeNumber] = {}
-        """Maps each fallback node to the replica whose slot it fills."""
+        """Maps each fallback node to the replica in whose place it stores the write."""
         self._failed: dict[NodeNumber, ReplyReport] = {}
         self._suspects: dict[NodeNumber, None] = {}
         self._merges = 0
@@ -85,7 +91,7 @@ class WriteOp:
 
     @property
     def request(self) -> ClientWrite:
-        """The write of a batch of one."""
+        """The only write of this batch, which must contain exactly one."""
         (write,) = self.writes
         return write
 
@@ -97,7 +103,8 @@ class WriteOp:
 
     def split(self, count: int) -> WriteOp:
         """Remove the first `count` writes, and return them as a batch in the same state."""
-        # The other events concern one write, so they come only after the batch has been split.
+        # Fallback nodes, failures, suspicions and merges are tracked only for batches of one, which
+        # are never split.
         assert not (self._slot_of or self._failed or self._suspects or self._merges)
         head = WriteOp(
             self.origin, self.holders, self.joint, started_us=self.started_us, epoch=self.epoch
@@ -125,7 +132,9 @@ class WriteOp:
         return node in self.holders or node in self._slot_of
 
     def is_awaiting(self, node: NodeNumber) -> bool:
-        """Return whether this node's response is outstanding."""
+        """Return whether `node` was sent the writes, and has neither acknowledged them nor
+        failed.
+        """
         return self.takes_part(node) and node not in self.acked and node not in self._failed
 
     def missing(self) -> list[NodeNumber]:
@@ -134,18 +143,26 @@ class WriteOp:
         return [node for node in nodes if self.is_awaiting(node)]
 
     def slot_of(self, node: NodeNumber) -> NodeNumber:
-        """Return the replica whose slot a node fills. A replica fills its own."""
+        """Return the replica that a node represents in the quorum: itself, or for a fallback node,
+        the replica that it replaces.
+        """
         return self._slot_of.get(node, node)
 
     def needs_fallback(self, slot: NodeNumber) -> bool:
-        """Return whether no node has filled this slot, or is likely to."""
+        """Return whether the replica `slot` needs a (further) fallback node.
+
+        It does unless the replica or one of its fallback nodes has acknowledged the write, or is
+        unsuspected and may still do so.
+        """
         return not any(
             node in self.acked or (self.is_awaiting(node) and node not in self._suspects)
             for node in self._nodes_in(slot)
         )
 
     def add_fallback(self, slot: NodeNumber, node: NodeNumber) -> None:
-        """Record that a fallback node is asked to fill a replica's slot."""
+        """Record that the fallback node `node` is asked to store the write in place of replica
+        `slot`.
+        """
         assert not self.takes_part(node)
         self._slot_of[node] = slot
 
@@ -160,7 +177,10 @@ class WriteOp:
     # ---- events. Each returns True if the batch has now met its quorum. -------------------
 
     def on_ack(self, node: NodeNumber, state: Record | None, now: Instant) -> bool:
-        """Count a node that holds the writes durably. `state` is its record, if that differs."""
+        """Count a node's acknowledgement, and return whether the write quorum is now met.
+
+        `state` is the node's merged record, if it differs from the record that was sent.
+        """
         if node in self.acked or not (node in self.holders or node in self._slot_of):
             return False
         self.acked[node] = now - self.started_us
@@ -177,13 +197,15 @@ class WriteOp:
     def follow(
         self, holders: Sequence[NodeNumber], joint: JointQuorum, lasting: Collection[NodeNumber]
     ) -> bool:
-        """Switch to the key's new replicas.
+        """Switch to the key's new replicas, and return whether the write quorum is met.
 
-        Only the slots in `lasting`, whose replicas have held the key all along, keep their
-        acknowledgements. All other nodes must be asked again.
+        The replicas in `lasting` have held the key throughout the write. Only their
+        acknowledgements, and those of their fallback nodes, are kept. All other nodes must be asked
+        again.
         """
         if self._merges and self._merging_at is not None:
-            self.acked.pop(self._merging_at, None)  # It is asked again, after the pending merge.
+            # The coordinator must acknowledge again, after its pending merge.
+            self.acked.pop(self._merging_at, None)
         self._merges = 0
         self.holders, self.joint, self.late_until_us = holders, joint, 0
         self._slot_of = {
@@ -206,10 +228,11 @@ class WriteOp:
     # ---- setbacks ------------------------------------------------------------------------
 
     def expect_merge(self, coordinator: NodeNumber) -> None:
-        """Stop counting the coordinator until it has durably merged a returned record.
+        """Stop counting the coordinator towards w until it has durably merged the record that a
+        replica returned.
 
-        Otherwise a crash could make it forget which versions this write supersedes, and an older
-        write could win while the replica that returned the record is down.
+        Otherwise a crash could make the coordinator forget which versions this write replaces, and
+        an older write could win while that replica is down.
         """
         self._merges += 1
         self._merging_at = coordinator

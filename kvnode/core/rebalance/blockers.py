@@ -1,7 +1,7 @@
 """Explains to operators what a rebalancing or keyspace change is waiting for.
 
-Every step that is pending but not due gets a line that names the node responsible and says what to
-do. So does a cancelled transfer that has left partitions with too few replicas.
+Every step that cannot be taken yet gets a message that names the blocking node and says what to do.
+A message also reports partitions that a cancelled transfer has left with too few replicas.
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
 
 
 def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Yield messages about nodes that may still read from a moved partition's old replicas."""
+    """Yield messages about nodes that may still send reads to the old replicas of a moved
+    partition.
+    """
     handed = [
         each.partition for each in topology.transfers if each.stage is TransferStage.HANDING_OVER
     ]
@@ -133,7 +135,9 @@ def _narrow(topology: Topology) -> Iterator[str]:
 
 
 def _members(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Yield the reasons why departing members without partitions have not left yet."""
+    """Yield the reasons why departing members that no longer own any partition are still in the
+    cluster.
+    """
     for member in topology.members:
         if member.stays or topology.partitions_of(member.number):
             continue

@@ -1,8 +1,8 @@
 """Decides which member proposes the next rebalancing step.
 
-The reachable voter with the lowest number proposes it, so no election is needed. If it does not,
-each later voter steps in after a further delay. Concurrent proposals are harmless, because only one
-topology is decided for each epoch. At most two epochs are created per second.
+The reachable voter with the lowest number proposes the step, so no election is needed. If that
+voter does not, each later voter steps in after a further delay. Concurrent proposals are harmless,
+because only one topology is decided for each epoch. At most two epochs are created per second.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ _POLL_US_MAX = 1_000_000
 doubles up to this value while no step is due.
 """
 _STANDBY_US = 5_000_000
-"""Microseconds between checks for a due rebalancing step, on members that are not the first choice
-to propose it. Each check costs a few milliseconds.
+"""Microseconds between checks for a due rebalancing step, on members that only act as backup
+proposers. The checks are rare because each costs a few milliseconds.
 """
 _GATHER_US = 10_000_000
 """How many microseconds a due rebalancing step waits for other partitions to finish streaming, so
@@ -54,7 +54,7 @@ class RebalanceDriver:
 
     def next_wake(self, topology: Topology) -> int | None:
         """Return when `take` must be called next, or None if nothing is moving."""
-        # Cache `is_moving` per topology, because this runs in every turn.
+        # Cache `is_moving` per topology, because the node's loop calls this method very often.
         if topology is not self._topology:
             self._topology, self._is_moving = topology, is_moving(topology)
         if not self._is_moving:
@@ -99,8 +99,8 @@ class RebalanceDriver:
 
 
 def _is_filling(topology: Topology, following: Topology, view: ClusterView) -> bool:
-    """Return whether any partition is still being streamed to reachable nodes and is not advanced
-    by the next topology, `following`.
+    """Return whether a partition is still being streamed to reachable nodes, and would still be in
+    the next topology, `following`.
     """
     left = {each for each in topology.transfers if each.stage is TransferStage.FILLING}
     return any(

@@ -101,10 +101,10 @@ class Rebalancer(Service):
         return ClusterView(self._statuses, self._near)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
-        """Apply a new topology."""
+        """Switch to a new topology, and forget the status reports of members that have left."""
         self._topology = topology = self._current_topology()
-        # Cache the partitions that status reports must cover; they are needed several times a
-        # second.
+        # Cache the partitions on which this node must report its catch-up progress, because the
+        # list is needed several times a second.
         self._to_catch_up = partitions_to_catch_up(topology, self._number)
         self._poll_at = Instant(0)
         gone = [number for number in self._statuses if topology.by_number(number) is None]
@@ -127,7 +127,9 @@ class Rebalancer(Service):
         self._proposer.on_life(sender, status.voter)
 
     def on_time(self, tick: Tick) -> None:
-        """Send a status report if one is due, and propose a step if it is this member's turn."""
+        """Send a status report if one is due, and propose the next rebalancing step if this member
+        is the one to propose it.
+        """
         if tick.now >= self._poll_at:
             self._report(tick.now, tick.out)
         due_at = self._driver.next_wake(self._topology)
@@ -163,5 +165,6 @@ class Rebalancer(Service):
         self._report_at = Instant(now + (_REPORT_US if is_busy else _QUIET_US))
         for node in self._near:
             if node != self._number:
-                # Hold the report until it is durable, so that a reported epoch survives a crash.
+                # Hold the report until the write-ahead log is synced, so that this node cannot fall
+                # back behind the reported epoch in a crash.
                 out.send(node, status, durable=True)

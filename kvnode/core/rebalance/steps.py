@@ -3,16 +3,16 @@
 The steps follow from the topology and the members' status reports alone, so any member can continue
 a rebalancing. A partition passes through these stages:
 
-1. It has a target preference list and waits until the new replicas have space.
-2. FILLING: the new replicas receive its data.
-3. HANDING_OVER: they are proven, and reads switch to the new list.
-4. The old list is dropped once no node can still read from it.
+- Waiting: the partition has a target preference list, and waits until its new replicas have space.
+- FILLING: the new replicas receive the partition's data.
+- HANDING_OVER: the new replicas have caught up (are proven), and reads switch to the new list.
+- Done: the old list is dropped once no node can still read from it.
 
 Invariants:
 - All due steps are combined into one epoch.
 - A pending replica that is down blocks only its own partitions.
-- A node fills as many partitions at once as fit into the window, and at least one, but none for
-  which it lacks space.
+- A node receives as many partitions at once as fit into `TRANSFER_WINDOW_BYTES`, and at least one,
+  but none for which it lacks disk space.
 - No partition starts to move while a keyspace's n, r or w is changing.
 
 The steps of such keyspace changes, and of members that join and leave, are computed here too.
@@ -107,8 +107,10 @@ class TransferStarter:
     __slots__ = ("_copy_bytes", "_filling", "_view")
 
     def __init__(self, view: ClusterView, copy_bytes: int, filling: Iterable[int]) -> None:
-        """Start from the running transfers. `filling` lists a node once per partition that it
-        receives.
+        """Start with the transfers that are already running.
+
+        `filling` contains each receiving node's number once for every partition that the node is
+        receiving.
         """
         self._view = view
         self._copy_bytes = copy_bytes
@@ -138,7 +140,7 @@ class TransferStarter:
 def _begin(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
     for partition, goal, obstacle in [*openings(topology, view, rows)]:
         if rows.is_same(rows.read[partition], goal):
-            rows.read[partition] = goal  # Only the order changes, so no data moves.
+            rows.read[partition] = goal  # Only the order of the replicas changes, so no data moves.
         elif obstacle is None and not (topology.is_paused or topology.altering):
             rows.fill(partition, goal)
         else:
@@ -166,8 +168,8 @@ def openings(
         read = rows.read[partition]
         goal = rows.ordered(rows.goals[partition], read)
         if goal[0] == VACANT:
-            # The target preference list has no first replica. Wait until a node joins that can fill
-            # it.
+            # The first position of the target preference list is vacant. Wait until a node joins
+            # that can take that position.
             continue
         new = newcomers(read, goal)
         obstacle = beginnings.obstacle(new)

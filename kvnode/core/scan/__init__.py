@@ -1,1 +1,3 @@
-"""Scans: owners read slices of a key range, and a coordinator merges them into pages."""
+"""Range scans: each replica reads a section (slice) of a key range, and a coordinator merges the
+replicas' results into pages.
+"""

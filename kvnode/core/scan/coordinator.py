@@ -1,16 +1,17 @@
 """Coordinates the pages of clients' scans.
 
-A page is built from parts, each within one partition. One owner returns a part in full, and r - 1
-others confirm its digest or return their own version. Keys on which they differ are read
-individually with a quorum read. The page continues with further parts until it is full or its time
-is up.
+A page is built from parts, each a key range within one partition. One replica returns a part's keys
+in full, and r - 1 others either confirm them with a digest or return their own keys. A key on which
+the replicas differ is read individually with a quorum read. The page continues with further parts
+until it is full or its time is up.
 
-An owner that fails, is suspected or is unproven is replaced by another. If a part cannot get r
-responses, the page ends before it and returns what it has. The next page then retries that part.
+A replica that fails, is suspected or is still catching up is replaced by another. If a part cannot
+get r responses, the page ends before that part and returns the keys found so far. The next page
+then retries the part.
 
 Invariants:
 - Each page is answered exactly once, before its deadline.
-- A page includes every write in its range that was acknowledged before it began.
+- A page includes every write in its range that was acknowledged before the page was requested.
 - While the node serves other clients, only one long scan works at a time, in short steps.
 """
 
@@ -68,7 +69,9 @@ _OLD = "runs an older version that does not support scans"
 
 
 class ScanCoordinator:
-    """The scan pages that this node is coordinating."""
+    """Builds the pages of clients' scans by querying r replicas of each partition and merging their
+    responses.
+    """
 
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_last_read", "_now", "_out", "_pages",
@@ -88,8 +91,8 @@ class ScanCoordinator:
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
         """The keys for which a scan has a quorum read in flight, by the read's id."""
         self._unread: deque[tuple[PagePart, StorageKey]] = deque()
-        """The keys that are waiting for a quorum read, because the scan alone could not resolve
-        them.
+        """The keys that are waiting for a quorum read, because the replicas' scan responses
+        disagree on them or show siblings.
         """
         self._last_read = 0
         self._waiting: deque[ScanPage] = deque()
@@ -112,7 +115,7 @@ class ScanCoordinator:
     # ---- events --------------------------------------------------------------------------
 
     def begin(self, out: Outbox, now: Instant, wall_ms: int, *, is_busy: bool) -> None:
-        """Remember the outbox and the time of the turn (batch of events) that is starting."""
+        """Set the outbox and the time for the iteration of the node's loop that is starting."""
         self._out, self._now, self._wall_ms, self._is_busy = out, now, wall_ms, is_busy
 
     def on_lists(self, event: ClientLists) -> None:
@@ -168,7 +171,9 @@ class ScanCoordinator:
         return request._replace(keyspace=now, r=now.r_for(request.r, before))
 
     def end(self, *, is_busy: bool) -> None:
-        """End the turn: process finished reads, time pages out, and resume throttled pages."""
+        """Finish an iteration of the node's loop: process finished quorum reads, time pages out,
+        and resume throttled pages.
+        """
         self._is_busy = is_busy
         while results := self._out.clients.pop(INSIDE, None):
             for result in results:
@@ -188,8 +193,8 @@ class ScanCoordinator:
         elif self._is_throttled(page):
             self._waiting.append(page)
         elif self._is_busy and page.is_enough:
-            # Return the page only now, after the throttling pause. The client may request its next
-            # page from another node, which would not know to pause.
+            # Return the page only now, after the throttling pause. Otherwise the client could avoid
+            # the pause by requesting its next page from another node.
             self._answer(page)
         else:
             self._start_step(page)
@@ -244,7 +249,7 @@ class ScanCoordinator:
         del self._pages[page]
         failure = page.failure
         if failure is not None and page.has_moved and failure.code not in _PERMANENT_ERRORS:
-            failure = None  # Return the partial page. The next page retries the rest.
+            failure = None  # Return the partial page. The next page retries the rest of the range.
         self._out.pages.append((SessionId(page.session), failure or page.result()))
 
     def _drop_parts(self, page: ScanPage) -> None:
@@ -265,8 +270,8 @@ class ScanCoordinator:
         fresh = [node for node in filter(self._is_linked, part.owners) if node not in part.requests]
         if len(part.responses) + len(waits) + len(fresh) < r:
             return False
-        # Ask one owner first, so that the others need only send a digest. A small scan asks all at
-        # once.
+        # Ask one replica first, so that the others need only send a digest. A small scan asks r
+        # replicas at once, to save a round trip.
         wanted = r if part.responses or page.is_small else 1
         missing = wanted - len(part.responses) - sum(node not in suspects for node in waits)
         fresh.sort(key=lambda node: (node in suspects, node != self._replica.number))
@@ -346,7 +351,9 @@ class ScanCoordinator:
         keys: Mapping[StorageKey, bool],
         responses: Sequence[SliceResponse],
     ) -> dict[StorageKey, ListedKey | None]:
-        """Map each key on which the owners agree to its item, and every other key to None."""
+        """Map each key on which the replicas agree to its value and metadata. Map every other key
+        to None, because it needs a quorum read.
+        """
         records: dict[StorageKey, bytes] = {}
         for response in responses:
             records.update(zip(response.keys, response.records, strict=False))
@@ -362,8 +369,11 @@ class ScanCoordinator:
         return rows
 
     def _decoded_item(self, key: StorageKey, record: bytes) -> ListedKey | None:
-        """Return the item for a record whose context lists single dots. Return None if the record
-        is missing or damaged, and so needs a quorum read.
+        """Return a key's scan result by fully decoding its record.
+
+        This is the slow path for records that `visible_value` cannot handle, such as those whose
+        causal context is not a plain version vector. Returns None if the record is missing or
+        damaged, and so needs a quorum read.
         """
         with suppress(DamagedRecord):
             held = decode(key, record)
@@ -409,7 +419,7 @@ class ScanCoordinator:
         self._start_reads()
 
     def _page_of(self, part: PagePart) -> ScanPage | None:
-        """Return the scan page that a per-partition part belongs to, or None if it was
+        """Return the scan page to which a per-partition part belongs, or None if the part was
         abandoned.
         """
         return next((page for page in self._pages if part in page.parts), None)

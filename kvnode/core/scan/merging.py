@@ -1,10 +1,11 @@
-"""Merges several owners' slices of the same key range.
+"""Merges several replicas' scan responses (slices) for the same key range.
 
-- If all owners report the same state for a key, a get would return that state.
-- If all report it as deleted or expired, the key is left out.
-- If they differ, or the key has siblings, it needs a quorum read with voting and read repair.
+- If all replicas report the same record hash for a key, a get would return that record.
+- If all replicas report a key as deleted or expired, the key is left out.
+- If the replicas differ on a key, or the key has siblings, the key needs a quorum read with voting
+  and read repair.
 
-The result extends only as far as the shortest slice, and does not depend on the owners' order.
+The result extends only as far as the shortest response, and does not depend on the replicas' order.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ class MergedSlice(NamedTuple):
     """The result of merging r owners' responses (slices) for one key range of a scan."""
 
     keys: dict[StorageKey, bool]
-    """Maps each key, in scan order, to True if all owners agree on its value, or to False if it
-    needs a quorum read.
+    """Maps each key, in scan order, to True if all replicas agree on its value, or to False if the
+    key needs a quorum read.
     """
     place: bytes
     """The storage key position up to which the merged result is complete. It is empty if the result
@@ -112,7 +113,7 @@ def first_place(responses: Sequence[SliceResponse], *, is_reverse: bool) -> byte
 
 
 def _verified_records(response: SliceResponse) -> dict[StorageKey, bytes]:
-    """Return the records of a slice after verifying them.
+    """Return the records in a scan response by key, after verifying their checksums.
 
     Raises:
         DamagedRecord: A checksum is wrong.
@@ -133,7 +134,7 @@ def _record_of(key: StorageKey, copies: Sequence[tuple[int, bytes]]) -> bytes:
     for data in records[:-1]:
         with suppress(DamagedRecord):
             verify(key, data)
-            return data  # Usually the first one is valid.
+            return data  # Usually the first replica's record is valid.
     verify(key, records[-1])
     return records[-1]
 

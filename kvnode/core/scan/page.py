@@ -1,15 +1,17 @@
 """The state of one scan page: which parts of its range to request next, and its results so far.
 
-A page moves through its range in parts, each within one partition. It requests as many parts at
-once as one step can hold, judging by the size of the previous ones. An empty keyspace therefore
-takes only a few round trips, and little is read that the page does not return.
+A page moves through its key range in parts, each within one partition. Each step requests several
+parts concurrently: as many as fit its size limits, judging by the size of the previous parts. An
+empty keyspace therefore takes only a few round trips, and little is read that the page does not
+return.
 
-A limit counts the keys that are returned, but replicas count every record that they read, including
-tombstones, expired values and keys that the listing is not about. Each step therefore reads as many
-records per missing key as the previous step needed for each key that it found.
+The client's limit counts the keys that are returned, but replicas count every record that they
+read, including tombstones, expired values and keys that do not match the scan. Each step therefore
+multiplies the number of keys still wanted by the previous step's ratio of records read to keys
+found.
 
-A page returns exactly the keys before its cursor. Its size is bounded whatever is stored, and every
-step advances it.
+A page returns exactly the keys before the position at which the next page resumes. A page's size is
+bounded whatever is stored, and every step advances that position.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ from kvnode.core.versions.resolve import Confidence
 _SMALL = 128
 """A scan of one collection with a limit of at most this many entries is not throttled."""
 _MARGIN_DIVISOR = 10
-"""A scan page is answered with what it has when only 1/`_MARGIN_DIVISOR` of the request's timeout
-is left.
+"""A scan page is returned with the keys found so far when only 1/`_MARGIN_DIVISOR` of the request's
+timeout is left.
 """
 _GROWTH = 16
 """If a step of a scan finds no matching key, the next step reads this many times as many
@@ -111,7 +113,9 @@ class PagePart:
 
     @property
     def held(self) -> SizeEstimate:
-        """The records and bytes that the owners have read for this part."""
+        """The number of records and bytes that the replicas have read for this partition's key
+        range.
+        """
         sizes = (sum(map(len, response.records)) for response in self.responses.values())
         return SizeEstimate(self.examined, max(sizes, default=0))
 
@@ -147,7 +151,8 @@ class PagePart:
             if response.place not in (b"", end) or digest != digest_of(first.states):
                 return False
             self.responses[node] = first
-        # A response with a digest at this point is a duplicate of the earlier one, and is ignored.
+        # This request asked for the full keys, so a digest can only be a duplicate response to the
+        # earlier digest request. Ignore it.
         elif not response.digest:
             is_all = response.place or slice_request.span == self.span
             self.responses[node] = response if is_all else response._replace(place=end)
@@ -215,8 +220,8 @@ class ScanPage:
         start, end = request.span.start, request.span.end
         self._first, self._last = (end, start) if request.span.is_reverse else (start, end)
         self.place = self._first
-        """The storage key position up to which the range has been scanned. It becomes the page's
-        cursor.
+        """The storage key position up to which the range has been scanned. The client's next page
+        resumes there.
         """
         # A scan of a whole keyspace has no end key.
         self.is_small = bool(end) and request.limit <= _SMALL
@@ -225,15 +230,16 @@ class ScanPage:
         """
         time_us = request.deadline_us - now
         self.ends_at = Instant(request.deadline_us - time_us // _MARGIN_DIVISOR)
-        """The time at which the page is returned even if requests to owners are still outstanding.
+        """The time at which the page is returned even if requests to replicas are still
+        outstanding.
 
-        It becomes earlier once the page has made some progress, because a partial page can then be
-        returned.
+        This time is moved earlier once the page has made some progress, because a partial page can
+        then be returned.
         """
         self._soft_end = Instant(now + min(PAGE_US, time_us // 2))
         self.step_began = now
         self.step_keys = SLICE_KEYS
-        """The most records that one step examines."""
+        """The maximum number of records that one step (round of requests) of the scan examines."""
         self.parts: list[PagePart] = []
         self.listed: list[ListedKey] = []
         self.count = 0
@@ -252,7 +258,7 @@ class ScanPage:
 
     @property
     def is_enough(self) -> bool:
-        """Whether the page has as many keys as it should return while the node serves other
+        """Whether the page has reached the lower key limit that applies while the node serves other
         clients.
         """
         return len(self.listed) >= PAGE_KEYS_BUSY
@@ -272,7 +278,7 @@ class ScanPage:
         return self.place == self._last or self.failure is not None or self.is_full
 
     def next_parts(self, bits: int) -> list[tuple[Partition, KeyRange]]:
-        """Return the partitions and ranges for the next step."""
+        """Return the partitions that the next step of the scan reads, each with its key range."""
         span = self.request.span
         if span.is_reverse:
             return [(partition_of_key(StorageKey(span.start), bits), span.after(self.place))]
@@ -288,10 +294,10 @@ class ScanPage:
 
     @property
     def keys_each(self) -> int:
-        """The maximum number of records to examine in each partition of the next step.
+        """The maximum number of records to examine in each partition of the scan's next step.
 
-        It is twice an even share of the step's records, because some partitions hold more than
-        others.
+        It is twice an even share of the step's records, because some partitions hold more records
+        than others.
         """
         records = self._step_records
         if self.request.span.end:
@@ -355,17 +361,19 @@ class ScanPage:
         examined = sum(max(1, each.keys) for each in held)
         found = sum(len(part.rows or ()) for part in parts)
         self._records_per_key = max(1.0, examined / found) if found else _GROWTH * examined
-        # After an incomplete partition, read one partition at a time. Only such a step can return a
-        # record of any size.
+        # After a partition that was not read completely, read one partition at a time. Only a step
+        # with a single partition may return a record that exceeds the byte limit.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
 
     def trim(self, part: PagePart) -> None:
-        """Drop those of one partition's keys that would exceed the page's limit."""
+        """Drop the keys of `part` that would exceed the page's limit on keys."""
         if self.request.what is not ScanDetail.COUNT:
             part.trim(self._capacity)
 
     def result(self) -> ListResult:
-        """Return the result for the client."""
+        """Return the page for the client: its keys, their count, and the position at which to
+        resume.
+        """
         place = b"" if self.place == self._last else self.place
         return ListResult(self.request.id, tuple(self.listed), self.count, place)
 

@@ -1,11 +1,13 @@
-"""An owner's side of a scan: reads a slice of the local store for a coordinator.
+"""A replica's side of a scan: reads a key range (slice) of the local store for a coordinator.
 
-A SliceRequest is served by one scan of the store per turn, and the response is sent once the
-records in it are durable. For each key it gives the record's fingerprint and the time until which
-the key has a value. If another owner has already returned the slice, it gives only a digest.
+A SliceRequest is served by one scan of the store per iteration of the node's loop, and the response
+is sent once its records are durable. For each key, the response gives the record's hash and the
+time at which the value expires. If another replica has already returned the range, the response
+gives only a digest.
 
-A response includes every matching key before its position, and always advances by at least one key.
-An unproven owner says so in the status. The number of concurrent slices is bounded.
+A response includes every matching key before its position (`place`), and always advances by at
+least one key. A replica that is still catching up responds with the status UNPROVEN. The number of
+concurrent requests is bounded.
 """
 
 from __future__ import annotations
@@ -46,12 +48,14 @@ class SliceReader:
     def __init__(
         self, replica: Replica, respond_locally: Callable[[NodeNumber, SliceResponse], None]
     ) -> None:
-        """Create the reader. `respond_locally` takes the slices that this node requested itself."""
+        """Create the reader. It passes a response to `respond_locally` if this node is itself the
+        scan's coordinator.
+        """
         self._replica = replica
         self._respond_locally = respond_locally
         self._in_flight: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse | None]] = {}
-        """For each outstanding scan: the requester, the rest of its request, and the result of
-        the earlier scans, if there were any.
+        """For each outstanding store scan, by id: the requesting node, the part of its request that
+        is still to be read, and the response collected so far, if any.
         """
 
     def on_request(self, peer: NodeNumber, request: SliceRequest, out: Outbox) -> None:
@@ -102,7 +106,8 @@ class SliceReader:
         number, span = self._replica.request_ids.next(CLIENT_SCAN_TAG), request.span
         self._in_flight[number] = (peer, request, before)
         limit, end = min(request.limit, SLICE_STEP), span.end or None
-        # The keyspace index skips whole tokens, so it cannot help within one collection.
+        # The store's keyspace index can only skip whole tokens (key hashes). All entries of a
+        # collection share one token, so the index cannot help there.
         is_one_token = span.start[:_TOKEN_BYTES] == span.end[:_TOKEN_BYTES]
         keyspace = b"" if is_one_token else keyspace_of_head(span.head)
         scan = Scan(number, Family.RECORDS, span.start, end, limit, span.is_reverse, keyspace)
@@ -154,10 +159,10 @@ _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, 
 
 
 def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, verifies: bool) -> _Sliced:
-    """Return the matching keys with their records, their fingerprints and their expiry times.
+    """Return the matching keys with their records, their record hashes and their expiry times.
 
-    This is the Python version of the C function `sliced`. It handles every kind of record, and
-    checks their checksums if `verifies` is set.
+    This is the Python version of the C function `filter_slice`. It handles every kind of record,
+    and verifies the records' checksums if `verifies` is set.
     """
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
@@ -179,8 +184,9 @@ def _fitting(records: Sequence[bytes], max_bytes: int) -> int:
 
 
 def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
-    """Return a record's hash (fingerprint) and the expiry of its value, as `expiry_of` gives
-    it.
+    """Return a record's hash and the expiry time of its value (see `expiry_of`).
+
+    For a damaged record, the expiry is UNDECIDED, which makes the coordinator use a quorum read.
     """
     try:
         if verifies:
@@ -193,7 +199,8 @@ def _state(key: StorageKey, data: bytes, *, verifies: bool) -> tuple[int, int]:
 def _position_after(key: bytes, span: KeyRange) -> bytes:
     """Return the position at which a scan continues after a key.
 
-    This skips the key's whole collection if the range includes none of its entries.
+    If the key is in a collection whose entries the scan does not want, the position is after that
+    whole collection.
     """
     if span.is_reverse:
         return key

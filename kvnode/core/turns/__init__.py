@@ -1,1 +1,3 @@
-"""Steps that prepare a turn: choosing the keys to fetch, precomputing, and filtering writes."""
+"""Steps that prepare an iteration of the node's loop (a turn): choosing the keys to fetch,
+precomputing results for large values, and rejecting misrouted writes.
+"""

@@ -22,7 +22,9 @@ _NOTHING = Encoded(b"")
 
 
 def reject_misrouted(replica: Replica, event: PeerRequests, out: Outbox) -> PeerRequests:
-    """Refuse the misrouted writes, and return the event without them."""
+    """Refuse the writes for keys that this node no longer replicates, and return the event without
+    those writes.
+    """
     misrouted = {
         at: write
         for at, write in enumerate(event.writes)

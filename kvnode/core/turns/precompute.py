@@ -1,4 +1,5 @@
-"""Computes on a reader thread the checksums and merges of large values that a turn will need.
+"""Uses a reader thread to compute the checksums and merges of large values before the node's loop
+needs them.
 
 The results go into a cache (kvnode.core.precompute). Nothing is decided here, and no other state
 changes.
@@ -36,7 +37,8 @@ def precompute(
     *,
     least: int = PRECOMPUTE_FROM,
 ) -> None:
-    """Precompute what these events will do with a record that was just read. Thread-safe.
+    """Precompute the checksums and merges that these events will need for the record `held`, which
+    was just read. Thread-safe.
 
     Nothing is computed unless the stored record or an incoming value has at least `least` bytes.
     """
@@ -78,5 +80,5 @@ def _precompute_reads(replica: Replica, event: Event, key: StorageKey, held: byt
         if any(digest.key == key for digest in event.digests):
             precomputed.work(verified_digest, key, held)
     elif isinstance(event, PeerRequests) and any(read.key == key for read in event.reads):
-        with suppress(DamagedRecord):  # The turn will find the damage and report it.
+        with suppress(DamagedRecord):  # The node's loop will find the damage again and report it.
             precomputed.work(verify, key, held)

@@ -1,4 +1,4 @@
-"""Lists the keys that must be fetched from the store before a turn.
+"""Lists the keys that must be fetched from the store before a turn (iteration of the node's loop).
 
 The core performs no I/O, so a turn can read only the data that was fetched for it. Planning changes
 nothing, and the runtime may plan the same events several times.
@@ -28,17 +28,19 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 
 
 class PrefetchKeys(NamedTuple):
-    """The keys that a turn needs, each once. The records for background services come last."""
+    """The keys to fetch from the store for a batch of events, without duplicates. The records for
+    background services come last.
+    """
 
     records: list[StorageKey]
     hints: list[bytes]
-    """Keys of Family.HINTS."""
+    """The keys of the hints to fetch from Family.HINTS."""
     tombstones: list[StorageKey]
-    """Keys of Family.TOMBSTONES."""
+    """The keys to look up in the tombstone index, Family.TOMBSTONES."""
 
 
 class PrefetchPlanner:
-    """Plans the turns of one node."""
+    """Determines which stored records, hints and tombstone entries a batch of events needs."""
 
     __slots__ = ("_coordinator", "_fallback", "_jobs", "_services")
 
@@ -51,7 +53,7 @@ class PrefetchPlanner:
         self._jobs = jobs
 
     def plan(self, events: Sequence[Event]) -> PrefetchKeys:
-        """Return the keys that a turn with these events needs."""
+        """Return the keys that must be fetched from the store before these events are handled."""
         keys: dict[StorageKey, None] = {}
         hints: dict[bytes, None] = {}
         tombstones: dict[StorageKey, None] = {}
