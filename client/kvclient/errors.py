@@ -159,7 +159,10 @@ def denied_in_doubt(message: str, replies: tuple[Reply, ...]) -> PermissionDenie
     """Return the PermissionDenied error for a write that another attempt may already have
     applied.
     """
-    text = f"{message} (if this right was changed just now, another attempt may have taken effect)"
+    text = (
+        f"{message} (if the user's permissions were changed just now, another attempt of this "
+        "write may have taken effect)"
+    )
     return PermissionDenied(text, outcome="uncertain", replies=replies)
 
 

@@ -32,7 +32,9 @@ class MemoryBudget:
     def give_back(self, size: int) -> None:
         """Return bytes to the budget."""
         self.free += size
-        assert self.free <= self._size, "more was given back than was taken"
+        assert self.free <= self._size, (
+            "more bytes were returned to the memory budget than were taken from it"
+        )
 
 
 class Evictable(Protocol):

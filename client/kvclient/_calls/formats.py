@@ -90,7 +90,10 @@ class Format(Generic[T]):
         try:
             return self.decode_found(key, stored, None)
         except DecodeError as error:
-            raise Uncertain(f"the key was changed and then overwritten: {error}") from error
+            raise Uncertain(
+                "the update was written, but another client then overwrote the key with a value "
+                f"in another format: {error}"
+            ) from error
 
     def decode_item(self, item: tuple[bytes, bytes]) -> tuple[str, T]:
         """Decode a scanned (key, value) pair, or raise DecodeError."""

@@ -70,7 +70,10 @@ def updated(
         read = validation.get(keyspace, key, None, explain=explain, collection=collection)
         yield read
         if read.error is not None and is_changed:
-            text = f"the key is changed, but the read that checks for siblings failed: {read.error}"
+            text = (
+                "the update was written, but the follow-up read that checks for concurrent "
+                f"values (siblings) failed: {read.error}"
+            )
             raise Uncertain(text, replies=read.error.replies)
         responses.require_answer(read)
         try:
@@ -100,7 +103,10 @@ def updated(
 
 
 def _unmerged(cause: KVError) -> Uncertain:
-    text = f"the key is changed, but its siblings could not be merged: {cause}"
+    text = (
+        "the update was written, but could not be merged with the key's concurrent values "
+        f"(siblings): {cause}"
+    )
     return Uncertain(text, replies=cause.replies)
 
 
@@ -129,6 +135,9 @@ def _sibling_values(read: Operation) -> tuple[list[bytes | None], bytes]:
         return [read.value], read.shown
     if any(one.left_out for one in siblings):
         text = f"{len(siblings)} concurrent values are together too large to be merged"
-        raise InvalidRequest(f"{text}: read one, and put it with its record's context")
+        raise InvalidRequest(
+            f"{text}: call get_record(), then put one value with that record's context to replace "
+            "them all"
+        )
     newest = sorted(siblings, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
     return list(dict.fromkeys(None if one.tombstone else one.value for one in newest)), read.seen

@@ -196,7 +196,7 @@ def _name_of(collection: bytes, key: Key) -> Name:
     if (size := len(collection) + len(raw)) > KEY_BYTES:
         limit = f"{KEY_BYTES:,} bytes"
         raise InvalidRequest(
-            f"a collection and the key in it must be at most {limit}, got {size:,}"
+            f"a collection name and its entry key together must be at most {limit}, got {size:,}"
         )
     return Entry(collection, raw)
 

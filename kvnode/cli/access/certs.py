@@ -110,7 +110,10 @@ def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:
             _warn(str(error))
     listed = {authority.file, *(each.file for each in issued)}
     for file in sorted(set(authority.file.parent.glob("[!.]*.crt")) - listed):
-        _warn(f"{file} has no key next to it, so it is not verified, renewed or rotated")
+        _warn(
+            f"{file} has no .key file next to it, so the certificate is not verified, renewed or "
+            "rotated"
+        )
     keys = [authority.key_file, *(each.file.with_suffix(".key") for each in issued)]
     for key in keys:
         if key.exists() and key.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):

@@ -84,7 +84,7 @@ def _check_usage(arguments: Arguments) -> None:
     if arguments.list and (arguments.verify or arguments.keep):
         raise UsageError("--list cannot be combined with --verify or --keep")
     if arguments.verify and arguments.keep:
-        raise UsageError("--verify takes no backup, so it cannot be combined with --keep")
+        raise UsageError("--verify does not create a backup, so it cannot be combined with --keep")
     if arguments.json and not arguments.list:
         raise UsageError("--json needs --list")
     if arguments.all_clusters and not arguments.keep:

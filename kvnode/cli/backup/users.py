@@ -52,7 +52,10 @@ async def restore(
             await client.create_user(name, rights=user.rights)
             _report(f"created user {name}: {_rights(user)}")
         elif {*now.rights} != {*user.rights}:
-            _report(f"user {name} keeps other rights: {_rights(now)} (backup: {_rights(user)})")
+            _report(
+                f"user {name} keeps the current rights, which differ from the backup: "
+                f"{_rights(now)} (backup: {_rights(user)})"
+            )
         if user.has_password and not (now and now.has_password):
             command = f"kvnode user alter {name} --password"
             _report(f"user {name} needs a password, which backups do not hold: `{command}`")

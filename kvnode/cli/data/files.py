@@ -270,7 +270,7 @@ class Loader(FileProcessor):
         """Describe how many files are stored."""
         return (
             f"at least {self.tally.files:,} of {terminal.count(total, 'file')} were stored, and "
-            "no file is stored in part; run the same command again to load all of them"
+            "no file is partially stored; run the same command again to load all of them"
         )
 
     async def one(self, file: File) -> None:

@@ -110,7 +110,9 @@ class Columns:
         else:
             key = self._options.prefix + key
         if (size := len(key) + len(collection)) > KEY_BYTES_MAX:
-            raise BadRow(f"a key has at most {KEY_BYTES_MAX:,} bytes, this one {size:,}")
+            raise BadRow(
+                f"a key has at most {KEY_BYTES_MAX:,} bytes, but this row's key has {size:,}"
+            )
         expires_ms, ttl_s = self._expiry(record)
         return Row(key, value, expires_ms, collection, ttl_s)
 

@@ -67,7 +67,8 @@ def read(lines: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
     if header is not None:
         yield from _Table(header, options, notes).rows(chain(head[header.last_line :], rest))
     elif any(map(str.strip, rest)):
-        raise BadLine(1, f"the first {len(head)} lines are blank; the header must be among them")
+        text = f"the first {len(head)} lines are blank, so no header was found; remove those lines"
+        raise BadLine(1, text)
 
 
 def _head(lines: Iterator[str]) -> tuple[list[str], BadLine | None]:
@@ -175,7 +176,10 @@ class _Table:
         damaged.
         """
         if cell == r"\N":
-            self._notes.add(r"\N and other backslash escapes were not decoded; use COPY … CSV")
+            self._notes.add(
+                r"\N and other backslash escapes were not decoded; "
+                "export from PostgreSQL with COPY … CSV"
+            )
         if damage := _damage(cell):
             if self._options.is_export:
                 raise BadRow(f"{name} {damage}; --key and --value import the cells as they are")
@@ -185,18 +189,25 @@ class _Table:
         text = unguarded(cell)
         if self._has_export_header:
             if "\r" in cell:
-                self._notes.add("carriage returns in cells were kept; the export itself had none")
+                self._notes.add(
+                    "carriage returns in cells were kept in the imported data; `kvnode export` "
+                    "writes none inside cells, so an editor or spreadsheet probably added them"
+                )
         elif len(text) < len(cell):
             self._notes.add(
-                "the apostrophe before cells such as '007 was removed, as in an export;"
-                " --key and --value import the cells as they are"
+                "the apostrophe before cells such as '007 was removed, because `kvnode export` "
+                "adds one to keep spreadsheets from converting the cell; --key and --value "
+                "import the cells as they are"
             )
         return text
 
 
 def _damage(cell: str) -> str | None:
     if len(cell) == _CELL_MAX:
-        return f"has {_CELL_MAX:,} characters, where spreadsheets cut a cell"
+        return (
+            f"has {_CELL_MAX:,} characters, the limit of a spreadsheet cell, so it was probably "
+            "truncated"
+        )
     if _LOST in cell:
         return f"has a {_LOST} where a character was lost when the file was saved"
     return None

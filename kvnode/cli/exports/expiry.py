@@ -51,7 +51,10 @@ def parse_ttl(text: str, *, is_json_number: bool) -> float:
     if not _SECONDS.fullmatch(text) or not 0 < float(text) <= TTL_S:
         raise ValueError(f"must be seconds (above 0, at most {TTL_S:,.0f}) or '{NEVER}'")
     if not is_json_number and _THOUSANDS.fullmatch(text):
-        raise ValueError(f"is ambiguous: write {text.replace('.', '')} or {text}0")
+        raise ValueError(
+            f"is ambiguous: write {text.replace('.', '')} or {text}0, depending on whether the "
+            "period separates thousands or decimals"
+        )
     return float(text)
 
 
@@ -77,7 +80,10 @@ def parse_time(text: str, zone: tzinfo | None, notes: Notes) -> int:
             raise ValueError("has no time zone: name one, as in --time-zone UTC")
         at = at.replace(tzinfo=zone)
         if at.utcoffset() != at.replace(fold=1).utcoffset():
-            raise ValueError(f"falls in a clock change in {zone}: add its offset from UTC")
+            raise ValueError(
+                f"falls in a clock change in {zone}, so that local time occurs twice or never: "
+                "add its offset from UTC"
+            )
     return max(1, (at - _EPOCH) // timedelta(milliseconds=1))
 
 

@@ -152,8 +152,8 @@ def with_ttl(
     default TTL.
     """
     note = (
-        f"rows without an expiry got the keyspace's default TTL of {default_ms // 1000:,} s;"
-        " --ttl never stores them without one"
+        f"rows without an expiry got the keyspace's default TTL of {default_ms // 1000:,} s; pass "
+        "`--ttl never` to store such rows without a TTL"
     )
     for row in rows:
         if row.expires_ms or row.ttl_s:

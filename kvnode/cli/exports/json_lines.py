@@ -108,7 +108,7 @@ class _Scanner:
                 self._index += 1
             elif following != "]":
                 found = repr(following) if following else "the end of the file"
-                raise BadRow(f"invalid JSON: expected ',' or ']' after it, found {found}")
+                raise BadRow(f"invalid JSON: expected ',' or ']' after this item, found {found}")
         self._index += 1
         self.item = 0
 

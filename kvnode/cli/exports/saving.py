@@ -48,7 +48,7 @@ def save(arguments: Arguments) -> int:
     interrupts.set_outcome(
         lambda: (
             f"not all files were saved: at least {terminal.count(tally.files, 'file')} written, "
-            "none of them in part; run the same command again to save all of them"
+            "and no file is partially written; run the same command again to save all of them"
         )
     )
     try:

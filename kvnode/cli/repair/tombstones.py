@@ -78,6 +78,6 @@ def _verdict(states: list[str]) -> str:
     if "value" in states:
         return "there is nothing to reap: the key has a value"
     return (
-        "a tombstone is reaped only when every replica is proven and has seen the delete, not on "
-        "a timer"
+        "a tombstone is reaped (removed) only when every replica has caught up on missed writes "
+        "and has seen the delete, not on a timer"
     )

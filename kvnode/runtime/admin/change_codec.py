@@ -121,7 +121,8 @@ def _refuse_copies(n: int, value_bytes: int) -> None:
     """
     if value_bytes > (most := RECORD_BYTES_MAX // (n + 1)):
         raise ValueError(
-            f"value_bytes is {value_bytes} on this node, but must be at most {most} when n is {n}"
+            f"value_bytes is {value_bytes} on this node, but must be at most {most} when n is "
+            f"{n}: lower value_bytes under [limits], or choose a smaller n"
         )
 
 

@@ -111,7 +111,8 @@ class Conflicts:
         request = await parsed(kv_pb2.ListConflictsRequest, data, context)
         if request.state not in _STATES or request.after[:1] not in (b"", SEALED, *_FAMILIES):
             text = (
-                'state must be "open", "settled" or empty, and after must be the `next` of a page'
+                'state must be "open", "settled" or empty, and `after` must be the `next` field '
+                "of an earlier response"
             )
             await context.abort(_INVALID, text)
         try:

@@ -72,6 +72,7 @@ def named(keyspaces: Sequence[str], index: int) -> str:
         return "default"
     if index >= len(keyspaces):
         raise InvalidOperation(
-            f"keyspace index {index} is outside the frame's table of {len(keyspaces)}"
+            f"keyspace index {index} is out of range for the frame's list of {len(keyspaces)} "
+            "keyspaces"
         )
     return keyspaces[index]

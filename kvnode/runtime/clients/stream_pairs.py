@@ -32,13 +32,18 @@ class StreamPairs:
                 role.
         """
         if len(pair) != _PAIR_BYTES:
-            raise InvalidOperation(f"pair has {len(pair)} bytes; it must have {_PAIR_BYTES}")
+            raise InvalidOperation(
+                f"the id of a stream pair has {len(pair)} bytes; it must have {_PAIR_BYTES}"
+            )
         if stream.pair:
             # A stream that changed roles could become its own partner, and would then forward large
             # responses to itself forever.
             if stream.pair == pair and self.streams.get(pair, {}).get(is_bulk) is stream:
                 return
-            raise InvalidOperation("a stream cannot change its pair or its role in the pair")
+            raise InvalidOperation(
+                "a stream cannot change its pair id, or whether it is the pair's stream for "
+                "large responses: open a new stream"
+            )
         streams = self.streams.setdefault(pair, {})
         streams[is_bulk] = stream
         stream.pair = pair

@@ -297,7 +297,7 @@ def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
     frame = parse_frame(data)
     hello = frame.hello
     if max(hello.start_number, hello.known_start) > _START_MAX or hello.claimed_ms > _MOMENT_MS_MAX:
-        raise BadFrame("the hello's start number or start time is out of range")
+        raise BadFrame("the start number or start time in the peer's handshake is out of range")
     return frame
 
 

@@ -205,15 +205,17 @@ def _rows(*columns: Sequence[Any]) -> list[tuple[Any, ...]]:
     try:
         rows = list(zip(*columns, strict=True))
     except ValueError as exc:
-        raise BadExchange("columns of different lengths") from exc
+        raise BadExchange(
+            "an anti-entropy message has parallel lists of different lengths"
+        ) from exc
     if len(rows) > _LIST_MAX:
-        raise BadExchange(f"more than {_LIST_MAX:,} entries")
+        raise BadExchange(f"an anti-entropy message has a list of more than {_LIST_MAX:,} entries")
     return rows
 
 
 def _bounded(column: Sequence[ItemT]) -> tuple[ItemT, ...]:
     if len(column) > _LIST_MAX:
-        raise BadExchange(f"more than {_LIST_MAX:,} entries")
+        raise BadExchange(f"an anti-entropy message has a list of more than {_LIST_MAX:,} entries")
     return tuple(column)
 
 

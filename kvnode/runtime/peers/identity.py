@@ -515,7 +515,9 @@ class NodeIdentity:
         if topology.cluster_id != self._replica.topology.cluster_id:
             raise ValueError("the topology belongs to another cluster")
         if topology.epoch <= self._replica.topology.epoch:
-            raise ValueError(f"epoch {topology.epoch} is not newer")
+            raise ValueError(
+                f"epoch {topology.epoch} is not newer than that of this node's topology"
+            )
         if self._membership is None:
             self._apply_or_restart(topology)
             return

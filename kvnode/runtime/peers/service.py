@@ -247,7 +247,10 @@ class PeerService:
             async with asyncio.timeout(_HELLO_S):
                 return await self._greet(kind, stream)
         except TimeoutError:
-            raise StreamEnded(Code.DEADLINE_EXCEEDED, "timed out waiting for a hello") from None
+            raise StreamEnded(
+                Code.DEADLINE_EXCEEDED,
+                "timed out waiting for a hello, the peer's handshake message",
+            ) from None
         except BadFrame as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from None
         except StreamEnded:
@@ -445,5 +448,5 @@ def _refused_by_drain(put: ClientWrite) -> Failure:
 async def _read(stream: Stream) -> bytes:
     data = await stream.read()
     if data is None:
-        raise BadFrame("the stream ended before its hello")
+        raise BadFrame("the stream ended before its hello, the peer's handshake message")
     return data

@@ -129,7 +129,10 @@ def payload(message: SettleRequest | SettleResponse) -> int:
 def _decode_log(row: peer_pb2.LogLosers) -> LogLosers:
     winner = _decode_dots(row.winner)
     if len(winner) != 1 or len(row.rule) > _RULE_MAX:
-        raise BadSettling("a conflict must have exactly one winner and a rule of limited length")
+        raise BadSettling(
+            "a conflict must have exactly one winner, and the name of the rule that chose it "
+            f"must have at most {_RULE_MAX} characters"
+        )
     return LogLosers(
         row.id,
         _key(row.key),
@@ -149,8 +152,9 @@ def _decode_keep(row: peer_pb2.KeepLosers) -> KeepLosers:
         or names != sorted({*names})
     ):
         raise BadSettling(
-            f"invalid conflict log entries: {len(names)} names for {len(row.value)} values, too "
-            "many, or out of order"
+            f"invalid conflict log entries: got {len(names)} names for {len(row.value)} values; "
+            "expected one name per value, sorted and distinct, and at most "
+            f"{LOG_HANDOFF_ENTRIES:,}"
         )
     return KeepLosers(row.id, tuple(zip(names, row.value, strict=True)))
 
@@ -176,5 +180,8 @@ def _dots(dots: Iterable[Dot]) -> peer_pb2.Dots:
 
 def _decode_dots(dots: peer_pb2.Dots) -> tuple[Dot, ...]:
     if len(dots.actor) != len(dots.counter) or len(dots.actor) > SIBLINGS_MAX:
-        raise BadSettling(f"{len(dots.actor)} actors and {len(dots.counter)} counters")
+        raise BadSettling(
+            f"a list of version ids has {len(dots.actor)} actors and {len(dots.counter)} "
+            f"counters; expected equally many, and at most {SIBLINGS_MAX}"
+        )
     return tuple(map(Dot, dots.actor, dots.counter))

@@ -77,11 +77,16 @@ def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
     count = len(row.key)
     lasts = tuple(row.lasts) or (FOREVER,) * count
     if not (len(row.state) == len(lasts) == count <= SLICE_KEYS):
-        raise ValueError("a slice has columns that are too long or of different lengths")
+        raise ValueError(
+            f"a replica's scan response must have at most {SLICE_KEYS:,} keys, and one state and "
+            "one expiry time for each key"
+        )
     if len(row.record) not in (0, count) or not all(map(is_storage_key, row.key)):
-        raise ValueError("a slice has invalid keys, or records that do not match its keys")
+        raise ValueError(
+            "a replica's scan response has invalid keys, or different numbers of records and keys"
+        )
     if row.status >= len(_STATUSES):
-        raise ValueError(f"a slice has the unknown status {row.status}")
+        raise ValueError(f"a replica's scan response has the unknown status {row.status}")
     keys = tuple(map(StorageKey, row.key))
     return SliceResponse(
         row.id,

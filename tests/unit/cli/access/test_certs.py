@@ -264,7 +264,7 @@ def test_an_open_key_and_a_certificate_without_a_key_cause_warnings(home, capsys
     assert run(home) == 0
     warnings = capsys.readouterr().err
     assert "n1.key is accessible to every user" in warnings
-    assert "ada.crt has no key" in warnings
+    assert "ada.crt has no .key file" in warnings
 
 
 def test_a_rotation_needs_no_old_key_and_refuses_steps_out_of_order(home):

@@ -98,7 +98,7 @@ def test_column_names_match_in_any_order_case_and_spacing() -> None:
         ("key,value\na,b\ufffd\n", "line 2: value has a \ufffd where a character was lost"),
         (
             f"key,value\na,{'b' * 32_767}\n",
-            "line 2: value has 32,767 characters, where spreadsheets",
+            "line 2: value has 32,767 characters, the limit of a spreadsheet cell",
         ),
     ],
 )

@@ -114,7 +114,7 @@ def test_update_is_uncertain_if_the_read_after_its_write_fails() -> None:
     key.finish(next(steps))
     next(steps).error = Timeout("late")
 
-    with pytest.raises(Uncertain, match=r"the key is changed, but .*late"):
+    with pytest.raises(Uncertain, match=r"the update was written, but .*late"):
         next(steps)
 
 

@@ -403,6 +403,6 @@ def test_pair_id_of_the_wrong_length_ends_the_stream() -> None:
             await talk.say(paired(frame(gets=1), b"short"))
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
-            assert text == "pair has 5 bytes; it must have 16"
+            assert text == "the id of a stream pair has 5 bytes; it must have 16"
 
     run(test)

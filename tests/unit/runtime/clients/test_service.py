@@ -167,7 +167,10 @@ def test_stream_that_changes_its_pair_or_role_is_ended_without_crashing_the_node
             await talk.say(request)
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
-            assert text == "a stream cannot change its pair or its role in the pair"
+            assert text == (
+                "a stream cannot change its pair id, or whether it is the pair's stream for large "
+                "responses: open a new stream"
+            )
             assert site.clients._pairs.streams == {}
             assert not site.pump.failed.done()
 

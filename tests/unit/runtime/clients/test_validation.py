@@ -105,7 +105,7 @@ def test_a_delete_has_no_value_and_never_expires() -> None:
         ({"flags": [128]}, "flags 128 are not known here"),
         ({"context": [b"junk"]}, "invalid context"),
         ({"watermark": [b"odd"]}, "watermark must be at most 512 pairs of 16 bytes, got 3 bytes"),
-        ({"keyspace": [2]}, "keyspace index 2 is outside the frame's table of 1"),
+        ({"keyspace": [2]}, "keyspace index 2 is out of range for the frame's list of 1 keyspaces"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
 )

@@ -172,7 +172,7 @@ def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(said: str)
             await talk.say(first)
             assert await talk.end() == (
                 grpc.StatusCode.INVALID_ARGUMENT,
-                "the hello's start number or start time is out of range",
+                "the start number or start time in the peer's handshake is out of range",
             )
             assert not site.pump.failed.done()
             assert site.identity.known("n2") == (0, 0)
