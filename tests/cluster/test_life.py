@@ -133,35 +133,31 @@ def test_stopping_node_notifies_its_clients_that_it_is_draining(cluster: Cluster
 def test_stopping_node_rejects_new_requests_and_finishes_those_in_flight(
     cluster: Cluster,
 ) -> None:
-    """Its peers are paused, so that one write is still in flight when SIGTERM arrives."""
-    nodes = cluster(settings="\n[limits]\nsilence_ms = 60000\n")
+    """Its peers are paused, so one write stays in flight until the test resumes them."""
+    nodes = cluster(
+        settings="\n[limits]\nfailover_ms = 60000\nsilence_ms = 60000\ndrain_ms = 60000\n"
+    )
     pid = nodes.pid("n1")
     for name in ("n2", "n3"):
         nodes.local.signal(name, signal.SIGSTOP)
     frame = wire.puts({b"begun": b"v"}, timestamp=wire.hlc())
-    frame.puts.timeout_ms[0] = 3_000
+    frame.puts.timeout_ms[0] = 60_000
     with nodes.channel("n1") as channel, Stream(channel, "KV/Pipeline") as stream:
         stream.send(frame)
-        until(lambda: nodes.metric("n1", "operations_in_flight") == 1, what="a write under way")
+        until(lambda: nodes.metric("n1", "operations_in_flight") == 1, what="a write in flight")
         os.kill(pid, signal.SIGTERM)
         until(lambda: nodes.page("n1", "/ready")[0] == 503, what="draining")
         late = call(channel, "KV/Put", kv_pb2.PutRequest(key=b"late", value=b"v"))
-        failures = failures_of(stream)
+        for name in ("n2", "n3"):
+            nodes.local.signal(name, signal.SIGCONT)
+        while not (answer := stream.take()).puts.id:
+            assert not answer.failures
     assert isinstance(late, Refusal)
     assert (late.code, late.text) == (grpc.StatusCode.UNAVAILABLE, "this node is stopping")
     assert late.failure is not None
     assert late.failure.outcome == kv_pb2.NOT_APPLIED
-    (begun,) = failures
-    assert (begun.code, begun.outcome) == (kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME)
-    assert {reply.node: reply.answer for reply in begun.replies}["n1"] == "acknowledged"
-    until(lambda: nodes.local.exit_status(pid) == 0, what="a good end")
-
-
-def failures_of(stream: Stream) -> list[kv_pb2.Failure]:
-    """Return the failures of the next frame that has any."""
-    while not (frame := stream.take()).failures:
-        assert isinstance(frame, kv_pb2.PipelineResponse)
-    return list(frame.failures)
+    assert list(answer.puts.id) == list(frame.puts.id)
+    until(lambda: nodes.local.exit_status(pid) == 0, what="a clean exit")
 
 
 def test_write_delayed_in_a_paused_coordinator_never_overwrites_a_later_write(
