@@ -257,10 +257,11 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
             The result of each write, in the order of `items`.
 
         Raises:
-            PartialFailure: Some writes failed. `results` has each key's result or error.
+            PartialFailure: Some writes failed, for example because a value is too large for the
+                nodes. `results` has each key's result or error.
             TypeError: A key or value has the wrong type.
-            InvalidRequest: A key, value or TTL is invalid, or `w` is out of range. After this error
-                or a TypeError nothing was written, except earlier items of an iterator.
+            InvalidRequest: A key or TTL is invalid, or `w` is out of range. After this error or a
+                TypeError nothing was written, except possibly earlier items of an iterator.
         """
         puts = validation.puts(self._name, items, w, ttl=ttl, collection=self._collection)
         results = BatchResults(lambda put: responses.write_of(put, self._connection.names))

@@ -17,6 +17,7 @@ from typing import ClassVar
 from kvnode.core.codes import WriteKind
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.duplicates import (
+    CLIENT_BYTES,
     WriteIdentity,
     encode_replaced,
     has_replaced,
@@ -103,6 +104,11 @@ class _Overwrite(Operation):
             return WriteOutcome(newer=count.base.stamp)
         if self.is_explicit:
             return WriteOutcome()
+        # If a replica has a later put of the same client, that put must win. Reporting it as newer
+        # would make the client repeat this one with a higher timestamp, and reverse their order.
+        latest = max(latest_of(state, self._identity(write)) for state in states)
+        if latest > int.from_bytes(write.write_id[CLIENT_BYTES:]):
+            return WriteOutcome(latest=latest)
         return WriteOutcome(newer=max(newest_rival(state, change.version) for state in states))
 
     def _identity(self, write: ClientWrite) -> WriteIdentity:

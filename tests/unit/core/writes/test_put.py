@@ -40,3 +40,12 @@ def test_retry_of_a_superseded_put_reports_the_clients_later_put_and_no_sibling(
     assert change.is_superseded
     other = record(version("c7", ms=12), seen=context("b4", "c7"))
     assert write.operation.outcome(write, change, (local, other), WALL_MS) == WriteOutcome(latest=3)
+
+
+def test_later_put_of_the_same_client_on_another_replica_causes_no_restamp() -> None:
+    """The two puts went through different coordinators, and the later one arrived first."""
+    earlier, later = (b"client-a" + number.to_bytes(8) for number in (1, 2))
+    write, local = put(write_id=earlier), record(version("a1", write_id=earlier))
+    other = record(version("b1", ms=1, write_id=later), seen=context("a1", "b1"))
+    change = Change(local, local.versions[0])
+    assert write.operation.outcome(write, change, (local, other), WALL_MS) == WriteOutcome(latest=2)
