@@ -348,7 +348,7 @@ class Pump:
                     keyspace=scan.keyspace,
                 )
             except StorageDamaged as exc:
-                self._on_alarm(f"a range cannot be read: {exc}")
+                self._on_alarm(f"a range of keys cannot be read from disk: {exc}")
                 self.fail(exc)
                 return
             except Exception as exc:
@@ -368,7 +368,7 @@ class Pump:
         is_long = now - self._stalled_since >= 1_000 * self._node.limits.failover_ms
         if is_long and not self.is_blocked:
             self.is_blocked = True
-            self._on_alarm(f"{BLOCKED}, so requests bypass it: {why}")
+            self._on_alarm(f"{BLOCKED}, so requests go to other nodes: {why}")
             self.on_blocked()
         retry_s = _FULL_RETRY_S if isinstance(why, StorageFull) else _STALL_RETRY_S
         self.clock.call_later(retry_s, self._retry)

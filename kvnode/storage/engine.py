@@ -239,8 +239,8 @@ class RocksEngine(RocksReader):
             raise StorageFenced(self.fenced or _CLOSED)
         if self.is_exhausted:
             raise StorageFull(
-                f"the disk is full: {self._free} bytes are free, and the reserve is "
-                f"{self._watermark // 2}"
+                f"the disk is full: {self._free} bytes are free, and kvnode keeps "
+                f"{self._watermark // 2} bytes in reserve"
             )
         # Update the keyspace index first, because a write that fails may still have been applied.
         records = Family.RECORDS

@@ -63,7 +63,8 @@ class LegacyGuard:
             return []
         self._reported.add(peer)
         alarm = (
-            f"node {peer} runs an older release that can crash when it compares a large "
-            "collection; this node refuses those comparisons until that node is upgraded"
+            f"node {peer} runs an older release (before 0.3.0), which can crash during "
+            "anti-entropy repair of a collection with thousands of entries. This node refuses "
+            f"the repair requests that would crash it: upgrade node {peer}"
         )
         return [alarm]

@@ -388,7 +388,10 @@ class ExchangeResponder(Service):
         try:
             self._holdings.take_over(view, request.report)
         except BadClockReport as exc:
-            self.alarms.append(f"node {peer} sent an invalid node clock: {exc}")
+            self.alarms.append(
+                f"node {peer} sent an invalid node clock (its summary of the writes that it has) "
+                f"during anti-entropy, which this node ignored: {exc}"
+            )
             return
         self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven))
 

@@ -277,7 +277,7 @@ class Proposer:
         # another requested change has been made since.
         changes = [topology.epoch] if proposal.following else [made.epoch for made in topology.made]
         if proposal.epoch and (latest := max(changes, default=0)) > proposal.epoch:
-            text = f"it is at epoch {latest}, the plan is for {proposal.epoch}"
+            text = f"it changed in epoch {latest}, and the plan is from epoch {proposal.epoch}"
             return ProposalOutcome(
                 ProposalResult.STALE,
                 why=f"the cluster has changed since the plan was made ({text}); plan the "

@@ -404,8 +404,8 @@ class Admission:
         ]
 
     def _too_late(self, op: ClientGet | ClientWrite, part: _Part, now: Instant) -> Failure:
-        waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, from position "
-        waited += f"{part.place + 1:,}"
+        waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, which it joined "
+        waited += f"at position {part.place + 1:,}"
         if op.deadline_us <= now:
             return refuse_late(op, f"the deadline passed before the operation started, {waited}")
         text = f"node overloaded: the operation would have missed its deadline, {waited}"

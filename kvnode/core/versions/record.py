@@ -335,13 +335,13 @@ def _read_head(data: bytes) -> _Head:
 def _check_head(key: StorageKey, data: bytes) -> _Head:
     head = (form, _, entries, dots), start, count, vote_count, votes_end = _read_head(data)
     if form != FORMAT:
-        raise DamagedRecord(f"record format {form} is not known here (this is {FORMAT})")
+        raise DamagedRecord(f"unknown record format {form}; this node reads format {FORMAT}")
     end = start + META.size * count
     votes = data[end + VOTE_HEAD.size : votes_end]
     if _hash(key, data[:end], votes) != VOTE_HEAD.unpack_from(data, end)[0]:
-        raise DamagedRecord("head checksum differs")
+        raise DamagedRecord("the record's header does not match its checksum")
     if entries + dots > CONTEXT_ENTRIES_MAX or count > SIBLINGS_MAX or vote_count > VOTES_MAX:
-        raise DamagedRecord("more entries than a record may have")
+        raise DamagedRecord("the record has too many context entries, siblings or votes")
     return head
 
 
@@ -350,10 +350,10 @@ def _check_payload(key: StorageKey, data: bytes, start: int, count: int, payload
         length, extra, checksum = _LENGTHS.unpack_from(data, at + _LENGTHS_AT)
         end = payload + extra + length
         if _hash(key, data[at : at + CHECKSUMMED.size], memoryview(data)[payload:end]) != checksum:
-            raise DamagedRecord("a version's checksum differs")
+            raise DamagedRecord("a value in the record does not match its checksum")
         payload = end
     if payload != len(data):
-        raise DamagedRecord(f"record ends at {payload} of {len(data)} bytes")
+        raise DamagedRecord(f"the record has {len(data)} bytes, but its header says {payload}")
 
 
 def _decode_versions(data: bytes, start: int, count: int, payload: int) -> tuple[Version, ...]:

@@ -97,7 +97,8 @@ class _Members(dict[int, Any]):
     """The members of an enum by their numbers. An unknown number raises BadFrame."""
 
     def __missing__(self, number: int) -> NoReturn:
-        raise BadFrame(f"{number} is not one of {', '.join(one.name for one in self.values())}")
+        known = ", ".join(one.name for one in self.values())
+        raise BadFrame(f"a field has an unknown enum value: {number} is not one of {known}")
 
 
 _status_of = _Members(enumerate(Status)).__getitem__
@@ -166,7 +167,7 @@ class PeerCodec:
                     self._validator, forwards.puts, forwards.keyspaces[:], is_forwarded=True
                 )
         except InvalidOperation as exc:
-            raise BadFrame(f"requests: {exc}") from exc
+            raise BadFrame(f"malformed read or write request: {exc}") from exc
         return requests, failures
 
     def replies(self, sender: int, frame: peer_pb2.PeerFrame) -> PeerReplies:
@@ -184,7 +185,7 @@ class PeerCodec:
             if frame.HasField("forward_results"):
                 replies.forwards = _decode_results(frame.forward_results)
         except InvalidOperation as exc:
-            raise BadFrame(f"replies: {exc}") from exc
+            raise BadFrame(f"malformed reply to a read or write: {exc}") from exc
         if frame.forward_failures:
             failures = [decode_failure(one, self._validator) for one in frame.forward_failures]
             replies.forwards = [*replies.forwards, *failures]
@@ -207,7 +208,7 @@ class PeerCodec:
                 sender, [*decode_exchange_requests(frame.exchange_asks), *settling]
             )
         except (BadExchange, BadSettling) as exc:
-            raise BadFrame(f"background requests: {exc}") from exc
+            raise BadFrame(f"malformed repair, scan or conflict request: {exc}") from exc
 
     def background_responses(
         self, sender: int, frame: peer_pb2.PeerFrame
@@ -226,7 +227,7 @@ class PeerCodec:
                 sender, [*decode_exchange_responses(frame.exchange_tells), *settling]
             )
         except (BadExchange, BadSettling) as exc:
-            raise BadFrame(f"background responses: {exc}") from exc
+            raise BadFrame(f"malformed repair, scan or conflict response: {exc}") from exc
 
     def control_events(self, sender: int, frame: peer_pb2.PeerFrame) -> list[ControlEvent]:
         """Return the frame's Paxos ballots and its sender's status report.
@@ -237,7 +238,7 @@ class PeerCodec:
         try:
             return decode_control(sender, frame)
         except ValueError as exc:
-            raise BadFrame(f"ballots: {exc}") from exc
+            raise BadFrame(f"malformed vote on a topology change: {exc}") from exc
 
     def _encode_others(self, frame: peer_pb2.PeerFrame, kind: type, group: list[Any]) -> None:
         """Add messages of one type that is not a replica's read or write."""
@@ -277,7 +278,7 @@ def parse_frame(data: bytes) -> peer_pb2.PeerFrame:
     try:
         frame = peer_pb2.PeerFrame.FromString(data)
     except DecodeError as exc:
-        raise BadFrame("not a peer frame") from exc
+        raise BadFrame("the data cannot be decoded: it is not a peer frame") from exc
     if frame.format != FORMAT:
         raise BadFrame(
             f"unsupported peer frame format {frame.format}; this node supports format {FORMAT}"
@@ -322,7 +323,7 @@ def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Insta
 def _decode_writes(columns: peer_pb2.ReplicaWrites, now: Instant) -> list[ReplicaWrite]:
     ids, keys, records, timeouts, kinds, versions, owners = columns_of(columns, _WRITES)
     if not all(map(is_storage_key, keys)):
-        raise BadFrame("invalid storage key")
+        raise BadFrame("a key is not in the storage key format")
     deadlines = [now + 1_000 * left for left in timeouts]
     rows = zip(ids, keys, records, deadlines, map(_kind_of, kinds), versions, owners, strict=True)
     return [*map(_make, repeat(ReplicaWrite), rows)]
@@ -362,7 +363,7 @@ def _encode_reads(columns: peer_pb2.ReplicaReads, group: list[Any], now: Instant
 def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaRead]:
     ids, keys, timeouts, watermarks, are_fallbacks, are_metadata_only = columns_of(columns, _READS)
     if not all(map(is_storage_key, keys)):
-        raise BadFrame("invalid storage key")
+        raise BadFrame("a key is not in the storage key format")
     try:
         for watermark in filter(None, watermarks):
             open_watermark(watermark)

@@ -163,7 +163,7 @@ def decode_exchange_responses(
     for keys in columns.keys:
         _rows(keys.key, keys.record or keys.hash)
         if not all(map(is_storage_key, keys.key)):
-            raise BadExchange("invalid storage key")
+            raise BadExchange("a key is not in the storage key format")
         listed, hashes = tuple(map(StorageKey, keys.key)), tuple(keys.hash)
         copies = tuple(map(Encoded, keys.record)), keys.serves
         fields = keys.id, keys.known, listed, hashes, keys.last, keys.covered
@@ -221,5 +221,6 @@ def _bounded(column: Sequence[ItemT]) -> tuple[ItemT, ...]:
 
 def _verdict(number: int) -> RootComparison:
     if not 0 <= number < len(_VERDICTS):
-        raise BadExchange(f"{number} is not one of {', '.join(one.name for one in _VERDICTS)}")
+        known = ", ".join(one.name for one in _VERDICTS)
+        raise BadExchange(f"unknown Merkle root comparison result: {number} is not one of {known}")
     return _VERDICTS[number]

@@ -169,7 +169,7 @@ def refusal_of(
     # connected process is dead, or is a copy that will be rejected when it reconnects. Waiting for
     # that one to go quiet would let a copy run forever.
     if beside and not alive:
-        hint = "is a copy of its data directory in use?"
+        hint = "another process is connected with this id; is a copy of its data directory in use?"
         return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {hint}", False)
     return None
 

@@ -285,7 +285,10 @@ class Peer:
             # The rejected process learns the reason when it connects to this node.
             self._complain(why)
         if frame.hello.node != self.id:
-            self._complain(f"{frame.hello.node!r} answers at {self.address}")
+            self._complain(
+                f"expected node {self.id!r}, but {frame.hello.node!r} answers at {self.address}: "
+                "check the addresses of both nodes"
+            )
         self._logged_refusal = None
         self.identity.on_hello(frame.hello)
         self.identity.on_linked(frame)

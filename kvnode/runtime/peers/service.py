@@ -233,7 +233,13 @@ class PeerService:
             if self._streams.get(place) is accepted:
                 del self._streams[place]
         if refused is not None:
-            log.warning("peer_frame_refused peer=%d why=%s", accepted.number, refused)
+            log.warning(
+                "peer_frame_refused peer=%d why=this node closed the peer's connection after an "
+                "invalid message (%s). If this repeats, check the peer's kvnode version and "
+                "report it as a bug",
+                accepted.number,
+                refused,
+            )
             raise StreamEnded(Code.INVALID_ARGUMENT, refused)
 
     def _require_room(self) -> None:

@@ -152,16 +152,16 @@ def _decode_keep(row: peer_pb2.KeepLosers) -> KeepLosers:
         or names != sorted({*names})
     ):
         raise BadSettling(
-            f"invalid conflict log entries: got {len(names)} names for {len(row.value)} values; "
-            "expected one name per value, sorted and distinct, and at most "
-            f"{LOG_HANDOFF_ENTRIES:,}"
+            f"a batch of conflict log entries has {len(names)} keys and {len(row.value)} values; "
+            "it must have one value per key, and at most "
+            f"{LOG_HANDOFF_ENTRIES:,} keys, sorted and distinct"
         )
     return KeepLosers(row.id, tuple(zip(names, row.value, strict=True)))
 
 
 def _key(data: bytes) -> StorageKey:
     if not is_storage_key(data):
-        raise BadSettling("invalid storage key")
+        raise BadSettling("a key is not in the storage key format")
     return StorageKey(data)
 
 

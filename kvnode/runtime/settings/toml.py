@@ -82,7 +82,10 @@ class Setting:
 
     def refusal(self, value: object) -> str:
         """Return the error message for an invalid value."""
-        return f"{self.key} must be {self.kind.words}, not {shown(value)}"
+        expected = f"{self.key} must be {self.kind.words}"
+        if type(value) in (int, float) and self.kind.allows(shown(value)):
+            return f"{expected}, not the number {shown(value)}: put the value in quotes"
+        return f"{expected}, not {shown(value)}"
 
 
 def shown(value: object) -> str:

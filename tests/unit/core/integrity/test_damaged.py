@@ -175,7 +175,9 @@ def test_scrub_reports_an_unread_damaged_record_once() -> None:
     assert [scan.family for scan in rig.scans] == [Family.RECORDS]
     sent = rig.turn(lambda: rig.scanned((KEY, SPOILT)))
     assert [node for node, _ in sent] == [2, 3]
-    assert rig.replica.alarms == ["the scrub found a damaged record: a version's checksum differs"]
+    assert rig.replica.alarms == [
+        "the scrub found a damaged record: a value in the record does not match its checksum"
+    ]
     assert rig.turn(lambda: rig.read()) == [], "it is known already"
 
 

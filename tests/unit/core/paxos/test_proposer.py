@@ -169,7 +169,7 @@ def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes(
     late = group.propose(1, b"two", DropKeyspace("carts"), epoch=3)
     group.settle(1)
     assert [one.result for one in late] == [ProposalResult.STALE]
-    assert "(it is at epoch 4, the plan is for 3)" in late[0].why
+    assert "(it changed in epoch 4, and the plan is from epoch 3)" in late[0].why
 
 
 def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> None:

@@ -133,7 +133,7 @@ def test_operation_whose_deadline_passes_in_the_queue_times_out_unstarted() -> N
     assert begun(verdict) == [(1, 3)]
     ((session, failure),) = verdict.refused
     assert (session, failure.id, failure.code) == (1, 2, ErrorCode.TIMEOUT)
-    assert "50 ms in the queue, from position 1" in failure.message
+    assert "50 ms in the queue, which it joined at position 1" in failure.message
     gate.check()
 
 

@@ -159,7 +159,7 @@ def test_pending_response_is_distinguished_from_a_replica_not_queried() -> None:
     ("answer", "checksum"),
     [
         ("abstained", "failed"),
-        ("damaged: head checksum differs", "failed"),
+        ("damaged: the record's header does not match its checksum", "failed"),
         ("unreached", "unknown"),
         ("refused_late", "unknown"),
     ],

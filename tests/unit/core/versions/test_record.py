@@ -81,25 +81,25 @@ def test_a_record_cut_short_anywhere_is_damaged() -> None:
 
 
 def test_trailing_bytes_are_damage() -> None:
-    with pytest.raises(DamagedRecord, match="ends at"):
+    with pytest.raises(DamagedRecord, match="but its header says"):
         decode(KEY, encode(KEY, FULL) + b"\x00")
 
 
 def test_valid_record_under_another_key_is_damaged() -> None:
-    with pytest.raises(DamagedRecord, match="head checksum differs"):
+    with pytest.raises(DamagedRecord, match="header does not match its checksum"):
         decode(OTHER_KEY, encode(KEY, FULL))
 
 
 def test_a_versions_own_checksum_is_bound_to_its_key() -> None:
     moved = encode(OTHER_KEY, record(version("a1", key=KEY)))
-    with pytest.raises(DamagedRecord, match="version's checksum"):
+    with pytest.raises(DamagedRecord, match="a value in the record does not match"):
         decode(OTHER_KEY, moved)
 
 
 def test_a_newer_format_is_named_in_the_refusal() -> None:
     data = bytearray(encode(KEY, EMPTY))
     data[0] = FORMAT + 1
-    with pytest.raises(DamagedRecord, match=r"format 2 is not known here \(this is 1\)"):
+    with pytest.raises(DamagedRecord, match="unknown record format 2; this node reads format 1"):
         decode(KEY, bytes(data))
 
 
@@ -108,7 +108,7 @@ def test_record_with_too_many_entries_is_refused_despite_valid_checksums(
 ) -> None:
     data = encode(KEY, record(version("a1"), version("b1")))
     monkeypatch.setattr("kvnode.core.versions.record.SIBLINGS_MAX", 1)
-    with pytest.raises(DamagedRecord, match="more entries"):
+    with pytest.raises(DamagedRecord, match="too many context entries"):
         decode(KEY, data)
 
 

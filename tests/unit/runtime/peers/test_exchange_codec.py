@@ -164,7 +164,7 @@ def test_malformed_exchange_makes_a_bad_frame() -> None:
     frame = sent(*ASKS, *TELLS)
     frame.exchange_asks.roots[0].node_clock.append(3)
     frame.exchange_tells.roots[0].verdict[0] = 9
-    with pytest.raises(BadFrame, match="background requests: "):
+    with pytest.raises(BadFrame, match="scan or conflict request: "):
         codec().background_requests(2, frame)
-    with pytest.raises(BadFrame, match="background responses: "):
+    with pytest.raises(BadFrame, match="scan or conflict response: "):
         codec().background_responses(2, frame)

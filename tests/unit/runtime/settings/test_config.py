@@ -173,7 +173,13 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ("weight = inf\n", "10: node n3: weight must be a number from 0 to 1000, not inf"),
         ("weight = -1\n", "10: node n3: weight must be a number from 0 to 1000, not -1"),
         ('weight = "2"\n', '10: node n3: weight must be a number from 0 to 1000, not "2"'),
-        ("rack = 3\n", "10: node n3: rack must be printable text of 1 to 64 bytes, not 3"),
+        (
+            "rack = 3\n",
+            (
+                "10: node n3: rack must be printable text of 1 to 64 bytes, not the number 3: "
+                "put the value in quotes"
+            ),
+        ),
         ("data = ''\n", '10: node n3: data must be printable text of 1 to 4096 bytes, not ""'),
         (
             "[cluster]\npartitions = 100\n",
