@@ -87,7 +87,10 @@ def exporter_for(node: str) -> SpanExporter | None:
         from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
     except ImportError as exc:
-        log.warning("traces_not_exported why=pip install 'kvnode[traces]': %s", exc)
+        log.warning(
+            "traces_not_exported why=a package is missing (%s): run pip install 'kvnode[traces]'",
+            exc,
+        )
         return None
     defaults = {
         "service.name": "kvnode",

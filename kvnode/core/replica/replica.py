@@ -339,7 +339,10 @@ class Replica(RecordStore):
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = held = self.peek(key)
         if clashing := clashes(held, theirs):
-            self.alarms.append(f"{clashing[0]} has two different payloads")
+            self.alarms.append(
+                "this node and another replica disagree on the contents of a write: "
+                f"version {clashing[0]} has two different payloads"
+            )
             if request.kind is not WriteKind.OVERRULE:
                 self.disputed[key] = None
                 return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)

@@ -327,7 +327,12 @@ def test_one_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     owner = Owner().holding(record(version("b1", b"x")))
     assert owner.write(record(version("b1", b"y")), "b1").status is Status.REFUSED_INVALID
     assert owner.held() == record(version("b1", b"x"))
-    assert owner.replica.alarms == ["Dot(actor=2, counter=1) has two different payloads"]
+    assert owner.replica.alarms == [
+        (
+            "this node and another replica disagree on the contents of a write: "
+            "version Dot(actor=2, counter=1) has two different payloads"
+        )
+    ]
 
 
 def test_overruled_replica_takes_the_payload_keeps_its_votes_and_raises_an_alarm() -> None:
@@ -335,7 +340,12 @@ def test_overruled_replica_takes_the_payload_keeps_its_votes_and_raises_an_alarm
     overruling = record(version("b1", b"y"))
     assert owner.write(overruling, None, kind=WriteKind.OVERRULE).status is Status.DONE
     assert owner.held() == record(version("b1", b"y"), votes=((1, "b1"),))
-    assert owner.replica.alarms == ["Dot(actor=2, counter=1) has two different payloads"]
+    assert owner.replica.alarms == [
+        (
+            "this node and another replica disagree on the contents of a write: "
+            "version Dot(actor=2, counter=1) has two different payloads"
+        )
+    ]
 
 
 def test_a_record_that_would_grow_too_large_is_refused_with_an_alarm() -> None:
