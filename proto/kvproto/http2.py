@@ -452,7 +452,7 @@ class Connection:
 
 
 _FOREIGN = "the peer does not speak HTTP/2; check the address and port"
-_NO_GRPC_STATUS = "the peer protocol HTTP/2, but returned no gRPC status"
+_NO_GRPC_STATUS = "the peer speaks HTTP/2, but returned no gRPC status"
 CLUSTER_HEADER = "kvnode-cluster"
 """The gRPC metadata key under which a unary call sends the id of its target cluster."""
 _KIND = "application/grpc"

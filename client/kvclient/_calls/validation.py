@@ -226,7 +226,7 @@ def quorum(name: str, count: int | None) -> int:
     if isinstance(count, bool) or not isinstance(count, int):
         raise TypeError(f"{name} must be an int, got {type(count).__name__}")
     if not 1 <= count <= 255:
-        raise InvalidRequest(f"{name} must be 1 to n of its keyspace, got {count:,}")
+        raise InvalidRequest(f"{name} must be 1 to n (the replication factor), got {count:,}")
     return count
 
 

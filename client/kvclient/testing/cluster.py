@@ -490,7 +490,11 @@ class Cluster:
             KitError: The timeout passed.
         """
         with Client(self.seeds, session=False, timeout=timeout_s) as db:
-            until(lambda: self._is_linked(db), timeout_s, "the nodes are not linked")
+            until(
+                lambda: self._is_linked(db),
+                timeout_s,
+                "the nodes are not all connected to each other",
+            )
 
     def _is_linked(self, db: Client) -> bool:
         running = set(self.running)

@@ -163,7 +163,7 @@ class Recorder:
         Returns:
             The operation, to be passed to `ok` or `failed` when it ends.
         """
-        assert value is None or len(value) <= TOKEN_CHARS, "values are short tokens"
+        assert value is None or len(value) <= TOKEN_CHARS, "the value is too long for a history"
         number, now_ms = len(self.history.ops), self._now_ms()
         op = Op(number, worker, f, keyspace, key, value, context, self._next(), now_ms)
         self.history.ops.append(op)
@@ -207,7 +207,7 @@ class Recorder:
         self._write(_final_line, self._now_ms())
 
     def _end(self, op: Op, how: str) -> None:
-        assert op.end is None, "an operation ends once"
+        assert op.end is None, "the operation has already ended"
         op.end, op.ended, op.ended_ms = how, self._next(), self._now_ms()
         self._write(_end_line, op)
 

@@ -241,7 +241,8 @@ def excess(faults: Iterable[Fault], missing: int) -> str | None:
         shapes = sum(each.kind in PARTITIONS for each in running)
         if len(concerned) > missing or (shapes and (concerned or shapes > 1 or not missing)):
             return (
-                f"{fault} at {fault.at_s:g} s is more than quorums survive; pass --hard to allow it"
+                f"{fault} at {fault.at_s:g} s could leave too few nodes for a quorum; "
+                "pass --hard to allow it"
             )
     return None
 

@@ -99,7 +99,7 @@ def choose(
     others = {name for each in own for name in _names(each)} - {*_names(chosen)}
     if others and not keyspaces:
         text = f"not restored, because only earlier backups hold them: {', '.join(sorted(others))}"
-        print(f"keyspaces {text}; --keyspace NAME restores one", file=sys.stderr)
+        print(f"these keyspaces are {text}; --keyspace NAME restores one", file=sys.stderr)
     return chosen
 
 
@@ -123,7 +123,7 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
         last_of = {space.name for space in snapshot.keyspaces if space.keys} - with_keys
         if all(kept[name] >= keep for name in _names(snapshot)):
             if last_of and snapshot.cluster_id == taken.cluster_id:
-                why = f"later backups have no keys of {', '.join(sorted(last_of))}"
+                why = f"later backups have no keys of keyspace {', '.join(sorted(last_of))}"
                 print(f"kept {snapshot.name}, because {why}", file=sys.stderr)
             else:
                 obsolete.add(snapshot.name)
@@ -137,7 +137,10 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
         print(f"removed {terminal.count(len(obsolete), 'older backup')}")
     if others := len(snapshots) - len(counted):
         left = terminal.count(others, "backup")
-        print(f"kept {left} of other clusters; --all-clusters includes them", file=sys.stderr)
+        print(
+            f"kept {left} of other clusters; --all-clusters makes --keep apply to them too",
+            file=sys.stderr,
+        )
     for error in unreadable.values():
         print(f"{error}; no space is freed until that file is removed", file=sys.stderr)
 

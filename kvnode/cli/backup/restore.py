@@ -68,7 +68,9 @@ def restore(arguments: Arguments) -> int:
         try:
             with progress("restored", files=total, noun="keys") as shown:
                 asyncio.run(_restore_snapshot(arguments, snapshot, spaces, restorer, shown))
-            interrupts.set_outcome("the restore had finished")
+            interrupts.set_outcome(
+                "the restore had finished before the interrupt, so no work was cut short"
+            )
         except (CommandError, kvclient.KVError, OSError) as error:
             raise restorer.failure(error, snapshot, total) from error
         finally:
@@ -144,7 +146,7 @@ async def _resume_point(
         return await find_resume_point(folder, space, client.keyspace(name).stored().saved())
     except ForeignData as found:
         key = terminal.brief(found.key)
-        why = f"is not empty, and holds data that the backup does not (key {key}). Restore"
+        why = f"is not empty: its key {key} holds data that is not in the backup. Restore"
         if found.is_tombstone:
             why = (
                 f"still holds the tombstone of a deleted key ({key}), and tombstones would hide "

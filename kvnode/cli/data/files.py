@@ -373,7 +373,9 @@ class Verifier(FileProcessor):
             if data is None:
                 wrong.append(("missing", key, f"the part at byte {offset:,}"))
             elif len(data) != length:
-                wrong.append(("differ", key, f"{len(data):,} bytes in the part at {offset:,}"))
+                wrong.append(
+                    ("differ", key, f"{len(data):,} bytes stored in the part at byte {offset:,}")
+                )
             elif difference := await asyncio.to_thread(_difference, reader, offset, data):
                 wrong.append(("differ", key, difference))
             self.moved(length)

@@ -69,7 +69,13 @@ def _print_all(listing: Listing[bytes], noun: str, arguments: Arguments) -> int:
         raise CommandError(_with_cursor_advice(why, listing.cursor), status=INTERRUPTED) from None
     out.flush()
     if printed == arguments.limit and listing.cursor:
-        print("kvnode:", _with_cursor_advice("there may be more", listing.cursor), file=sys.stderr)
+        print(
+            "kvnode:",
+            _with_cursor_advice(
+                "stopped at --limit, and there may be more results", listing.cursor
+            ),
+            file=sys.stderr,
+        )
     return printed
 
 

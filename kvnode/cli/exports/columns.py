@@ -97,13 +97,13 @@ class Columns:
     def row(self, record: Record) -> Row:
         """Convert an input record to the row to store. Raises BadRow if the record is invalid."""
         if isinstance(self._cell(record, KEY), dict | list):
-            raise BadRow(f"the key in {self._name(KEY)!r} must be a string or a number")
+            raise BadRow(f"the key in column {self._name(KEY)!r} must be a string or a number")
         key = self._data(record, KEY)
         if not key:
-            raise BadRow(f"it has no key: {self._name(KEY)!r} is empty")
+            raise BadRow(f"it has no key: column {self._name(KEY)!r} is empty")
         value = _utf8(record, "row") if self._stores_record else self._data(record, VALUE)
         if value is None:
-            raise BadRow(f"it has no value: {self._name(VALUE)!r} is null or empty")
+            raise BadRow(f"it has no value: column {self._name(VALUE)!r} is null or empty")
         collection = self._data(record, COLLECTION) or b""
         if collection:
             collection = self._options.prefix + collection
@@ -132,7 +132,7 @@ class Columns:
         try:
             return base64.b64decode("".join(_text(coded).split()), validate=True)
         except ValueError:  # This includes binascii.Error.
-            raise BadRow(f"{role}{BASE64} is not base64") from None
+            raise BadRow(f"the value in column {role}{BASE64} is not base64") from None
 
     def _expiry(self, record: Record) -> tuple[int, float]:
         """Return the `expires_ms` and `ttl_s` of a row."""
@@ -155,7 +155,8 @@ class Columns:
             return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
         except ValueError as error:
             advice = "if the column is not an expiry, pass --ignore-expiry"
-            raise BadRow(f"{self._name(role)} {text[:40]!r} {error} ({advice})") from None
+            subject = f"the value {text[:40]!r} in column {self._name(role)!r}"
+            raise BadRow(f"{subject} {error} ({advice})") from None
 
 
 def _find(wanted: str, names: Sequence[str]) -> str | None:

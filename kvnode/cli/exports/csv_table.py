@@ -159,9 +159,9 @@ class _Table:
         width = len(self._names)
         if any(map(str.strip, cells[width:])):
             advice = "a cell that contains the separator must be in quotes"
-            raise BadRow(f"it has {len(cells)} cells and the header {width}: {advice}")
+            raise BadRow(f"it has {len(cells)} cells, but the header has {width}: {advice}")
         if len(cells) == 1 < width:
-            found = f"it has 1 cell and the header {width}: {cells[0][:40]!r}"
+            found = f"it has 1 cell, but the header has {width}: {cells[0][:40]!r}"
             raise BadRow(f"{found} is not a row with the separator {self._header.separator!r}")
         if len(cells) < width:
             self._notes.add("some rows are shorter than the header; their last cells are empty")

@@ -32,7 +32,7 @@ _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The separator of each table format, by file extension."""
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
-_FINISHED = "the export had finished"
+_FINISHED = "the export had finished before the interrupt, so no work was cut short"
 
 
 class Missing(NamedTuple):

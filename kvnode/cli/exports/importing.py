@@ -95,7 +95,7 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
-    interrupts.set_outcome("the import had finished")
+    interrupts.set_outcome("the import had finished before the interrupt, so no work was cut short")
     _print_problems(tally)
     return _print_summary(tally, began)
 

@@ -61,7 +61,7 @@ def save(arguments: Arguments) -> int:
         if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
-    interrupts.set_outcome("the command had finished")
+    interrupts.set_outcome("the save had finished before the interrupt, so no work was cut short")
     report(tally, (_FAILED,))
     _print_summary(tally, began)
     return FAILED if tally.count(_FAILED) else 0

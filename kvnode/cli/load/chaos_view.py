@@ -237,14 +237,14 @@ def show_verdict(verdict: Verdict) -> None:
 def rows_of(verdict: Verdict) -> list[tuple[str, str]]:
     """Return the result of a consistency check as (name, value) rows for display."""
     errors = ", ".join(f"{count:,} {name}" for name, count in sorted(verdict.errors.items()))
-    unread = "all: it was cut short, or did not converge"
+    unread = "all: the run was cut short, or the replicas did not converge"
     if verdict.unread is not None:
         unread = f"{verdict.unread:,}"
     return [
         ("operations", f"{verdict.operations:,}"),
         ("failed", f"{verdict.failed:,}" + (f" ({errors})" if errors else "")),
-        ("worst", f"{verdict.worst_ms:,.0f} ms"),
-        ("longer than a second", f"{verdict.slow:,}"),
+        ("worst latency", f"{verdict.worst_ms:,.0f} ms"),
+        ("operations slower than 1 s", f"{verdict.slow:,}"),
         *(("slowest", terminal.printable(line.encode())) for line in verdict.slowest),
         *((_plural(kind), f"{verdict.count(kind):,}") for kind in Kind),
         ("keys left unread", unread),

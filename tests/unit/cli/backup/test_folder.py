@@ -168,7 +168,7 @@ def test_empty_backups_do_not_displace_the_last_one_with_keys(folder, capsys):
     for name, keys in (("1", 5), ("2", 5), ("3", 0), ("4", 0)):
         folder.save(snapshot(name, keys=keys))
     assert prune(folder, 1) == ["2", "4"]
-    assert "kept 2, because later backups have no keys of carts" in capsys.readouterr().err
+    assert "kept 2, because later backups have no keys of keyspace carts" in capsys.readouterr().err
     folder.save(snapshot("5", keys=1))
     assert prune(folder, 1) == ["5"]
 

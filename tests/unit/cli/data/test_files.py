@@ -141,7 +141,7 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
     [
         (1, None, ("missing", f"the part at byte {parts.PART_BYTES:,}")),
         (2, bytes(100), ("differ", f"first difference at byte {2 * parts.PART_BYTES:,}")),
-        (2, b"", ("differ", f"0 bytes in the part at {2 * parts.PART_BYTES:,}")),
+        (2, b"", ("differ", f"0 bytes stored in the part at byte {2 * parts.PART_BYTES:,}")),
     ],
 )
 def test_a_damaged_part_is_found(

@@ -176,7 +176,7 @@ def test_a_consistent_history_passes_the_check(
 ) -> None:
     assert main(["chaos", "--judge", written(tmp_path, SOUND)]) == 0
     said = capsys.readouterr().out.splitlines()
-    assert said[:3] == ["operations\t2", "failed\t0", "worst\t2 ms"]
+    assert said[:3] == ["operations\t2", "failed\t0", "worst latency\t2 ms"]
     assert said[-1] == "verdict\tsound"
 
 
@@ -193,7 +193,7 @@ def test_a_history_with_a_lost_write_fails_the_check(
 
 @pytest.mark.parametrize(
     ("without", "unread"),
-    [([2], "all: it was cut short, or did not converge"), ([3, 4], "1")],
+    [([2], "all: the run was cut short, or the replicas did not converge"), ([3, 4], "1")],
     ids=["without the final mark", "without a read after it"],
 )
 def test_a_history_whose_end_is_missing_is_not_complete(

@@ -159,8 +159,8 @@ def test_a_successful_run_prints_its_full_summary(capsys: pytest.CaptureFixture[
         "faults\t1 halves, 2 kill",
         "operations\t1,236",
         "failed\t2 (2 Uncertain)",
-        "worst\t81 ms",
-        "longer than a second\t0",
+        "worst latency\t81 ms",
+        "operations slower than 1 s\t0",
         "slowest\t81 ms: get, ok\\x1b[2J",
         "lost acknowledged writes\t0",
         "zombies\t0",
@@ -179,7 +179,7 @@ def test_a_run_that_never_converged_is_not_complete(capsys: pytest.CaptureFixtur
     outcome = Outcome(replace(verdict(), unread=None), None, ())
     show_outcome(outcome, Load())
     said = capsys.readouterr().out.splitlines()
-    assert "keys left unread\tall: it was cut short, or did not converge" in said
+    assert "keys left unread\tall: the run was cut short, or the replicas did not converge" in said
     assert "converged\tnot in time" in said
     assert said[-1] == "verdict\tNOT COMPLETE"
     assert not outcome.is_sound
