@@ -155,7 +155,7 @@ class Columns:
             return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
         except ValueError as error:
             advice = "if the column is not an expiry, pass --ignore-expiry"
-            subject = f"the value {text[:40]!r} in column {self._name(role)!r}"
+            subject = f"in column {self._name(role)!r}, the value {text[:40]!r}"
             raise BadRow(f"{subject} {error} ({advice})") from None
 
 

@@ -118,7 +118,11 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None
         # Record the gap now, because RocksDB will open the store without reporting it.
         add_damage(store, missing)
     if wrong := folder.check_seal() or folder.lost_store():
-        log.error("alarm store_changed what=%s", wrong)
+        log.error(
+            "alarm store_changed what=%s; this node may be missing writes, and does not count in "
+            "reads until it has caught up with the other replicas",
+            wrong,
+        )
         store.mkdir(exist_ok=True)
         add_damage(store, wrong)
     folder.break_seal()  # Discard the clean-stop fingerprints only after any mismatch is recorded.
