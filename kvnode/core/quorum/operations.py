@@ -213,10 +213,10 @@ class Operations:
     def holders(self, key: StorageKey, n: int) -> tuple[NodeNumber, ...]:
         """Return all nodes that must store the key: its owners, and then any pending replicas."""
         topology = self._replica.topology
-        partition = int.from_bytes(key[:8]) >> 64 - topology.partition_bits
+        partition = Partition(int.from_bytes(key[:8]) >> 64 - topology.partition_bits)
         if not topology.transfers:
-            return topology.owner_numbers[partition][:n]
-        return topology.holders(Partition(partition), n)
+            return topology.current_replicas(partition, n)
+        return topology.holders(partition, n)
 
     def route(self, write: ClientWrite) -> Route:
         """Return the replicas and quorums for a write under the current topology. They are

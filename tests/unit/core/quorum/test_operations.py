@@ -23,6 +23,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
+from kvnode.core.ring.types import VACANT
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import (
     KEY,
@@ -201,3 +202,12 @@ def test_acknowledgements_from_before_a_replication_change_do_not_count() -> Non
     assert ops.lasting_holders(sent) == ()
     sent.epoch = 5
     assert len(ops.lasting_holders(sent)) == 5
+
+
+def test_route_has_no_slot_for_a_lost_replica_without_a_replacement() -> None:
+    """A fallback node for that slot would store the write as a replica, and count towards w."""
+    ops = operations()
+    lists = tuple((first, VACANT, third) for first, _, third, *_ in CLUSTER.owner_numbers)
+    ops._replica.follow(replace(CLUSTER, owner_numbers=lists))
+    assert len(ops.route(put()).holders) == 2
+    assert VACANT not in ops.holders(KEY, 3)
