@@ -70,7 +70,9 @@ def items_of(events: Iterable[Event], node: Node | None = None) -> int:
             case BackgroundResponses():
                 count += len(event.responses)
                 count += sum(
-                    len(tell.records) for tell in event.responses if type(tell) is KeysResponse
+                    len(response.records)
+                    for response in event.responses
+                    if type(response) is KeysResponse
                 )
             case Scanned(number, pairs):
                 # Handed-off conflict log entries that the scan does not find are written.
@@ -160,8 +162,8 @@ def check_queues(life: Node, *, nodes: int, seed: int) -> None:
         ("bytes of the conflict log", life.replica.conflicts.bytes, limits.conflict_log_bytes),
     ):
         if size > bound:
-            told = f"node {life.replica.number} holds {size:,} {what}, the bound is {bound:,}"
-            raise Broken("9-within-bounds", f"seed {seed}: {told}")
+            text = f"node {life.replica.number} holds {size:,} {what}, the bound is {bound:,}"
+            raise Broken("9-within-bounds", f"seed {seed}: {text}")
 
 
 def _hold(what: str, count: int, bound: int) -> None:

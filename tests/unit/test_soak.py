@@ -146,9 +146,9 @@ def test_branch_coverage_is_summed_per_component() -> None:
         return {"summary": summary, "missing_branches": left}
 
     covered = ("write_op", "replication", "write_quorums", "operations")
-    told = {f"kvnode/core/quorum/{name}.py": module(25, 25) for name in covered}
-    told["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
-    lines, is_good = branches.judge({"files": told})
+    coverage = {f"kvnode/core/quorum/{name}.py": module(25, 25) for name in covered}
+    coverage["kvnode/core/quorum/write_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
+    lines, is_good = branches.judge({"files": coverage})
     (line,) = [line for line in lines if "of write:" in line]
     assert (
         line == "branches of write: 198 of 200, 99.0 %; "

@@ -109,8 +109,8 @@ def answer(ended: Ended, ask: PeerMessage, at: int, *, is_last: bool) -> None:
     assert isinstance(ask, KeysRequest)
     assert ask.wants_records
     key = StorageKey(ask.start + b"k")
-    tell = KeysResponse(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
-    ended.runs.on_response(2, tell, Instant(at), Outbox())
+    response = KeysResponse(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
+    ended.runs.on_response(2, response, Instant(at), Outbox())
 
 
 def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partitions() -> None:
@@ -238,8 +238,8 @@ def to_a_pause(ended: Ended, at: int) -> int:
             else:
                 assert isinstance(ask, KeysRequest)
                 key = StorageKey(ask.start + b"k")
-                tell = KeysResponse(ask.id, True, (key,), (7,), is_last=True, covered=b"")
-                ended.runs.on_response(2, tell, Instant(at), out)
+                response = KeysResponse(ask.id, True, (key,), (7,), is_last=True, covered=b"")
+                ended.runs.on_response(2, response, Instant(at), out)
                 paused += 1
         for scan in ended.scans + out.scans:
             ended.runs.on_scanned(scan.id, [], Instant(at), out)
@@ -265,8 +265,8 @@ def test_paused_exchanges_resume_eight_at_a_time() -> None:
     wake = ended.runs.next_wake()
     assert wake is not None
     assert wake > GRACE_US
-    tell = KeysResponse(requests[0].id, False, (), (), is_last=True, covered=b"")
-    ended.runs.on_response(2, tell, Instant(wake), Outbox())
+    response = KeysResponse(requests[0].id, False, (), (), is_last=True, covered=b"")
+    ended.runs.on_response(2, response, Instant(wake), Outbox())
     assert len(ended.complete) == 1
     assert len(ended.time(GRACE_US + 1)) == 1
 

@@ -25,7 +25,7 @@ OURS, THEIRS, BOTH = Encoded(b"ours"), Encoded(b"theirs"), Encoded(b"both")
 NOTHING = Encoded(b"")
 
 
-class Told:
+class Harness:
     """Drives a KeyRepairer and records its messages and results."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
@@ -77,48 +77,48 @@ def is_repair(message: PeerMessage, record: Encoded) -> bool:
 
 
 def test_local_record_is_sent_to_the_peer_and_the_merged_result_is_applied_locally() -> None:
-    told = Told()
-    told.repair()
-    ((node, read),) = told.time(0)
+    harness = Harness()
+    harness.repair()
+    ((node, read),) = harness.time(0)
     assert (node, type(read)) == (ME, ReplicaRead)
-    ((node, write),) = told.read(ME, OURS)
+    ((node, write),) = harness.read(ME, OURS)
     assert node == PEER
     assert is_repair(write, OURS)
-    ((node, write),) = told.merged(PEER, BOTH)
+    ((node, write),) = harness.merged(PEER, BOTH)
     assert node == ME
     assert is_repair(write, BOTH)
-    assert told.merged(ME) == []
-    assert told.done == [True]
-    assert told.repairer.in_flight == 0
+    assert harness.merged(ME) == []
+    assert harness.done == [True]
+    assert harness.repairer.in_flight == 0
 
 
 def test_one_way_repair_does_not_apply_the_merged_result_locally() -> None:
-    told = Told()
-    told.repair(is_one_way=True)
-    told.time(0)
-    told.read(ME, OURS)
-    assert told.merged(PEER, BOTH) == []
-    assert told.done == [True]
+    harness = Harness()
+    harness.repair(is_one_way=True)
+    harness.time(0)
+    harness.read(ME, OURS)
+    assert harness.merged(PEER, BOTH) == []
+    assert harness.done == [True]
 
 
 def test_record_only_on_the_peer_is_fetched_and_merged_locally() -> None:
-    told = Told()
-    told.repair(is_held=False)
-    ((node, read),) = told.time(0)
+    harness = Harness()
+    harness.repair(is_held=False)
+    ((node, read),) = harness.time(0)
     assert (node, type(read)) == (PEER, ReplicaRead)
-    ((node, write),) = told.read(PEER, THEIRS, Status.UNPROVEN)
+    ((node, write),) = harness.read(PEER, THEIRS, Status.UNPROVEN)
     assert node == ME
     assert is_repair(write, THEIRS)
-    told.merged(ME)
-    assert told.done == [True]
+    harness.merged(ME)
+    assert harness.done == [True]
 
 
 def test_peer_is_repaired_if_the_local_merge_shows_its_record_is_stale() -> None:
-    told = Told()
-    told.repair(is_held=False)
-    told.time(0)
-    told.read(PEER, THEIRS)
-    ((node, write),) = told.merged(ME, BOTH)
+    harness = Harness()
+    harness.repair(is_held=False)
+    harness.time(0)
+    harness.read(PEER, THEIRS)
+    ((node, write),) = harness.merged(ME, BOTH)
     assert node == PEER
     assert is_repair(write, BOTH)
 
@@ -128,100 +128,100 @@ def test_missing_record_fails_the_repair_only_if_it_was_reaped_locally(is_held: 
     """After a local reap the peer may have a new record. If only the peer had the record, there is
     nothing left to merge.
     """
-    told = Told()
-    told.repair(is_held=is_held)
-    told.time(0)
-    assert told.read(ME if is_held else PEER, NOTHING) == []
-    assert told.done == [not is_held]
+    harness = Harness()
+    harness.repair(is_held=is_held)
+    harness.time(0)
+    assert harness.read(ME if is_held else PEER, NOTHING) == []
+    assert harness.done == [not is_held]
 
 
 @pytest.mark.parametrize("status", [Status.ABSTAINED, Status.REFUSED_LATE])
 def test_repair_fails_without_writing_if_the_record_cannot_be_read(status: Status) -> None:
-    told = Told()
-    told.repair()
-    told.time(0)
-    assert told.read(ME, NOTHING, status) == []
-    assert told.done == [False]
+    harness = Harness()
+    harness.repair()
+    harness.time(0)
+    assert harness.read(ME, NOTHING, status) == []
+    assert harness.done == [False]
 
 
 def test_refused_merge_fails_the_repair() -> None:
-    told = Told()
-    told.repair()
-    told.time(0)
-    told.read(ME, OURS)
-    assert told.merged(PEER, status=Status.REFUSED_FULL) == []
-    assert told.done == [False]
+    harness = Harness()
+    harness.repair()
+    harness.time(0)
+    harness.read(ME, OURS)
+    assert harness.merged(PEER, status=Status.REFUSED_FULL) == []
+    assert harness.done == [False]
 
 
 def test_repair_gives_up_if_the_replicas_never_converge() -> None:
-    told = Told()
-    told.repair()
-    told.time(0)
-    told.read(ME, OURS)
+    harness = Harness()
+    harness.repair()
+    harness.time(0)
+    harness.read(ME, OURS)
     for _ in range(5):
-        told.merged(PEER, BOTH)
-        told.merged(ME, OURS)
-    assert told.done == [False]
+        harness.merged(PEER, BOTH)
+        harness.merged(ME, OURS)
+    assert harness.done == [False]
 
 
 def test_response_from_the_wrong_node_is_ignored() -> None:
-    told = Told()
-    told.repair()
-    told.time(0)
-    assert told.read(PEER, THEIRS) == []
-    assert told.done == []
-    assert told.read(ME, OURS) != []
-    assert told.merged(ME) == []
-    assert told.done == []
+    harness = Harness()
+    harness.repair()
+    harness.time(0)
+    assert harness.read(PEER, THEIRS) == []
+    assert harness.done == []
+    assert harness.read(ME, OURS) != []
+    assert harness.merged(ME) == []
+    assert harness.done == []
 
 
 def test_response_after_the_timeout_is_ignored() -> None:
-    told = Told()
-    told.repair()
-    told.time(0)
-    told.time(6_000_000)
-    assert told.done == [False]
-    assert told.read(ME, OURS) == []
-    assert told.merged(PEER) == []
+    harness = Harness()
+    harness.repair()
+    harness.time(0)
+    harness.time(6_000_000)
+    assert harness.done == [False]
+    assert harness.read(ME, OURS) == []
+    assert harness.merged(PEER) == []
 
 
 def test_repairs_in_flight_are_limited_by_the_window() -> None:
-    told = Told(window=4)
+    harness = Harness(window=4)
     for _ in range(10):
-        told.repair()
-    assert len(told.time(0)) == 4
-    assert told.time(1_000_000) == []
-    told.read(ME, NOTHING)
-    assert len(told.time(1_000_001)) == 1
+        harness.repair()
+    assert len(harness.time(0)) == 4
+    assert harness.time(1_000_000) == []
+    harness.read(ME, NOTHING)
+    assert len(harness.time(1_000_001)) == 1
 
 
 def test_repairs_start_no_faster_than_the_rate_limit() -> None:
-    told = Told(window=4, per_s=2)
+    harness = Harness(window=4, per_s=2)
     for _ in range(8):
-        told.repair()
-    begun = len(told.time(0))
+        harness.repair()
+    begun = len(harness.time(0))
     for number in range(1, 5):
-        told.read(ME, NOTHING, number=number)
+        harness.read(ME, NOTHING, number=number)
     assert begun == 4  # the initial burst, which is at most one window
-    assert told.time(100_000) == []
-    wake = told.repairer.next_wake(told.now)
+    assert harness.time(100_000) == []
+    wake = harness.repairer.next_wake(harness.now)
     assert wake is not None
     assert at(100_000) < wake <= at(500_001)
-    assert len(told.time(500_001)) == 1
-    assert len(told.time(2_000_002)) == 3
+    assert len(harness.time(500_001)) == 1
+    assert len(harness.time(2_000_002)) == 3
 
 
 def test_losing_the_peer_fails_running_and_queued_repairs() -> None:
-    told = Told(window=1)
+    harness = Harness(window=1)
     for _ in range(3):
-        told.repair()
-    told.time(0)
-    told.repairer.on_down(9, told.now, Outbox())
-    assert told.done == []
-    told.repairer.on_down(PEER, told.now, Outbox())
-    assert told.done == [False, False, False]
-    assert told.repairer.in_flight == 0
+        harness.repair()
+    harness.time(0)
+    harness.repairer.on_down(9, harness.now, Outbox())
+    assert harness.done == []
+    harness.repairer.on_down(PEER, harness.now, Outbox())
+    assert harness.done == [False, False, False]
+    assert harness.repairer.in_flight == 0
 
 
 def test_idle_repairer_schedules_no_wakeup() -> None:
-    assert Told().repairer.next_wake(NOW) is None
+    assert Harness().repairer.next_wake(NOW) is None

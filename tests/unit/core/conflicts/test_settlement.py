@@ -38,9 +38,11 @@ class Talk:
         self.one.start(out)
         assert out.peers == {1: [StateRequest(7, KEY, 4, b"")]}
 
-    def tell(self, sender: int, tell: SettleResponse, *, w: int = 2) -> list[tuple[int, Any]]:
+    def respond(
+        self, sender: int, response: SettleResponse, *, w: int = 2
+    ) -> list[tuple[int, Any]]:
         out = Outbox()
-        self.one.on_response(sender, tell, w=w, now_ms=WALL_MS, out=out)
+        self.one.on_response(sender, response, w=w, now_ms=WALL_MS, out=out)
         return sent(out)
 
     @property
@@ -48,13 +50,13 @@ class Talk:
         return self.one.stage
 
     def own(self) -> list[tuple[int, Any]]:
-        return self.tell(1, StateResponse(7, True, 11, False, encode(KEY, self.state)))
+        return self.respond(1, StateResponse(7, True, 11, False, encode(KEY, self.state)))
 
     def same(self, sender: int) -> list[tuple[int, Any]]:
-        return self.tell(sender, StateResponse(7, True, 10 + sender, True, b""))
+        return self.respond(sender, StateResponse(7, True, 10 + sender, True, b""))
 
     def other(self, sender: int, state: Record) -> list[tuple[int, Any]]:
-        return self.tell(sender, StateResponse(7, True, 10 + sender, False, encode(KEY, state)))
+        return self.respond(sender, StateResponse(7, True, 10 + sender, False, encode(KEY, state)))
 
     def agree(self) -> None:
         self.own()
@@ -92,7 +94,7 @@ def test_settlement_ends_if_there_is_no_conflict_or_a_replica_is_unproven() -> N
     for sender in OWNERS:
         conversation = Talk()
         conversation.own()
-        conversation.tell(sender, StateResponse(7, False, 0, False, b""))
+        conversation.respond(sender, StateResponse(7, False, 0, False, b""))
         assert conversation.one.stage is SettlementStage.OVER
 
 
@@ -105,10 +107,10 @@ def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
 def test_all_replicas_prune_once_w_distinct_replicas_have_logged() -> None:
     conversation = Talk()
     conversation.log()
-    assert conversation.tell(2, LoggedResponse(7, True)) == []
-    assert conversation.tell(2, LoggedResponse(7, True)) == []
-    assert conversation.tell(3, LoggedResponse(7, False)) == []
-    prunes = conversation.tell(1, LoggedResponse(7, True))
+    assert conversation.respond(2, LoggedResponse(7, True)) == []
+    assert conversation.respond(2, LoggedResponse(7, True)) == []
+    assert conversation.respond(3, LoggedResponse(7, False)) == []
+    prunes = conversation.respond(1, LoggedResponse(7, True))
     assert [node for node, _ in prunes] == list(OWNERS)
     assert all(isinstance(m, Prune) and m.losers == VERDICT.losers for _, m in prunes)
 
@@ -117,7 +119,7 @@ def test_settlement_ends_without_pruning_if_fewer_than_w_replicas_log() -> None:
     conversation = Talk()
     conversation.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
-        assert conversation.tell(node, LoggedResponse(7, is_done)) == []
+        assert conversation.respond(node, LoggedResponse(7, is_done)) == []
     assert conversation.one.stage is SettlementStage.OVER
     assert not conversation.one.has_pruned
 
@@ -125,25 +127,25 @@ def test_settlement_ends_without_pruning_if_fewer_than_w_replicas_log() -> None:
 def test_settlement_ends_when_all_replicas_have_answered_the_prune() -> None:
     conversation = Talk()
     conversation.log()
-    conversation.tell(1, LoggedResponse(7, True))
-    conversation.tell(2, LoggedResponse(7, True))
-    conversation.tell(3, LoggedResponse(7, True))  # a late response to the previous stage
-    conversation.tell(1, PrunedResponse(7, False))
-    conversation.tell(2, PrunedResponse(7, True))
+    conversation.respond(1, LoggedResponse(7, True))
+    conversation.respond(2, LoggedResponse(7, True))
+    conversation.respond(3, LoggedResponse(7, True))  # a late response to the previous stage
+    conversation.respond(1, PrunedResponse(7, False))
+    conversation.respond(2, PrunedResponse(7, True))
     assert (conversation.one.stage, conversation.one.has_pruned) == (SettlementStage.PRUNING, True)
-    conversation.tell(3, PrunedResponse(7, True))
+    conversation.respond(3, PrunedResponse(7, True))
     assert conversation.one.stage is SettlementStage.OVER
 
 
 def test_responses_for_other_stages_are_ignored() -> None:
     conversation = Talk()
-    conversation.tell(1, LoggedResponse(7, True))
-    conversation.tell(2, PrunedResponse(7, True))
+    conversation.respond(1, LoggedResponse(7, True))
+    conversation.respond(2, PrunedResponse(7, True))
     assert conversation.same(2) == []  # unrequested, because the local state has not arrived yet
     assert not conversation.one.digest
     conversation.log()
     for node in OWNERS:
-        conversation.tell(node, PrunedResponse(7, True))
+        conversation.respond(node, PrunedResponse(7, True))
     conversation.other(2, record(B1))
     assert conversation.stage == SettlementStage.LOGGING
 
@@ -170,7 +172,7 @@ def test_record_returned_by_a_repaired_replica_is_applied_locally() -> None:
     conversation = Talk()
     conversation.own()
     conversation.same(2)
-    conversation.tell(3, StateResponse(7, True, 13, False, b""))
+    conversation.respond(3, StateResponse(7, True, 13, False, b""))
     out = Outbox()
     known = encode(KEY, record(A1, seen=BOTH.context))
     conversation.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
@@ -183,5 +185,5 @@ def test_damaged_record_or_dot_with_two_payloads_is_not_propagated() -> None:
         conversation = Talk()
         conversation.own()
         conversation.same(2)
-        assert conversation.tell(3, StateResponse(7, True, 13, False, broken)) == []
+        assert conversation.respond(3, StateResponse(7, True, 13, False, broken)) == []
         assert conversation.one.stage is SettlementStage.OVER

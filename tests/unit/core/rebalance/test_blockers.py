@@ -27,8 +27,8 @@ def filling() -> Topology:
 
 def unproven(topology: Topology) -> ClusterView:
     view = seen(topology)
-    told = {number: each._replace(proven=frozenset()) for number, each in view.statuses.items()}
-    return replace(view, statuses=told)
+    reported = {number: each._replace(proven=frozenset()) for number, each in view.statuses.items()}
+    return replace(view, statuses=reported)
 
 
 def test_no_blockers_if_nothing_moves_or_every_step_is_due() -> None:

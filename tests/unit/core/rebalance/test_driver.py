@@ -71,8 +71,8 @@ def test_step_waits_briefly_for_partitions_that_are_still_streaming() -> None:
     assert filling is not None
     first = filling.transfers[0].partition
     everyone = seen(filling)
-    told = everyone.statuses[6]._replace(proven=frozenset([first]))
-    some = replace(everyone, statuses={**everyone.statuses, 6: told})
+    status = everyone.statuses[6]._replace(proven=frozenset([first]))
+    some = replace(everyone, statuses={**everyone.statuses, 6: status})
     at = taken_at(1, filling, some, until=15_000_000)
     assert at is not None
     assert EPOCH_US + 10_000_000 <= at < EPOCH_US + 11_000_000

@@ -63,13 +63,13 @@ def test_each_partition_advances_independently() -> None:
     filling = step(changed(born(), [SIX], b""))
     view = seen(filling)
     first = min(transfer.partition for transfer in filling.transfers)
-    told = {**view.statuses, 6: view.statuses[6]._replace(proven=frozenset({first}))}
-    after = step(filling, replace(view, statuses=told))
+    reported = {**view.statuses, 6: view.statuses[6]._replace(proven=frozenset({first}))}
+    after = step(filling, replace(view, statuses=reported))
     handed = [
         each.partition for each in after.transfers if each.stage is TransferStage.HANDING_OVER
     ]
     assert handed == [first]
-    assert due(filling, replace(view, statuses={**told, 6: MemberStatus(2)})) is None
+    assert due(filling, replace(view, statuses={**reported, 6: MemberStatus(2)})) is None
 
 
 def test_transfer_ends_only_once_no_read_can_use_the_old_replicas() -> None:

@@ -24,8 +24,8 @@ def moving(stage: TransferStage, *keyspaces: Keyspace) -> Topology:
 
 
 def view(*statuses: MemberStatus | None) -> ClusterView:
-    told = {number: each for number, each in enumerate(statuses, 1) if each}
-    return ClusterView(told, [*told])
+    reported = {number: each for number, each in enumerate(statuses, 1) if each}
+    return ClusterView(reported, [*reported])
 
 
 PROVEN = MemberStatus(8, frozenset({0}))
@@ -70,5 +70,5 @@ def test_member_reports_only_on_partitions_for_which_it_is_pending() -> None:
 
 def test_leaving_member_may_go_once_it_reports_no_data_in_the_current_epoch() -> None:
     still = replace(born(7, partitions=1), epoch=9, owner_numbers=((4, 6, 7),))
-    told = view(MemberStatus(9), MemberStatus(9, keeps=True), MemberStatus(8), MemberStatus(9))
-    assert [number for number in range(1, 6) if told.is_drained(still, number)] == [1]
+    reported = view(MemberStatus(9), MemberStatus(9, keeps=True), MemberStatus(8), MemberStatus(9))
+    assert [number for number in range(1, 6) if reported.is_drained(still, number)] == [1]

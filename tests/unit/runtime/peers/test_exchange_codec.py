@@ -35,7 +35,7 @@ from tests.unit.runtime.peers.test_codec import codec, sent
 P, Q, TOP = Partition(3), Partition(65_535), (1 << 64) - 1
 KEYS = tuple(sorted(encode_key("default", name) for name in (b"a", b"\x00", b"c")))
 
-ASKS: list[ExchangeRequest] = [
+REQUESTS: list[ExchangeRequest] = [
     RootsRequest(
         TOP, (PartitionRoot(P, TOP, 1, is_proven=True), PartitionRoot(Q, 0, TOP, is_proven=False))
     ),
@@ -47,7 +47,7 @@ ASKS: list[ExchangeRequest] = [
     KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
 ]
-TELLS: list[ExchangeResponse] = [
+RESPONSES: list[ExchangeResponse] = [
     RootsResponse(
         9,
         (
@@ -67,36 +67,36 @@ TELLS: list[ExchangeResponse] = [
 ]
 
 
-def asks_of(*asks: ExchangeRequest) -> peer_pb2.ExchangeAsks:
+def encoded_requests(*asks: ExchangeRequest) -> peer_pb2.ExchangeAsks:
     columns = peer_pb2.ExchangeAsks()
     encode_exchange_requests(columns, asks)
     return peer_pb2.ExchangeAsks.FromString(columns.SerializeToString())
 
 
-def tells_of(*tells: ExchangeResponse) -> peer_pb2.ExchangeTells:
+def encoded_responses(*tells: ExchangeResponse) -> peer_pb2.ExchangeTells:
     columns = peer_pb2.ExchangeTells()
     encode_exchange_responses(columns, tells)
     return peer_pb2.ExchangeTells.FromString(columns.SerializeToString())
 
 
-@pytest.mark.parametrize("ask", ASKS, ids=repr)
-def test_exchange_request_round_trips(ask: ExchangeRequest) -> None:
-    assert decode_exchange_requests(asks_of(ask)) == [ask]
+@pytest.mark.parametrize("message", REQUESTS, ids=repr)
+def test_exchange_request_round_trips(message: ExchangeRequest) -> None:
+    assert decode_exchange_requests(encoded_requests(message)) == [message]
 
 
-@pytest.mark.parametrize("tell", TELLS, ids=repr)
-def test_exchange_response_round_trips(tell: ExchangeResponse) -> None:
-    assert decode_exchange_responses(tells_of(tell)) == [tell]
+@pytest.mark.parametrize("message", RESPONSES, ids=repr)
+def test_exchange_response_round_trips(message: ExchangeResponse) -> None:
+    assert decode_exchange_responses(encoded_responses(message)) == [message]
 
 
 def test_one_frame_carries_every_kind_of_exchange_message() -> None:
-    frame = sent(*ASKS, *TELLS)
+    frame = sent(*REQUESTS, *RESPONSES)
     asks, tells = codec().background_requests(2, frame), codec().background_responses(2, frame)
     assert asks is not None
     assert tells is not None
     assert (asks.sender, tells.sender) == (2, 2)
-    assert sorted(asks.requests, key=repr) == sorted(ASKS, key=repr)
-    assert sorted(tells.responses, key=repr) == sorted(TELLS, key=repr)
+    assert sorted(asks.requests, key=repr) == sorted(REQUESTS, key=repr)
+    assert sorted(tells.responses, key=repr) == sorted(RESPONSES, key=repr)
 
 
 def test_a_frame_without_exchanges_has_none() -> None:
@@ -105,33 +105,33 @@ def test_a_frame_without_exchanges_has_none() -> None:
 
 
 def test_columns_of_different_lengths_are_refused() -> None:
-    asks = asks_of(ASKS[0])
+    asks = encoded_requests(REQUESTS[0])
     asks.roots[0].node_clock.append(3)
     with pytest.raises(BadExchange):
         decode_exchange_requests(asks)
-    tells = tells_of(TELLS[0])
+    tells = encoded_responses(RESPONSES[0])
     del tells.roots[0].report[-1]
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
-    tells = tells_of(TELLS[3])
+    tells = encoded_responses(RESPONSES[3])
     tells.keys[0].hash.append(3)
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
-    tells = tells_of(TELLS[5])
+    tells = encoded_responses(RESPONSES[5])
     del tells.keys[0].record[-1]
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
 
 
 def test_invalid_storage_key_is_rejected() -> None:
-    tells = tells_of(TELLS[3])
+    tells = encoded_responses(RESPONSES[3])
     tells.keys[0].key[0] = b"short"
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
 
 
 def test_unknown_root_comparison_is_rejected() -> None:
-    tells = tells_of(TELLS[0])
+    tells = encoded_responses(RESPONSES[0])
     tells.roots[0].verdict[0] = 9
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
@@ -144,7 +144,7 @@ def test_oversized_hash_list_is_rejected() -> None:
         decode_exchange_responses(columns)
 
 
-@pytest.mark.parametrize("message", [*ASKS, *TELLS], ids=repr)
+@pytest.mark.parametrize("message", [*REQUESTS, *RESPONSES], ids=repr)
 def test_payload_estimate_covers_the_encoded_size(
     message: ExchangeRequest | ExchangeResponse,
 ) -> None:
@@ -161,7 +161,7 @@ def test_oversized_key_list_is_rejected() -> None:
 
 
 def test_malformed_exchange_makes_a_bad_frame() -> None:
-    frame = sent(*ASKS, *TELLS)
+    frame = sent(*REQUESTS, *RESPONSES)
     frame.exchange_asks.roots[0].node_clock.append(3)
     frame.exchange_tells.roots[0].verdict[0] = 9
     with pytest.raises(BadFrame, match="scan or conflict request: "):

@@ -34,14 +34,14 @@ from tests.unit.runtime.peers.test_codec import codec, sent
 TOP = (1 << 64) - 1
 KEY = encode_key("default", b"\x00k")
 FENCE = Fence(TOP, TOP, b"d" * 16)
-ASKS: list[SettleRequest] = [
+REQUESTS: list[SettleRequest] = [
     StateRequest(TOP, KEY, 3, b""),
     StateRequest(1, KEY, 3, b"d" * 16),
     LogLosers(2, KEY, FENCE, TOP, Dot(TOP, 1), (Dot(1, TOP), Dot(2, 1)), "most votes: 2 to 1"),
     Prune(3, KEY, Fence(0, 0, b""), (Dot(1, 1),)),
     KeepLosers(4, ((b"a", b"one"), (b"b", b""))),
 ]
-TELLS: list[SettleResponse] = [
+RESPONSES: list[SettleResponse] = [
     StateResponse(1, is_known=True, actor=TOP, is_same=False, record=b"record"),
     StateResponse(2, is_known=True, actor=1, is_same=True, record=b""),
     StateResponse(3, is_known=False, actor=0, is_same=False, record=b""),
@@ -52,26 +52,29 @@ TELLS: list[SettleResponse] = [
 
 def test_settling_requests_round_trip() -> None:
     rows = peer_pb2.SettleAsks()
-    encode_settle_requests(rows, ASKS)
-    assert decode_settle_requests(peer_pb2.SettleAsks.FromString(rows.SerializeToString())) == ASKS
+    encode_settle_requests(rows, REQUESTS)
+    assert (
+        decode_settle_requests(peer_pb2.SettleAsks.FromString(rows.SerializeToString())) == REQUESTS
+    )
 
 
 def test_settling_responses_round_trip() -> None:
     rows = peer_pb2.SettleTells()
-    encode_settle_responses(rows, TELLS)
+    encode_settle_responses(rows, RESPONSES)
     assert (
-        decode_settle_responses(peer_pb2.SettleTells.FromString(rows.SerializeToString())) == TELLS
+        decode_settle_responses(peer_pb2.SettleTells.FromString(rows.SerializeToString()))
+        == RESPONSES
     )
 
 
 def test_settling_messages_round_trip_in_peer_frames() -> None:
-    asks = codec().background_requests(2, sent(*ASKS))
+    asks = codec().background_requests(2, sent(*REQUESTS))
     assert asks is not None
-    assert asks.requests == ASKS
-    tells = codec().background_responses(2, sent(*TELLS))
+    assert asks.requests == REQUESTS
+    tells = codec().background_responses(2, sent(*RESPONSES))
     assert tells is not None
-    assert tells.responses == TELLS
-    assert codec().background_requests(2, sent(*TELLS)) is None
+    assert tells.responses == RESPONSES
+    assert codec().background_requests(2, sent(*RESPONSES)) is None
 
 
 @pytest.mark.parametrize(
@@ -113,6 +116,6 @@ def test_malformed_settling_request_is_rejected(broken: peer_pb2.SettleAsks) -> 
 
 
 def test_a_large_record_counts_with_its_bytes() -> None:
-    large = TELLS[0]._replace(record=b"x" * 100_000)  # type: ignore[call-arg]
+    large = RESPONSES[0]._replace(record=b"x" * 100_000)  # type: ignore[call-arg]
     assert payload(large) > 100_000
-    assert all(payload(message) < 1_000 for message in (*ASKS, *TELLS))
+    assert all(payload(message) < 1_000 for message in (*REQUESTS, *RESPONSES))

@@ -25,7 +25,7 @@ TOP = (1 << 64) - 1
 SPAN = KeyRange(b"12345678", b"", b"default\x00\x01", is_plain=True)
 DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
-ASKS: list[ExchangeRequest | SliceRequest] = [
+REQUESTS: list[ExchangeRequest | SliceRequest] = [
     KeysRequest(1, Partition(2), b"a", b"b", 3),
     SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_only_replica=False),
     SliceRequest(
@@ -49,7 +49,7 @@ ASKS: list[ExchangeRequest | SliceRequest] = [
     ),
     SliceRequest(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_only_replica=False),
 ]
-TELLS: list[ExchangeResponse | SliceResponse] = [
+RESPONSES: list[ExchangeResponse | SliceResponse] = [
     SliceResponse(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),
     SliceResponse(2, Status.UNPROVEN, (KEY, KEY), (1, 2), (0, FOREVER), (), b"", 2),
     SliceResponse(3, Status.REFUSED_EPOCH, (), (), (), (), b"start"),
@@ -59,20 +59,21 @@ TELLS: list[ExchangeResponse | SliceResponse] = [
 
 def test_slice_messages_round_trip() -> None:
     asks, tells = peer_pb2.ExchangeAsks(), peer_pb2.ExchangeTells()
-    encode_exchange_requests(asks, ASKS)
+    encode_exchange_requests(asks, REQUESTS)
     assert (
-        decode_exchange_requests(peer_pb2.ExchangeAsks.FromString(asks.SerializeToString())) == ASKS
+        decode_exchange_requests(peer_pb2.ExchangeAsks.FromString(asks.SerializeToString()))
+        == REQUESTS
     )
-    encode_exchange_responses(tells, TELLS)
+    encode_exchange_responses(tells, RESPONSES)
     assert (
         decode_exchange_responses(peer_pb2.ExchangeTells.FromString(tells.SerializeToString()))
-        == TELLS
+        == RESPONSES
     )
 
 
 def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
     asks = peer_pb2.ExchangeAsks()
-    encode_exchange_requests(asks, ASKS[1:2])
+    encode_exchange_requests(asks, REQUESTS[1:2])
     asks.keys[0].ClearField("slice")  # an older node does not know this field
     assert decode_exchange_requests(asks) == [
         KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1)
@@ -97,5 +98,5 @@ def test_malformed_slice_is_rejected(bad: dict[str, object]) -> None:
 
 
 def test_payload_estimate_includes_keys_and_records() -> None:
-    assert payload(TELLS[0]) > len(KEY) + len(b"record")
-    assert payload(ASKS[1]) > 0
+    assert payload(RESPONSES[0]) > len(KEY) + len(b"record")
+    assert payload(REQUESTS[1]) > 0
