@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -47,18 +48,19 @@ def _forking() -> Iterator[None]:
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Provide a function that creates and starts a cluster for this test alone."""
     made: list[Nodes] = []
+    cleanup = ExitStack()
 
     def make(count: int = 3, *, start: bool = True, **how: object) -> Nodes:
         nodes = Nodes(tmp_path / f"cluster{len(made)}", count, **how)  # type: ignore[arg-type]
         made.append(nodes)
+        cleanup.callback(nodes.close)
         if start:
             nodes.start()
             nodes.wait_linked()
         return nodes
 
-    yield make
-    for nodes in made:
-        nodes.close()
+    with cleanup:
+        yield make
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import grpc
@@ -155,12 +155,11 @@ def view(channel: grpc.Channel, keyspace: str, keys: Sequence[str]) -> tuple[byt
 @contextmanager
 def channels(cluster: Cluster) -> Iterator[dict[str, grpc.Channel]]:
     """Open a raw channel to each node, so that no request fails over to another node."""
-    opened = {name: grpc.insecure_channel(cluster.node(name).address) for name in cluster.ids}
-    try:
-        yield opened
-    finally:
-        for channel in opened.values():
-            channel.close()
+    with ExitStack() as stack:
+        yield {
+            name: stack.enter_context(grpc.insecure_channel(cluster.node(name).address))
+            for name in cluster.ids
+        }
 
 
 def owners_of(cluster: Cluster, keys: Sequence[str]) -> dict[str, frozenset[str]]:

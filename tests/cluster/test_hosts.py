@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -126,10 +127,12 @@ class Machines:
     def close(self) -> None:
         for process in self._serving:
             process.terminate()
-        for process in self._serving:
-            process.communicate(timeout=PATIENT_S)
-        for name in (*(f"{self._prefix}{number}" for number in range(1, 5)), self._net):
-            subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
+        with ExitStack() as steps:  # They run in reverse order, and also after one has failed.
+            for name in (self._net, *(f"{self._prefix}{number}" for number in range(1, 5))):
+                command = ["ip", "netns", "del", name]
+                steps.callback(subprocess.run, command, check=False, capture_output=True)
+            for process in self._serving:
+                steps.callback(process.communicate, timeout=PATIENT_S)
 
 
 @pytest.fixture(scope="module")

@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import grpc
@@ -129,17 +130,14 @@ def test_user_certificate_cannot_call_peer_methods(secured):
 
 def test_unfinished_tls_handshakes_do_not_block_other_clients(secured):
     node = secured.node("n1")
-    idle = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(300)]
-    idle += [socket.create_connection(("127.0.0.1", node.port + 1_000)) for _ in range(30)]
-    try:
+    with ExitStack() as stack:
+        ports = [node.port] * 300 + [node.port + 1_000] * 30
+        idle = [stack.enter_context(socket.create_connection(("127.0.0.1", n))) for n in ports]
         for one in idle:
             one.send(b"\x16\x03")
         with secured.client() as db:
             assert db.get("none") is None
         assert page(secured, "/ready", TLS(certs(secured) / "ca.crt").context()) == 200
-    finally:
-        for one in idle:
-            one.close()
 
 
 @pytest.mark.slow

@@ -107,20 +107,26 @@ def growth_of(cluster: Cluster) -> Iterator[Growth]:
         growth.memory = (read("VmHWM") - memory) << 10
 
 
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
+    """Run a scenario, and close its connections."""
+
+    async def closed_afterwards() -> None:
+        async with raw.closing_all():
+            await scenario()
+
+    asyncio.run(closed_afterwards())
+
+
 def run_all(begin: Callable[[], list[Awaitable[RawCaller]]], then=None) -> None:
     """Let connections misbehave concurrently, await `then` with them, and close them."""
 
     async def scenario() -> None:
-        callers = await asyncio.gather(*begin())
-        try:
-            if then is not None:
-                await then(callers)
-        finally:
-            for caller in callers:
-                caller.socket.abort()
-            await asyncio.sleep(0)
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(each) for each in begin()]
+        if then is not None:
+            await then([task.result() for task in tasks])
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 @pytest.mark.parametrize(
@@ -158,9 +164,8 @@ def test_the_right_password_is_refused_behind_24_parallel_guesses(cluster):
         # On a very slow machine the deadline for authenticating closes the connection first.
         is_answered = await caller.wait(lambda: len(caller.ended) == len(guesses), PATIENT_S)
         assert is_answered or caller.is_closed
-        caller.socket.abort()
 
-    asyncio.run(scenario())
+    run(scenario)
     with cluster.client(timeout=PATIENT_S) as db:
         assert db.get("guessed") is None
 
@@ -294,6 +299,6 @@ def test_a_node_that_stops_sends_goaway_with_the_last_call_that_it_took(cluster)
         assert (relayed.goaways, single.goaways) == ([3], [1])
 
     try:
-        asyncio.run(scenario())
+        run(scenario)
     finally:
         cluster.start("n1")

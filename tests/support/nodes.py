@@ -21,7 +21,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -239,14 +239,18 @@ class Nodes:
 
     def close(self) -> None:
         """Kill all running nodes, and release the ports."""
-        for name in self.ids:
-            self.local.signal(name, signal.SIGKILL)
-        for name in self.ids:
-            if (process := self.node(name).process()) is not None:
-                process.wait(10)
-        self.local.pids()  # This reaps the dead processes.
-        self._ports.close()
         LIVING.remove(self)
+        with ExitStack() as steps:  # They run in reverse order, and also after one has failed.
+            steps.callback(self._ports.close)
+            steps.callback(self.local.pids)  # This reaps the dead processes.
+            for name in self.ids:
+                steps.callback(self._wait_for_exit, name)
+            for name in self.ids:
+                steps.callback(self.local.signal, name, signal.SIGKILL)
+
+    def _wait_for_exit(self, name: str) -> None:
+        if (process := self.node(name).process()) is not None:
+            process.wait(10)
 
 
 LIVING: list[Nodes] = []

@@ -10,8 +10,9 @@ import asyncio
 import base64
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from struct import pack
 from typing import NamedTuple
 
@@ -25,6 +26,8 @@ PUT, PIPELINE = "/kvnode.v1.KV/Put", "/kvnode.v1.KV/Pipeline"
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 _STUCK_S = 1.0
 """A sender stops when the node has accepted no data for this long."""
+_CONNECTED: ContextVar[list[RawCaller]] = ContextVar("connected")
+"""The connections that were opened in the current `closing_all` block."""
 
 
 def basic(name: str, password: str) -> str:
@@ -82,13 +85,24 @@ class RawCaller(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, target: Target) -> RawCaller:
-        caller = cls()
+        """Open a connection. This must be called in a `closing_all` block."""
+        caller, connected = cls(), _CONNECTED.get()
         speaks = (
             TlsTransport(caller, target.context, host="127.0.0.1") if target.context else caller
         )
         loop = asyncio.get_running_loop()
         caller.socket, _ = await loop.create_connection(lambda: speaks, "127.0.0.1", target.port)
+        connected.append(caller)
         return caller
+
+    def abort(self) -> None:
+        """Close the connection at once, unless it is closed already.
+
+        asyncio's own `abort` raises AttributeError if the transport had unsent data when it began
+        to close, and has closed since.
+        """
+        if not self.is_closed:
+            self.socket.abort()
 
     async def greet(self, *, is_single: bool = False) -> None:
         """Begin HTTP/2, and wait for the node's settings."""
@@ -179,6 +193,24 @@ class RawCaller(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_closed = True
         self._changed.set()
+
+
+@asynccontextmanager
+async def closing_all() -> AsyncIterator[None]:
+    """Close every connection that is opened in the block, however the block ends.
+
+    A socket that is left open causes a warning when it is garbage collected, which fails whichever
+    test runs then.
+    """
+    connected: list[RawCaller] = []
+    token = _CONNECTED.set(connected)
+    try:
+        yield
+    finally:
+        _CONNECTED.reset(token)
+        for caller in connected:
+            caller.abort()
+        await asyncio.sleep(0)  # An aborted transport closes its socket in the loop's next pass.
 
 
 Misbehaviour = Callable[[Target, int], Awaitable[RawCaller]]

@@ -163,7 +163,8 @@ async def parrot(word: bytes, *, is_brief: bool = False) -> AsyncIterator[tuple[
         yield f"127.0.0.1:{port}", bird
     finally:
         server.close()
-        bird.transport.abort()
+        if not bird.is_over:  # asyncio cannot abort a transport that closed after draining.
+            bird.transport.abort()
         await until(lambda: bird.is_over)
 
 
@@ -757,6 +758,25 @@ def test_partial_message_is_dropped_when_the_connection_is_lost(
             status = await ended(client)
             assert status.code == Code.UNAVAILABLE
             assert status.details.startswith("the connection was lost")
+
+    run(act)
+
+
+def test_stream_can_be_cancelled_after_its_connection_closed_with_unsent_data(
+    run: Callable[[Act], None],
+) -> None:
+    """Asyncio's `abort` raises AttributeError for a transport that closed in this way."""
+
+    async def act() -> None:
+        async with parrot(SETTINGS) as (address, bird):
+            client = await call(address)
+            transport = client._transport
+            while not transport.get_write_buffer_size():
+                transport.write(bytes(MIB))
+            transport.close()  # as asyncio does when the peer ends its side of the connection
+            assert (await ended(client)).code == Code.UNAVAILABLE
+            client.cancel()
+            await until(lambda: bird.is_over)
 
     run(act)
 

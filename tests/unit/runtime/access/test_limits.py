@@ -22,6 +22,7 @@ from kvproto.stream import dial
 from kvproto.tls import TLS
 from tests.support import raw_callers as raw
 from tests.support.raw_callers import MIB, RawCaller, Target, basic
+from tests.unit.runtime import builders
 from tests.unit.runtime.access.test_gate import (  # noqa: F401 (fixtures)
     PATIENT_S,
     USERS,
@@ -29,7 +30,6 @@ from tests.unit.runtime.access.test_gate import (  # noqa: F401 (fixtures)
     authority,
     methods,
 )
-from tests.unit.runtime.builders import run
 from tests.unit.runtime.test_listener import until
 
 # ruff: noqa: F811 (the imported fixtures are arguments)
@@ -55,6 +55,16 @@ class HeldHasher:
 def shop(monkeypatch):
     monkeypatch.setitem(USERS, "shop", User(name="shop", password="secret"))
     monkeypatch.setattr(unauthenticated, "DEADLINE_S", 3 * PATIENT_S)
+
+
+def run(scenario) -> None:
+    """Run a scenario, and close its raw connections."""
+
+    async def closed_afterwards() -> None:
+        async with raw.closing_all():
+            await scenario()
+
+    builders.run(closed_afterwards)
 
 
 def anonymous(house: House, authority) -> Target:
@@ -106,7 +116,6 @@ def test_a_call_is_refused_before_its_request_has_arrived(authority):
             caller.write(raw.request(1, WHO) + raw.message_head(1, MIB))
             assert await caller.wait(lambda: caller.ended, PATIENT_S)
             assert house.gate.denied == 1
-            caller.socket.abort()
 
     run(scenario)
 
@@ -134,7 +143,6 @@ def test_anonymous_probes_can_go_on_beyond_the_allowance_of_their_connection(aut
             caller.write(b"".join(raw.empty_call(n, PROBE) for n in range(1, 200, 2)))
             assert await caller.wait(lambda: len(caller.ended) == 100, PATIENT_S)
             assert (house.gate.denied, caller.goaways) == (0, [])
-            caller.socket.abort()
 
     run(scenario)
 
@@ -186,8 +194,6 @@ def test_a_flood_locks_out_neither_a_new_client_nor_a_peer(authority, monkeypatc
             assert await house.ask("Who", TLS.of(authority.folder)) == "admin"
             assert await idle[0].wait(lambda: idle[0].is_closed, PATIENT_S)
             assert not idle[-1].is_closed
-            for caller in idle:
-                caller.socket.abort()
 
     run(scenario)
 
@@ -200,7 +206,7 @@ def test_a_caller_that_hangs_up_during_its_password_check_leaves_nothing_behind(
             await caller.greet(is_single=True)
             caller.write(raw.request(1, TALK, basic("shop", "wrong")) + frame(Kind.DATA, 0, 1))
             await until(hasher.has_begun.is_set)
-            caller.socket.abort()
+            caller.abort()
             await until(lambda: not house.listener._tasks)
             assert not house.listener.unauthenticated.connections
             hasher.may_finish.set()
