@@ -41,7 +41,7 @@ def entries_of(
     is_reverse: bool = False,
 ) -> KeyRange:
     """Return the range of a collection's entries in [start, end). An empty bound means no bound."""
-    base = encode_key(keyspace.name, collection, life=keyspace.life)
+    base = encode_key(keyspace.name, collection, generation=keyspace.generation)
     # Start after `base` itself, which is an ordinary key with the same name as the collection.
     low = base + max(start, prefix, b"\x00")
     bounds = [behind_all(base + prefix)]

@@ -27,11 +27,11 @@ StorageKey = NewType("StorageKey", bytes)
 Partition = NewType("Partition", int)
 
 _END = b"\x00\x01"
-LIFE_MARK = 0x1F
+GENERATION_MARK = 0x1F
 """The separator byte between a keyspace's name and its generation (the epoch of its creation) in a
 storage key. It cannot occur in a name, because names are printable.
 """
-_LIFE = chr(LIFE_MARK)
+_GENERATION = chr(GENERATION_MARK)
 _TOKEN_BYTES = 8
 _HIDDEN = b"\x00\xffkvnode.part\x00\xff"
 """The prefix, in escaped form, of the internal keys that hold the chunks (parts) of large values.
@@ -49,40 +49,40 @@ class KeyName(NamedTuple):
     sort_part: bytes
 
 
-def stored_name(keyspace: str, life: int) -> str:
+def stored_name(keyspace: str, generation: int) -> str:
     """Return a keyspace's name in storage: its name plus its generation (the epoch of its
     creation).
 
     Generation 0, of keyspaces that were created with the cluster, adds no suffix.
     """
-    return f"{keyspace}{_LIFE}{life}" if life else keyspace
+    return f"{keyspace}{_GENERATION}{generation}" if generation else keyspace
 
 
 def split_stored(stored: str) -> tuple[str, int]:
     """Split a stored keyspace name into the user's name for it and its generation (the epoch of its
     creation).
     """
-    name, _, life = stored.partition(_LIFE)
-    return name, int(life or 0)
+    name, _, generation = stored.partition(_GENERATION)
+    return name, int(generation or 0)
 
 
 def encode_key(
-    keyspace: str, partition_part: bytes, sort_part: bytes = b"", *, life: int = 0
+    keyspace: str, partition_part: bytes, sort_part: bytes = b"", *, generation: int = 0
 ) -> StorageKey:
     """Return the storage key for a user's key.
 
-    `life` is the keyspace's generation (the epoch of its creation). It does not affect the token.
+    `generation` is the epoch in which the keyspace was created. It does not affect the token.
     """
     part = partition_part
     if b"\x00" in part:
         part = part.replace(b"\x00", b"\x00\xff")
-    head = token_bytes(keyspace, partition_part) + _stored_bytes(keyspace, life)
+    head = token_bytes(keyspace, partition_part) + _stored_bytes(keyspace, generation)
     return StorageKey(head + part + _END + sort_part)
 
 
 @lru_cache(maxsize=1024)
-def _stored_bytes(keyspace: str, life: int) -> bytes:
-    return stored_name(keyspace, life).encode() + _END
+def _stored_bytes(keyspace: str, generation: int) -> bytes:
+    return stored_name(keyspace, generation).encode() + _END
 
 
 def decode_key(key: StorageKey) -> KeyName:
@@ -93,7 +93,7 @@ def decode_key(key: StorageKey) -> KeyName:
     """
     keyspace, rest = _take(key[_TOKEN_BYTES:])
     partition_part, sort_part = _take(rest)
-    return KeyName(keyspace.decode().partition(_LIFE)[0], partition_part, sort_part)
+    return KeyName(keyspace.decode().partition(_GENERATION)[0], partition_part, sort_part)
 
 
 def called(key: bytes) -> bytes:

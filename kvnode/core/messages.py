@@ -306,7 +306,7 @@ class PeerStatus:
     """
 
     sender: NodeNumber
-    standing: MemberStatus
+    status: MemberStatus
 
 
 @dataclass(slots=True)

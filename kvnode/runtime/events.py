@@ -93,5 +93,5 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
         events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))
-    events += [PeerStatus(sender, standing) for standing in boxes.get(MemberStatus, ())]
+    events += [PeerStatus(sender, status) for status in boxes.get(MemberStatus, ())]
     return events

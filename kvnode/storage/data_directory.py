@@ -172,11 +172,11 @@ class DataDirectory:
         """
         return remove_file(self.path / _CLEAN_STOP)
 
-    def ask_rebuild(self, why: str) -> None:
+    def request_rebuild(self, why: str) -> None:
         """Durably record that the store is damaged, so that the next start rebuilds it."""
         write_file(self.path / _REBUILD, " ".join(why.split()) + "\n")
 
-    def rebuild_asked(self) -> str:
+    def rebuild_reason(self) -> str:
         """Return the reason for a requested rebuild, or "" if none was requested."""
         try:
             return (self.path / _REBUILD).read_text(encoding="utf-8").strip()

@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.core.batch import WriteBatch
-from kvnode.core.replica.proofs import note_doubt
+from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.storage.engine import open_engine
 from tests.support.journaled import journal_of, program
 from tests.support.load import Writers
@@ -144,7 +144,7 @@ def put_in_doubt(store: Path) -> None:
     """Mark a store as a start after a power cut would, because the test cannot reboot."""
     engine = open_engine(store)
     batch = WriteBatch()
-    note_doubt(batch)
+    mark_all_unproven(batch)
     engine.write(batch)
     engine.close()
 

@@ -78,7 +78,7 @@ class History:
     def __init__(self, seed: int, *, fallback_share: float) -> None:
         self._rng = random.Random(seed)
         self._fallback_share = fallback_share
-        self._owners = Owners(OWNERS, stand_ins=1)
+        self._owners = Owners(OWNERS, fallbacks=1)
         self._late: list[tuple[int, Sent]] = []
         self._seen = [NOTHING_SEEN] * CLIENTS
         self._writes = 0

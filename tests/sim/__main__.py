@@ -50,14 +50,14 @@ class _Parser(argparse.ArgumentParser):
 def main(words: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code."""
     parser = _new_parser()
-    asked = parser.parse_args(words)
+    args = parser.parse_args(words)
     before = signal.signal(signal.SIGTERM, _interrupt)  # so that SIGTERM also prints the summary
     try:
-        if asked.seed is None and asked.replay is None:
-            if asked.shrink or asked.write is not None or asked.keep is not None:
+        if args.seed is None and args.replay is None:
+            if args.shrink or args.write is not None or args.keep is not None:
                 parser.error("--shrink, --write, --keep: only of one plan, with --seed or --replay")
-            return _run_many(asked)
-        return _run_one(parser, asked)
+            return _run_many(args)
+        return _run_one(parser, args)
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
@@ -101,54 +101,54 @@ def _new_parser() -> _Parser:
 # ---- one run -----------------------------------------------------------------------------------
 
 
-def _run_one(parser: _Parser, asked: argparse.Namespace) -> int:
-    plan = _plan_of(parser, asked)
-    if asked.write is not None:
-        _write(parser, asked.write, plan)
+def _run_one(parser: _Parser, args: argparse.Namespace) -> int:
+    plan = _plan_of(parser, args)
+    if args.write is not None:
+        _write(parser, args.write, plan)
     verdict = run(plan)
     print(_line(verdict))
     print(format_counts(verdict.excuses))
     if verdict.violation is not None:
         print(f"\n{verdict.violation.invariant}: {verdict.violation.message}\n")
-        if asked.shrink:
-            _shrink(parser, plan, asked)
+        if args.shrink:
+            _shrink(parser, plan, args)
         else:
-            print(f"shrink: {_command(asked)} --shrink")
+            print(f"shrink: {_command(args)} --shrink")
     print(f"trace {verdict.digest}")
     return _SOUND if verdict.violation is None else _VIOLATION
 
 
-def _plan_of(parser: _Parser, asked: argparse.Namespace) -> Plan:
-    if asked.replay is None:
-        plan = generate(asked.seed, **_wishes(asked))
+def _plan_of(parser: _Parser, args: argparse.Namespace) -> Plan:
+    if args.replay is None:
+        plan = generate(args.seed, **_overrides(args))
     else:
-        if asked.nodes is not None or asked.rate is not None or asked.usual:
+        if args.nodes is not None or args.rate is not None or args.usual:
             parser.error("--nodes, --rate, --usual: the plan that is replayed says all that")
         try:
-            plan = Plan.from_json(asked.replay.read_text())
+            plan = Plan.from_json(args.replay.read_text())
             knobs.check(plan.knobs)
         except (OSError, UnicodeDecodeError) as exc:
-            parser.error(f"--replay {asked.replay}: {getattr(exc, 'strerror', None) or exc}")
+            parser.error(f"--replay {args.replay}: {getattr(exc, 'strerror', None) or exc}")
         except ValueError as exc:
-            parser.error(f"--replay {asked.replay}: {exc}")
-        if asked.unsafe:
+            parser.error(f"--replay {args.replay}: {exc}")
+        if args.unsafe:
             plan = dataclasses.replace(plan, is_unsafe=True)
-    if asked.keep is None:
+    if args.keep is None:
         return plan
-    unknown = sorted(set(asked.keep) - set(plan.items()))
+    unknown = sorted(set(args.keep) - set(plan.items()))
     if unknown:
         parser.error(f"--keep: the plan has no item {', '.join(unknown)}")
-    return plan.only(asked.keep)
+    return plan.only(args.keep)
 
 
-def _shrink(parser: _Parser, plan: Plan, asked: argparse.Namespace) -> None:
+def _shrink(parser: _Parser, plan: Plan, args: argparse.Namespace) -> None:
     smaller = shrink(plan, within_s=_SHRINK_S)
-    path = asked.write or Path(f"seed-{plan.seed}.json")
+    path = args.write or Path(f"seed-{plan.seed}.json")
     _write(parser, path, smaller)
     print(f"{len(plan.items())} items, {len(smaller.items())} are enough: {path}")
     print(f"replay: python -m tests.sim --replay {path}")
-    if smaller == plan.only(smaller.items()) and asked.replay is None:
-        print(f"replay: {_command(asked)} --keep {','.join(smaller.items())}")
+    if smaller == plan.only(smaller.items()) and args.replay is None:
+        print(f"replay: {_command(args)} --keep {','.join(smaller.items())}")
 
 
 def _write(parser: _Parser, path: Path, plan: Plan) -> None:
@@ -158,14 +158,14 @@ def _write(parser: _Parser, path: Path, plan: Plan) -> None:
         parser.error(f"--write {path}: {exc.strerror}")
 
 
-def _command(asked: argparse.Namespace) -> str:
+def _command(args: argparse.Namespace) -> str:
     words = ["python -m tests.sim"]
-    words += [f"--seed {asked.seed}"] if asked.replay is None else [f"--replay {asked.replay}"]
-    words += [f"--nodes {asked.nodes}"] if asked.nodes else []
-    words += [f"--rate {asked.rate}"] if asked.rate else []
-    words += ["--usual"] if asked.usual else []
-    words += ["--unsafe"] if asked.unsafe else []
-    words += [f"--keep {','.join(asked.keep)}"] if asked.keep else []
+    words += [f"--seed {args.seed}"] if args.replay is None else [f"--replay {args.replay}"]
+    words += [f"--nodes {args.nodes}"] if args.nodes else []
+    words += [f"--rate {args.rate}"] if args.rate else []
+    words += ["--usual"] if args.usual else []
+    words += ["--unsafe"] if args.unsafe else []
+    words += [f"--keep {','.join(args.keep)}"] if args.keep else []
     return " ".join(words)
 
 
@@ -174,26 +174,26 @@ def _line(verdict: Verdict) -> str:
     outcomes: Counter[str] = Counter()
     for name, count in verdict.operations.items():
         outcomes[name.partition(" ")[2]] += count
-    told = ", ".join(f"{count} {name}" for name, count in sorted(outcomes.items()))
+    message = ", ".join(f"{count} {name}" for name, count in sorted(outcomes.items()))
     violation = verdict.violation
     return (
         f"seed {verdict.seed}: {'sound' if violation is None else violation.invariant}; "
         f"{verdict.simulated_us / 1e6:.0f} s in {verdict.cpu_s:.1f} s; "
-        f"{verdict.faults.total()} faults; {told or 'no operations'}"
+        f"{verdict.faults.total()} faults; {message or 'no operations'}"
     )
 
 
 # ---- many runs ---------------------------------------------------------------------------------
 
 
-def _run_many(asked: argparse.Namespace) -> int:
+def _run_many(args: argparse.Namespace) -> int:
     total = Sum()
-    seeds = asked.seeds or itertools.takewhile(
-        _for_minutes(asked.minutes) if asked.hours is None else _for_hours(asked.hours, total),
-        itertools.count(asked.first),
+    seeds = args.seeds or itertools.takewhile(
+        _for_minutes(args.minutes) if args.hours is None else _for_hours(args.hours, total),
+        itertools.count(args.first),
     )
     try:
-        for verdict in verdicts(seeds, jobs=asked.jobs, wishes=_wishes(asked)):
+        for verdict in verdicts(seeds, jobs=args.jobs, overrides=_overrides(args)):
             total.add(verdict)
             if verdict.violation is not None:
                 print(_line(verdict), flush=True)
@@ -213,13 +213,13 @@ def _for_hours(hours: float, total: Sum) -> Callable[[int], bool]:
     return lambda _: total.simulated_us < 3.6e9 * hours and len(total.violations) < _ENOUGH
 
 
-def _wishes(asked: argparse.Namespace) -> dict[str, Any]:
+def _overrides(args: argparse.Namespace) -> dict[str, Any]:
     """Return the `generate` arguments that the command line fixes instead of the seed."""
     return {
-        "nodes": asked.nodes,
-        "rate": asked.rate,
-        "is_usual": asked.usual,
-        "is_unsafe": asked.unsafe,
+        "nodes": args.nodes,
+        "rate": args.rate,
+        "is_usual": args.usual,
+        "is_unsafe": args.unsafe,
     }
 
 

@@ -31,7 +31,7 @@ from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers
 from tests.sim.excuses import Excuse, Finding, Granted
 from tests.sim.history import NOT_APPLIED, OK, Acknowledged, KeyHistory, Read, Write, is_seen_by
-from tests.sim.stores import Fates, Stores, one_dot
+from tests.sim.stores import Stores, WriteOutcomes, one_dot
 from tests.sim.story import brief_context, brief_dot, brief_value, brief_values
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Answers:
         self._cluster = cluster
         self._watch = watch
         self._stores: Stores = watch.stores
-        self._fates: Fates = watch.fates
+        self._write_outcomes: WriteOutcomes = watch.write_outcomes
 
     # ---- when a node responds ------------------------------------------------------------------
 
@@ -60,7 +60,7 @@ class Answers:
         """
         key = write.key
         keyspace = self._cluster.keyspace_of(key)
-        dots = list(self._fates.dots.get(write_id, ()))
+        dots = list(self._write_outcomes.dots.get(write_id, ()))
         beside = self._cluster.holders(key, node)
 
         def filled(row: Sequence[NodeNumber]) -> int:
@@ -73,8 +73,8 @@ class Answers:
             needs = self._cluster.needs(key, node, w, before)
         for row, w in needs:
             if filled(row) < w:
-                told = f"{brief_value(write.value)} is acknowledged with w={w} by {result.acked}"
-                text = f"{told}, who fill {filled(row)} slots"
+                message = f"{brief_value(write.value)} is acknowledged with w={w} by {result.acked}"
+                text = f"{message}, who fill {filled(row)} slots"
                 self._watch.fail("1-a-slot-counts-once", key, text)
         write.used_fallback |= keyspace.sloppy and not all(
             sum(self._stores.has_durable(each, key, dots) for each in row if each in result.acked)
@@ -83,20 +83,22 @@ class Answers:
         )
         if not dots and self._watch.has_successor(write):
             return  # another write in the same turn superseded it before it was ever visible
-        dots += self._fates.ahead_of(key, WriteIdentity(write_id, write.is_explicit))
+        dots += self._write_outcomes.ahead_of(key, WriteIdentity(write_id, write.is_explicit))
         for row, w in needs:
             slots = [owner for owner in row if self._has_slot(owner, key, dots)]
             if len(slots) < w:
-                told = f"{brief_value(write.value)} is acknowledged with w={w}, and is durable for"
-                text = f"{told} {slots or 'nobody'} of {row} alone"
+                message = (
+                    f"{brief_value(write.value)} is acknowledged with w={w}, and is durable for"
+                )
+                text = f"{message} {slots or 'nobody'} of {row} alone"
                 self._watch.fail("1-ok-is-durable", key, text)
 
-    def on_told_ok(self, write: Write, write_id: bytes, result: PutResult) -> None:
+    def on_acknowledged(self, write: Write, write_id: bytes, result: PutResult) -> None:
         """Record the context of an acknowledged write, and which of its versions was
         acknowledged.
         """
         context = self._stores.context(write.key, result.context)
-        acked = [dot for dot in self._fates.dots.get(write_id, ()) if covers(context, dot)]
+        acked = [dot for dot in self._write_outcomes.dots.get(write_id, ()) if covers(context, dot)]
         write.acked_context = context
         write.acked_dot = acked[0] if len(acked) == 1 else None
 
@@ -105,10 +107,10 @@ class Answers:
         detail = result.detail
         siblings = detail.siblings if detail is not None else ()
         read.value = result.value
-        heard = (detail.merged if detail is not None else b"") or result.context
-        read.context = self._stores.context(read.key, heard)
-        told = {None if each.is_tombstone else each.value for each in siblings}
-        read.values = frozenset(told) | {result.value}
+        received = (detail.merged if detail is not None else b"") or result.context
+        read.context = self._stores.context(read.key, received)
+        reported = {None if each.is_tombstone else each.value for each in siblings}
+        read.values = frozenset(reported) | {result.value}
         self.on_read(read)
         if result.value is not None:
             self._check_shown(node, read.key, result.value)
@@ -118,8 +120,8 @@ class Answers:
         dots = [dot for write in writes for dot in self._watch.dots_of(write)]
         owners = self._cluster.holders(key, node)
         if not any(self._has_slot(owner, key, dots, is_sloppy=True) for owner in owners):
-            told = f"{brief_value(value)} is shown before it is durable anywhere"
-            self._watch.fail("5-read-is-durable", key, told)
+            message = f"{brief_value(value)} is shown before it is durable anywhere"
+            self._watch.fail("5-read-is-durable", key, message)
 
     def _has_slot(
         self, owner: NodeNumber, key: StorageKey, dots: list[Dot], *, is_sloppy: bool | None = None
@@ -142,18 +144,18 @@ class Answers:
     def on_not_applied(self, write: Write) -> None:
         """Check that a write reported as not applied has no version on any node."""
         for dot in self._watch.dots_of(write):
-            told = f"{brief_value(write.value)} is called not applied, and was made as"
-            self._watch.fail("6-not-applied-unseen", write.key, f"{told} {brief_dot(dot)}")
+            message = f"{brief_value(write.value)} is called not applied, and was made as"
+            self._watch.fail("6-not-applied-unseen", write.key, f"{message} {brief_dot(dot)}")
 
     def on_read(self, read: Read) -> None:
         """Check the result of a read."""
         written = self._watch.of(read.key).of_value.get(read.value, ())
         if read.value is not None and not written:
-            told = f"{brief_value(read.value)} is read, which nobody wrote"
-            self._watch.fail("5-read-was-written", read.key, told)
+            message = f"{brief_value(read.value)} is read, which nobody wrote"
+            self._watch.fail("5-read-was-written", read.key, message)
         if read.value is not None and all(write.outcome == NOT_APPLIED for write in written):
-            told = f"{brief_value(read.value)} is read, and was called not applied"
-            self._watch.fail("6-not-applied-unseen", read.key, told)
+            message = f"{brief_value(read.value)} is read, and was called not applied"
+            self._watch.fail("6-not-applied-unseen", read.key, message)
         self._watch.require(read.key, partial(self._find_anomaly, read))
 
     def _find_anomaly(self, read: Read, granted: Granted) -> Finding | None:
@@ -279,8 +281,10 @@ class Answers:
             if heir is None:
                 return None
             heirs.append(heir.value)
-        told = f"{brief_value(read.value)} is read by who had replaced it by {brief_values(heirs)}"
-        return Finding("5-session-reads-its-own", told)
+        message = (
+            f"{brief_value(read.value)} is read by who had replaced it by {brief_values(heirs)}"
+        )
+        return Finding("5-session-reads-its-own", message)
 
     def _replaced(self, later: Write, write: Write, read: Read, granted: Granted) -> bool:
         """Return whether a session's plain put must hide an earlier write of that session."""
@@ -349,8 +353,8 @@ class Answers:
         lag_ms = self._watch.lag_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0
         if not 0 < expires_ms < began_ms - lag_ms:
             return None
-        told = f"{brief_value(read.value)} expired {began_ms - expires_ms} ms before the read"
-        return Finding("5-expired-is-gone", told)
+        message = f"{brief_value(read.value)} expired {began_ms - expires_ms} ms before the read"
+        return Finding("5-expired-is-gone", message)
 
     # ---- freshness ---------------------------------------------------------------------------
 
@@ -381,9 +385,9 @@ class Answers:
         for actor, counter in required.tops.items():
             dot = Dot(actor, counter)
             if not covers(read.context, dot) and not covers(reaped, dot):
-                told = f"the context of a read, {brief_context(read.context)}, lacks"
+                message = f"the context of a read, {brief_context(read.context)}, lacks"
                 acked = f"{brief_dot(dot)}, acknowledged before it began"
-                return Finding("5-read-covers", f"{told} {acked}")
+                return Finding("5-read-covers", f"{message} {acked}")
         return None
 
     def _check_siblings(
@@ -402,8 +406,8 @@ class Answers:
                 and not self._may_be_expired(write, 0, granted)
                 and not any((write.key, name) in self._stores.logged for name in write.write_ids)
             ):
-                told = f"{brief_value(write.value)} was acknowledged, and nothing supersedes it;"
-                text = f"{told} a read tells of {brief_values(sorted(read.values, key=repr))}"
+                message = f"{brief_value(write.value)} was acknowledged, and nothing supersedes it;"
+                text = f"{message} a read tells of {brief_values(sorted(read.values, key=repr))}"
                 return Finding("5-read-is-current", text)
         return None
 

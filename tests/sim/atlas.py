@@ -65,8 +65,11 @@ class Atlas:
 
     def _is_quiet(self) -> bool:
         """Return whether every node is up and has no pending hints."""
-        lives = [host.life for host in self._world.hosts.values()]
-        return all(life is not None and not life.hints.pending for life in lives)
+        incarnations = [host.incarnation for host in self._world.hosts.values()]
+        return all(
+            incarnation is not None and not incarnation.hints.pending
+            for incarnation in incarnations
+        )
 
     def _is_whole(self, node: NodeNumber) -> bool:
         """Return whether a node's disk has no latent damage that could still be discovered."""
@@ -81,6 +84,9 @@ class Atlas:
     def _is_equal(self, partition: Partition) -> bool:
         topology = self._world.topology
         row = topology.current_replicas(partition, topology.replicas)
-        lives = [self._world.hosts[number].life for number in row]
-        is_proven = all(life and life.replica.proofs.is_proven(partition) for life in lives)
+        incarnations = [self._world.hosts[number].incarnation for number in row]
+        is_proven = all(
+            incarnation and incarnation.replica.proofs.is_proven(partition)
+            for incarnation in incarnations
+        )
         return is_proven and self._world.is_equal(partition)

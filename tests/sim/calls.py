@@ -76,7 +76,7 @@ class Putting(Call):
             self._client.learn(write.key, self._opened(result.seen))
         write.outcome = OK if error is None else error.outcome
         write.ended_us = self._client.cluster.now_us
-        self._client.cluster.tell("ended", self._client.number, write.outcome, write.value)
+        self._client.cluster.report("ended", self._client.number, write.outcome, write.value)
         self._client.cluster.watch.ended(write)
 
 
@@ -84,15 +84,15 @@ class Adding(Call):
     """An increment in flight."""
 
     def __init__(
-        self, client: Client, operation: Operation, tell: Callable[[str | None, bytes], None]
+        self, client: Client, operation: Operation, report: Callable[[str | None, bytes], None]
     ) -> None:
         super().__init__(client, operation)
-        self._tell = tell
+        self._report = report
 
     def set_result(self, result: Operation, /) -> None:
         outcome = OK if result.error is None else result.error.outcome
-        self._client.cluster.tell("ended", self._client.number, outcome, result.by)
-        self._tell(outcome, result.shown)
+        self._client.cluster.report("ended", self._client.number, outcome, result.by)
+        self._report(outcome, result.shown)
 
 
 class Getting(Call):
@@ -119,7 +119,7 @@ class Getting(Call):
     def _end(self, result: Operation) -> None:
         read, client, error = self._read, self._client, result.error
         read.outcome = FAILED if error is not None else OK
-        client.cluster.tell("ended", client.number, read.outcome, result.value)
+        client.cluster.report("ended", client.number, read.outcome, result.value)
         if error is not None:
             return
         client.answered = result
@@ -129,7 +129,7 @@ class Getting(Call):
         read.reset_us = client.lost_us.get(read.key, -1)
         client.cluster.watch.require(read.key, partial(self._check_session, result.watermark))
         read.value = result.value
-        read.values = frozenset((result.value, *self._told(result)))
+        read.values = frozenset((result.value, *self._sibling_values(result)))
         if client.cluster.keyspace_of(read.key).resolve is not Resolve.SIBLINGS:
             read.hidden = hidden_by(result)
         if result.detail is not None and result.detail.HasField("explain"):
@@ -138,7 +138,7 @@ class Getting(Call):
         if not is_counted(read.key):  # the rules for puts do not apply to counters
             client.cluster.watch.ended(read)
 
-    def _told(self, result: Operation) -> Iterable[bytes | None]:
+    def _sibling_values(self, result: Operation) -> Iterable[bytes | None]:
         """Yield the value of each sibling that a read returned.
 
         A value that the response omitted because of its size is looked up by its write id.
@@ -151,12 +151,12 @@ class Getting(Call):
 
     def _check_agreed(self, result: Operation) -> None:
         """Assert that r replicas returned the same digest for a direct read."""
-        told = self._client.told.pop(result.id, {})
+        digests = self._client.digests.pop(result.id, {})
         if not result.digest:
             return
         cluster, key = self._client.cluster, self._read.key
         r = self._read.r or min(numbers.r for numbers in cluster.numbers_of(key))
-        alike = [node for node, digest in told.items() if digest == result.digest]
+        alike = [node for node, digest in digests.items() if digest == result.digest]
         if len(alike) < r:
             claim = f"{alike} alone hold {result.value!r}, which is read with r={r}"
             cluster.fail(key, claim, name="5-direct-is-agreed")
@@ -181,8 +181,8 @@ class Getting(Call):
         # A reaped dot is in no record, but it is in the node clock of every proven replica. A
         # damaged replica has lost its node clock and must first catch up with the others.
         partition = cluster.partition_of(key)
-        lives = [cluster.hosts[node].life for node in cluster.owners(key)]
-        replicas = [life.replica for life in lives if life is not None]
+        incarnations = [cluster.hosts[node].incarnation for node in cluster.owners(key)]
+        replicas = [incarnation.replica for incarnation in incarnations if incarnation is not None]
         clocks = [each.node_clock for each in replicas if each.proofs.is_proven(partition)]
         dots = [Dot(*entry) for entry in sorted(self._seen.vector.items())]
         missing = [dot for dot in (*dots, *sorted(self._seen.dots)) if not covers(shown, dot)]

@@ -62,7 +62,7 @@ from tests.sim.history import Read as Read
 from tests.sim.history import Write as Write
 from tests.sim.slots import Slots
 from tests.sim.steps import Steps, hint_of, loser_of
-from tests.sim.stores import Fates, Held, Stores
+from tests.sim.stores import Held, Stores, WriteOutcomes
 from tests.sim.story import Answer, Broken, Removed, Stored, brief_key
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.CONFLICT_LOG: key_of,
 }
 """For each column family whose entries belong to a key, the function that extracts the key."""
-_Asked = tuple[ClientWrite | ClientGet, Read | None]
+_OpenRequest = tuple[ClientWrite | ClientGet, Read | None]
 
 
 class Watch:
@@ -101,10 +101,10 @@ class Watch:
         """The keys for which a fallback node has ever stored a hint."""
         self.excuses = Excuses()
         self.node_clock = FloorHistory(cluster)
-        self.doubted_us: dict[int, int] = {}
+        self.unproven_us: dict[int, int] = {}
         """For each partition, when one of its replicas last sent a message while unproven."""
         self.stores = Stores()
-        self.fates = Fates()
+        self.write_outcomes = WriteOutcomes()
         self.writes_by_id: dict[bytes, Write] = {}
         self.slots = Slots()
         self.steps = Steps(cluster, self)
@@ -114,7 +114,7 @@ class Watch:
         self._only_copy_failed_us: dict[str, int] = {}
         """When a disk last failed while a keyspace had w = 1, by its stored name."""
         self._expiry: dict[bytes, int] = {}
-        self._asked: dict[tuple[NodeNumber, int, int], _Asked] = {}
+        self._open_requests: dict[tuple[NodeNumber, int, int], _OpenRequest] = {}
         """Requests that a node has not answered, by (node, session, id)."""
         self._sent_on: dict[tuple[NodeNumber, int], ClientWrite] = {}
         """Forwarded writes, by the forwarding node and its request id."""
@@ -192,8 +192,8 @@ class Watch:
 
     def on_write(self, node: NodeNumber, engine: Engine, batch: WriteBatch) -> None:
         """Check what a node is about to store."""
-        if (life := self._cluster.hosts[node].life) is not None:
-            self.steps.issuers[life.replica.actor] = node
+        if (incarnation := self._cluster.hosts[node].incarnation) is not None:
+            self.steps.issuers[incarnation.replica.actor] = node
         last = {(family, name): data for family, name, data in batch.changes}
         node_clock = {
             name: data for (family, name), data in last.items() if family is Family.FLOORS
@@ -235,7 +235,7 @@ class Watch:
             and (end is None or name < end)
         ]
         for key, record in found:
-            self._cluster.tell("give up", node, Removed(key))
+            self._cluster.trace("give up", node, Removed(key))
             if not self._cluster.is_unchecked(key):
                 self.steps.on_given_up(node, key, record)
             self.stores.give_up(node, key)
@@ -278,9 +278,9 @@ class Watch:
         A forwarded write's `ok` is checked here, when the coordinator sends it. By the time the
         client receives it, the key may have new replicas that are still fetching their data.
         """
-        life = self._cluster.hosts[source].life
-        if life is not None and not life.replica.is_proven:
-            self._note_doubts(life)
+        incarnation = self._cluster.hosts[source].incarnation
+        if incarnation is not None and not incarnation.replica.is_proven:
+            self._note_unproven(incarnation)
         for message in messages:
             if type(message) is ReplicaWrite:
                 self.steps.note_versions(message)  # a store sees only the last write of each turn
@@ -294,11 +294,11 @@ class Watch:
                 self.answers.on_put_result(source, write, put.write_id, put.w, message)
                 self._judged.add((target, message._replace(id=0)))
 
-    def _note_doubts(self, life: Node) -> None:
-        rows, now_us = life.topology.owner_numbers, self._cluster.now_us
-        for partition in life.replica.proofs.unproven:
-            if life.number in rows[partition]:
-                self.doubted_us[partition] = now_us
+    def _note_unproven(self, incarnation: Node) -> None:
+        rows, now_us = incarnation.topology.owner_numbers, self._cluster.now_us
+        for partition in incarnation.replica.proofs.unproven:
+            if incarnation.number in rows[partition]:
+                self.unproven_us[partition] = now_us
 
     def on_request(self, node: NodeNumber, session: int, request: ClientWrite | ClientGet) -> None:
         """Observe a client request that a node receives."""
@@ -306,7 +306,7 @@ class Watch:
         if isinstance(request, ClientWrite):
             self._cluster.passing.on_request(request)
         if self._cluster.is_unchecked(request.key):
-            self._asked[node, session, request.id] = (request, None)
+            self._open_requests[node, session, request.id] = (request, None)
             return
         if isinstance(request, ClientWrite):
             self.steps.offer(node, request.key, request.write_id)
@@ -318,11 +318,11 @@ class Watch:
                     self.of(write.key).expiring[write] = None
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
-        self._asked[node, session, request.id] = (request, read)
+        self._open_requests[node, session, request.id] = (request, read)
 
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:
         """Check a response that a node sends to a client."""
-        request, read = self._asked.pop((node, session, result.id), (None, None))
+        request, read = self._open_requests.pop((node, session, result.id), (None, None))
         if request is None:
             return
         if isinstance(request, ClientGet):
@@ -333,7 +333,7 @@ class Watch:
         if isinstance(request, ClientWrite) and isinstance(result, PutResult):
             write = self.writes_by_id.get(request.write_id)
             if write is not None:
-                self.answers.on_told_ok(write, request.write_id, result)
+                self.answers.on_acknowledged(write, request.write_id, result)
                 if (node, result._replace(id=0)) not in self._judged:
                     self.answers.on_put_result(node, write, request.write_id, request.w, result)
         elif read is not None and isinstance(result, GetResult) and not result.digest:
@@ -399,11 +399,13 @@ class Watch:
 
     def dots_of(self, write: Write) -> list[Dot]:
         """Return the dots of all versions of a write that were seen."""
-        return [dot for name in write.write_ids for dot in self.fates.dots.get(name, ())]
+        return [dot for name in write.write_ids for dot in self.write_outcomes.dots.get(name, ())]
 
     def last_dots_of(self, write: Write) -> list[Dot]:
         """Return the dots of the versions that have the write's latest timestamp."""
-        return list(self.fates.dots.get(write.write_ids[-1], ())) if write.write_ids else []
+        return (
+            list(self.write_outcomes.dots.get(write.write_ids[-1], ())) if write.write_ids else []
+        )
 
     def dots_ahead_of(self, write: Write) -> list[Dot]:
         """Return the dots of the versions that supersede a write by write id, and so count for
@@ -412,7 +414,9 @@ class Watch:
         return [
             dot
             for name in write.write_ids[-1:]
-            for dot in self.fates.ahead_of(write.key, WriteIdentity(name, write.is_explicit))
+            for dot in self.write_outcomes.ahead_of(
+                write.key, WriteIdentity(name, write.is_explicit)
+            )
         ]
 
     def applied_beside(self, write: Write) -> Iterator[Write]:
@@ -433,7 +437,7 @@ class Watch:
     def _applied_stamp(self, write: Write) -> int:
         """Return the newest timestamp under which a node has applied a write."""
         attempts = zip(write.write_ids, write.stamps, strict=True)
-        applied = (stamp for write_id, stamp in attempts if write_id in self.fates.dots)
+        applied = (stamp for write_id, stamp in attempts if write_id in self.write_outcomes.dots)
         return max(applied, default=write.stamps[0])
 
     def may_be_lost(self, write: Write, granted: Granted) -> bool:
@@ -497,7 +501,7 @@ class Watch:
         """Report a broken invariant with the seed and the key's event log."""
         text = f"seed {self._cluster.seed}: {message}"
         if key is not None:
-            story = self._cluster.stories.tell(key, self._cluster.owners(key))
+            story = self._cluster.stories.describe(key, self._cluster.owners(key))
             text = f"{text}\nstory of {brief_key(key)}:\n{story}"
         raise Broken(name, text)
 
@@ -519,12 +523,12 @@ class Watch:
         if data is None:
             self.stores.keep(node, Family.RECORDS, key, None)
             if old is None or old.versions:
-                self._cluster.tell("remove", node, Removed(key))
+                self._cluster.trace("remove", node, Removed(key))
             self.steps.on_removed(node, key, old)
             return
         record = self.stores.record(key, data)
         self.stores.keep(node, Family.RECORDS, key, Held(data, record))
-        self._cluster.tell("store", node, Stored(key, record))
+        self._cluster.trace("store", node, Stored(key, record))
         self.steps.on_record(node, key, old, record)
         self._when_durable(
             node, key, engine, lambda: self.stores.note_durable(node, key, record.context)
@@ -537,13 +541,13 @@ class Watch:
             self.stores.keep(node, Family.HINTS, name, None)
             if old is not None and isinstance(was, bytes):
                 owner, key, _, w = hint_of(name, was)
-                self._cluster.tell("unhint", node, owner, Removed(key))
+                self._cluster.trace("unhint", node, owner, Removed(key))
                 self.steps.on_hint_removed(node, owner, key, old, w)
             return
         owner, key, record, _ = hint_of(name, data)
         self.stores.note_key(key, self._cluster.holders(key, node))
         self.stores.keep(node, Family.HINTS, name, Held(data, record))
-        self._cluster.tell("hint", node, owner, Stored(key, record))
+        self._cluster.trace("hint", node, owner, Stored(key, record))
         self.steps.on_hint(node, owner, key, old, record)
         self._when_durable(
             node, key, engine, lambda: self.stores.note_handed(owner, key, record.context)

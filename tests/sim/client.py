@@ -78,14 +78,14 @@ class Client:
         self.deaf_to: set[NodeNumber] = set()
         """Nodes whose heartbeats are ignored, so that a slow response makes them suspect."""
         self.cut_from: set[NodeNumber] = set()
-        """Nodes that the client cannot exchange frames with until `mend` is called."""
+        """Nodes that the client cannot exchange frames with until `reconnect` is called."""
         self.seen: dict[StorageKey, Context] = {}
         """The contexts that the session has received. Its later reads are checked against them."""
         self.answered: Operation | None = None
         """The latest successful get, from which kvclient._calls.responses builds a caller's
         result.
         """
-        self.told: dict[int, dict[NodeNumber, int]] = {}
+        self.digests: dict[int, dict[NodeNumber, int]] = {}
         """The digest that each node returned, by operation id."""
         self.lost_us: dict[StorageKey, int] = {}
         """When the session was last reset for a key, because the cluster had lost data it had
@@ -108,7 +108,7 @@ class Client:
             random_bytes=random.Random(f"{cluster.seed} writes of client {self.number}").randbytes,
             alarm=self._set_alarm,
             suspect=self._suspect,
-            poll_hints=self._ask_for_hints,
+            poll_hints=self._query_hints,
             bounds=self.bounds,
         )
         assert engine.session is not None
@@ -241,8 +241,8 @@ class Client:
         """Increment a counter, then call `then` with keyspace, key, amount, outcome and total."""
         keyspace = keyspace or self.cluster.keyspace.name
         operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by)
-        tell = partial(then, keyspace, key.decode(), by)
-        self._submit(operation, Adding(self, operation, tell), None, timeout_us)
+        report = partial(then, keyspace, key.decode(), by)
+        self._submit(operation, Adding(self, operation, report), None, timeout_us)
 
     def _submit(
         self, operation: Operation, waiter: Any, at: NodeNumber | None, timeout_us: int
@@ -258,10 +258,10 @@ class Client:
             self._pinned[self.engine._next_id] = at  # the id that the operation is about to get
         self.engine.submit(operation, self.now_s)
 
-    def together(self, ask: Callable[[], None]) -> None:
+    def together(self, query: Callable[[], None]) -> None:
         """Submit all gets or puts that `ask` starts as one batch."""
         self._batch = batch = []
-        ask()
+        query()
         self._batch = None
         self.engine.submit_all(batch, self.now_s)
 
@@ -302,30 +302,30 @@ class Client:
                 continue  # the node was lost or has left the cluster
             key = split_hint_key(place)[1] if family is Family.HINTS else place
             if key == name and covers_all(held.record.context, seen):
-                told = f"a session gives up what node {node} has"
-                self.cluster.fail(name, told, name="5-session-goes-on")
+                message = f"a session gives up what node {node} has"
+                self.cluster.fail(name, message, name="5-session-goes-on")
 
     def _suspect(self, connection: NodeConnection) -> None:
         if connection.number in self.streams:
             self.streams[connection.number].suspect()
 
-    def _ask_for_hints(self) -> None:
+    def _query_hints(self) -> None:
         """Query every node for pending hints, each after its own random delay."""
         answers: list[bool] = []
         hosts = [*self.cluster.hosts.values()]
 
-        def ask(host: Host) -> None:
-            life, is_cut = host.life, host.number in self.cut_from
-            if life is None or host.is_paused or is_cut:
+        def query(host: Host) -> None:
+            incarnation, is_cut = host.incarnation, host.number in self.cut_from
+            if incarnation is None or host.is_paused or is_cut:
                 answers.append(True)
             else:
-                former = life.background.schedule.former
-                answers.append(life.hints.pending > 0 or former.holds_unread)
+                former = incarnation.background.schedule.former
+                answers.append(incarnation.hints.pending > 0 or former.holds_unread)
             if len(answers) == len(hosts):
                 self.engine.on_hints(self.now_s, has_hints=any(answers))
 
         for host in hosts:
-            self.cluster.later(self._hints_chance.randint(*_DELAY_US), partial(ask, host))
+            self.cluster.later(self._hints_chance.randint(*_DELAY_US), partial(query, host))
 
     def close(self) -> None:
         """Close the client. Operations in flight complete with the outcome known so far."""
@@ -339,12 +339,12 @@ class Client:
         """Remember what the session has now seen."""
         self.seen[key] = join(self.seen.get(key, NOTHING_SEEN), context)
 
-    def note_told(self, node: NodeNumber, response: kv_pb2.PipelineResponse) -> None:
+    def record_digests(self, node: NodeNumber, response: kv_pb2.PipelineResponse) -> None:
         """Record the digests in a node's response, whether or not they came with values."""
-        for told in (response.digests, response.gets):
-            for number, digest in zip(told.id, told.digest, strict=False):
+        for digests in (response.digests, response.gets):
+            for number, digest in zip(digests.id, digests.digest, strict=False):
                 if digest:
-                    self.told.setdefault(number, {})[node] = digest
+                    self.digests.setdefault(number, {})[node] = digest
 
     # ---- network partitions between this client and a node -------------------------------------
 
@@ -352,7 +352,7 @@ class Client:
         """Block all traffic between this client and a node."""
         self.cut_from.add(node)
 
-    def mend(self, node: NodeNumber) -> None:
+    def reconnect(self, node: NodeNumber) -> None:
         """Unblock traffic with a node, and deliver the held frames unless the stream was closed."""
         self.cut_from.discard(node)
         if node in self.streams:

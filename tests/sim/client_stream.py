@@ -86,7 +86,7 @@ class Stream:
         elif (
             self.connection.has_outstanding
             and now - self.connection.last_activity_at >= _BEAT_S
-            and self._is_heard()
+            and self._is_received()
         ):
             self._client.engine.on_frame(self.connection, now)
 
@@ -102,9 +102,9 @@ class Stream:
 
     def send_back(self, session: SessionId, data: bytes) -> None:
         """Send a response frame from the node to the client."""
-        self._carry(1, lambda: self._on_frame(session, data))
+        self._transmit(1, lambda: self._on_frame(session, data))
 
-    def _is_heard(self) -> bool:
+    def _is_received(self) -> bool:
         front = self.front
         if front is None or self.is_cut or self._host.number in self._client.deaf_to:
             return False
@@ -113,7 +113,7 @@ class Stream:
     def _probe(self, now: float, since: float) -> None:
         if self.connection.state is not ConnectionState.SUSPECTED:
             self.suspected_at = None
-        elif now - since >= self._bounds.probe_ms / 1_000 and self._is_heard():
+        elif now - since >= self._bounds.probe_ms / 1_000 and self._is_received():
             self.suspected_at = None
             self._client.engine.on_frame(self.connection, now)
         elif now - since >= self._bounds.reset_ms / 1_000:
@@ -160,11 +160,11 @@ class Stream:
                 data = codec.encode_frame(
                     operations, epoch=self._client.epoch, now=now, connection=self.connection
                 )
-                self._carry(0, partial(self.front.arrive, self._session, data))
+                self._transmit(0, partial(self.front.arrive, self._session, data))
 
-    def _carry(self, way: int, arrive: Callable[[], None]) -> None:
+    def _transmit(self, way: int, arrive: Callable[[], None]) -> None:
         if self.is_cut:
-            self._stuck.append(lambda: self._carry(way, arrive))
+            self._stuck.append(lambda: self._transmit(way, arrive))
             return
         at_us = self._cluster.now_us + self._chance.randint(*_DELAY_US)
         at_us = self._last_us[way] = max(at_us, self._last_us[way])
@@ -180,10 +180,10 @@ class Stream:
         is_behind = response.epoch < self._client.epoch
         engine.on_frame(connection, now, hlc=response.hlc, wall_ms=response.wall_ms)
         connection.supports_digests = response.node == connection.number
-        self._client.note_told(connection.number, response)
+        self._client.record_digests(connection.number, response)
         if response.HasField("digests"):
-            told = zip(response.digests.id, response.digests.digest, strict=True)
-            engine.on_digests(connection, told, now)
+            digests = zip(response.digests.id, response.digests.digest, strict=True)
+            engine.on_digests(connection, digests, now)
         if response.HasField("gets"):
             engine.on_gets(codec.read_gets(response.gets, connection.unanswered), now)
         if response.HasField("puts"):

@@ -61,7 +61,7 @@ PARTITIONS = 8
 GHOSTS = 100
 """The first network slot for machines that run a copy of a member's data directory."""
 _HEAD = struct.Struct("<QHHI")
-_TOLD_BYTES = 1 << 16
+_PENDING_TRACE_BYTES = 1 << 16
 _WITHOUT_KEY = frozenset((ReplicaWriteReply, ReplicaReadReply, PutResult, Failure))
 _PLAIN = frozenset((str, int, bool, bytes, type(None)))
 
@@ -114,7 +114,7 @@ class Cluster:
         self.changes: list[tuple[int, NodeNumber, PeerStateChange]] = []
         """Every change in a node's view of a peer: (time, node, change)."""
         self._trace = hashlib.blake2b(digest_size=16)
-        self._told = bytearray()
+        self._pending_trace = bytearray()
         """Bytes that have not been added to the trace hash yet."""
         self._streams: dict[str, random.Random] = {}
         self._order = itertools.count()
@@ -126,11 +126,11 @@ class Cluster:
         """
         self.cold_us = 0
         """The maximum latency of a disk read, or 0 if every record is cached."""
-        self.tells_digests = False
+        self.supports_digests = False
         """Whether nodes support digest requests, which clients need for direct reads."""
         self.on_settling: Callable[[StorageKey], None] = lambda _: None
         """Called when a replica is asked to log the losing siblings of a key."""
-        self.lives = 0
+        self.incarnations = 0
         """The number of incarnations started so far, over all nodes."""
         self.ghosts: list[Host] = []
         """Extra processes that run from a copy of a member's data directory."""
@@ -185,7 +185,7 @@ class Cluster:
 
     def cut(self, a: NodeNumber, b: NodeNumber, *, one_way: bool = False) -> None:
         """Cut the link from a to b (and back): what is sent there is lost, silently."""
-        self.tell_of((a, b), "cut", a, b, one_way)
+        self.trace_nodes((a, b), "cut", a, b, one_way)
         self.network.links[a, b].is_cut = True
         self.network.links[b, a].is_cut |= not one_way
 
@@ -197,18 +197,18 @@ class Cluster:
 
     def heal(self) -> None:
         """Restore all links."""
-        self.tell("heal")
+        self.trace("heal")
         for a, b in itertools.combinations(self.hosts, 2):
-            self.mend(a, b)
+            self.reconnect(a, b)
 
-    def mend(self, a: NodeNumber, b: NodeNumber) -> None:
+    def reconnect(self, a: NodeNumber, b: NodeNumber) -> None:
         """Restore a link that is cut in either direction. Its connections break and are
         reopened.
         """
         there, back = self.network.links[a, b], self.network.links[b, a]
         if not (there.is_cut or back.is_cut):
             return
-        self.tell_of((a, b), "mend", a, b)
+        self.trace_nodes((a, b), "mend", a, b)
         there.is_cut = back.is_cut = False
         for here, peer in ((a, b), (b, a)):
             if (transport := self.hosts[here].transport) is not None:
@@ -219,14 +219,14 @@ class Cluster:
         here, there = self.hosts[a].links, self.hosts[b].links
         if here is None or there is None:
             return False
-        return here.standing(b) is PeerState.UP and there.standing(a) is PeerState.UP
+        return here.peer_state(b) is PeerState.UP and there.peer_state(a) is PeerState.UP
 
     def inject(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
         """Encode a message and deliver it to a node directly, bypassing the streams."""
         here, there = self.hosts[source], self.hosts[target]
         if source == target:
             for event in as_events(source, [message]):
-                here.hear(event)
+                here.submit(event)
         elif there.transport is not None and there.wire is not None:
             wire = here.wire or there.wire
             data = wire.codec.encode(wire.begin(), [message])
@@ -234,14 +234,14 @@ class Cluster:
 
     def note_frame(self, source: NodeNumber, target: NodeNumber, data: bytes) -> None:
         """Add a received frame to the trace."""
-        self._told += _HEAD.pack(self.now_us, source, target, len(data))
-        self._told += data
-        if len(self._told) > _TOLD_BYTES:
-            self._take_told()
+        self._pending_trace += _HEAD.pack(self.now_us, source, target, len(data))
+        self._pending_trace += data
+        if len(self._pending_trace) > _PENDING_TRACE_BYTES:
+            self._hash_pending_trace()
 
     def note_beat(self, source: NodeNumber, target: NodeNumber, number: int) -> None:
         """Add a received heartbeat or heartbeat reply to the trace."""
-        self._told += _HEAD.pack(self.now_us, source, target, number)
+        self._pending_trace += _HEAD.pack(self.now_us, source, target, number)
 
     def note_messages(
         self, source: NodeNumber, target: NodeNumber, messages: Iterable[PeerMessage]
@@ -254,7 +254,7 @@ class Cluster:
 
     def copy_identity(self, source: NodeNumber) -> Host:
         """Copy a node's data directory to another machine, and start it there with the same id."""
-        self.tell_of((source,), "copy", source)
+        self.trace_nodes((source,), "copy", source)
         ghost = Host(self, source, slot=GHOSTS + len(self.ghosts))
         self.ghosts.append(ghost)
         for number in self.hosts:
@@ -268,7 +268,7 @@ class Cluster:
         """Add nodes to cluster.toml and start them. The existing members do not reread the file."""
         first = max(self.topology.next_number, *(each + 1 for each in (0, *self.strangers)))
         numbers = range(first, first + count)
-        self.tell("strangers", count)
+        self.trace("strangers", count)
         filed = _topology(numbers[-1], self.keyspaces)
         added = {number: Host(self, number, filed=filed) for number in numbers}
         self.strangers |= added
@@ -285,10 +285,10 @@ class Cluster:
     ) -> list[ProposalOutcome]:
         """Propose a topology change at one node. Return the list that will receive the outcome."""
         host, outcomes = self.hosts[node], list[ProposalOutcome]()
-        self.tell("change", node, *(type(change).__name__ for change in changes))
-        if host.life is not None:
+        self.trace("change", node, *(type(change).__name__ for change in changes))
+        if host.incarnation is not None:
             ends_at = Instant(self.now_us + 10_000_000)
-            host.life.propose(Proposal(change_id, changes, ends_at, outcomes.append))
+            host.incarnation.propose(Proposal(change_id, changes, ends_at, outcomes.append))
             host.wake()
         return outcomes
 
@@ -296,7 +296,7 @@ class Cluster:
         """Record that a node applied a topology, and check that each epoch has only one
         topology.
         """
-        self.tell("follows", node, topology.epoch)
+        self.trace("follows", node, topology.epoch)
         if self.epochs.setdefault(topology.epoch, topology) != topology:
             text = f"seed {self.seed}: node {node} follows another epoch {topology.epoch}"
             raise Broken("10-one-topology-an-epoch", text)
@@ -318,7 +318,7 @@ class Cluster:
 
         Nothing happens if the node's disk currently rejects writes.
         """
-        self.tell("topology", node, topology.epoch)
+        self.trace("topology", node, topology.epoch)
         host = self.hosts[node]
         if host.identity is None or topology.epoch <= host.identity.topology.epoch:
             return
@@ -335,7 +335,7 @@ class Cluster:
         down.
         """
         host = self.hosts[node]
-        if host.life is None:
+        if host.incarnation is None:
             return None
         front = self._fronts.get(node)
         if front is None or front.is_over:
@@ -350,8 +350,11 @@ class Cluster:
 
     def are_owners_equal(self) -> bool:
         """Return whether all nodes are up and proven, and all replicas hold the same data."""
-        lives = [host.life for host in self.hosts.values()]
-        if not all(life is not None and life.replica.is_proven for life in lives):
+        incarnations = [host.incarnation for host in self.hosts.values()]
+        if not all(
+            incarnation is not None and incarnation.replica.is_proven
+            for incarnation in incarnations
+        ):
             return False
         return all(self.is_equal(Partition(each)) for each in range(self.topology.partitions))
 
@@ -362,12 +365,12 @@ class Cluster:
         for place, number in enumerate(row, start=1):
             if number == VACANT or (among and number not in among):
                 continue
-            life = self.hosts[number].life
-            if life is None:
+            incarnation = self.hosts[number].incarnation
+            if incarnation is None:
                 return False
-            first = first or life
+            first = first or incarnation
             # The replica at this position stores the keyspaces with n >= place.
-            here, there = life.replica.trees, first.replica.trees
+            here, there = incarnation.replica.trees, first.replica.trees
             if not (here.is_known(partition) and there.is_known(partition)):
                 return False
             if here.root(partition, place) != there.root(partition, place):
@@ -409,8 +412,8 @@ class Cluster:
         return tuple(dict.fromkeys(owner for row in self.rows(key, node) for owner in row))
 
     def _known_to(self, node: NodeNumber) -> Topology:
-        life = self.hosts[node].life
-        return self.topology if life is None else life.topology
+        incarnation = self.hosts[node].incarnation
+        return self.topology if incarnation is None else incarnation.topology
 
     def numbers_of(self, key: StorageKey) -> Collection[ReplicationSettings]:
         """Return every (n, r, w) that a key's keyspace has had, including pending ones."""
@@ -442,29 +445,29 @@ class Cluster:
         (tests/sim/counters.py), and so have dropped keyspaces (tests/sim/passing.py)."""
         return is_counted(key) or self.is_dropped(key)
 
-    def tell(self, what: str, *facts: object) -> None:
+    def trace(self, what: str, *facts: object) -> None:
         """Add an event to the trace, and to the event log of the key that it concerns."""
-        told = f"{self.now_us} {what}"
+        message = f"{self.now_us} {what}"
         for fact in facts:
             if type(fact) in _PLAIN:
-                told = f"{told} {fact}"
+                message = f"{message} {fact}"
             elif (key := getattr(fact, "key", None)) is not None:
                 self.stories.note(key, self.now_us, what, facts)
-        self._told += told.encode()
+        self._pending_trace += message.encode()
 
-    def tell_of(self, nodes: Collection[NodeNumber], what: str, *facts: object) -> None:
+    def trace_nodes(self, nodes: Collection[NodeNumber], what: str, *facts: object) -> None:
         """Add an event to the trace, and to the event log of every key on these nodes."""
-        self.tell(what, *facts)
+        self.trace(what, *facts)
         self.stories.note_machines(nodes, self.now_us, what, facts)
 
     def digest(self) -> str:
         """Return the hash of the trace so far."""
-        self._take_told()
+        self._hash_pending_trace()
         return self._trace.hexdigest()
 
-    def _take_told(self) -> None:
-        self._trace.update(self._told)
-        self._told.clear()
+    def _hash_pending_trace(self) -> None:
+        self._trace.update(self._pending_trace)
+        self._pending_trace.clear()
 
     def fail(self, key: StorageKey, claim: str, *, name: str = "assertion") -> NoReturn:
         """Report a broken invariant, with its name, the seed and the key's event log."""

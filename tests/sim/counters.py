@@ -83,12 +83,12 @@ class Counters:
     def _may_miss(self, name: StorageKey, one: Added, earlier: Added, granted: Granted) -> bool:
         """Return whether the answer to an increment may lack one that was acknowledged before."""
         world, watch = self.world, self.world.watch
-        doubted_us = watch.doubted_us.get(world.partition_of(name), -1)
+        unproven_us = watch.unproven_us.get(world.partition_of(name), -1)
         is_small = any(2 * w <= n for n, _, w in world.numbers_of(name))
         return (
             (Excuse.SMALL_QUORUMS in granted and is_small)
             or (Excuse.SLOPPY_STALE_READ in granted and name in watch.hinted)
-            or (Excuse.EMPTY_REPLICA_ACK in granted and doubted_us >= one.began_us)
+            or (Excuse.EMPTY_REPLICA_ACK in granted and unproven_us >= one.began_us)
             or watch.may_be_lost_since(name, earlier.began_us, granted)
         )
 
@@ -116,5 +116,5 @@ class Counters:
 
 
 def _miscounted(invariant: str, one: Added, times: int, number: bytes) -> Finding:
-    told = f"an increment that ended {one.outcome} counts {times} times in {number.decode()}"
-    return Finding(invariant, f"{told}: {one}")
+    message = f"an increment that ended {one.outcome} counts {times} times in {number.decode()}"
+    return Finding(invariant, f"{message}: {one}")

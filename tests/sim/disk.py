@@ -58,7 +58,7 @@ class Image(NamedTuple):
     families: tuple[Space, ...]
     damage: tuple[str, ...]
     is_clean: bool
-    lives: tuple[int, ...]
+    incarnations: tuple[int, ...]
 
 
 class _Logged(NamedTuple):
@@ -92,13 +92,13 @@ class Disk(FakeEngine):
         """Writes raise `StorageStalled`."""
         self.is_clean = False
         """The data directory's clean-shutdown marker."""
-        self.rebuild_asked = ""
+        self.rebuild_reason = ""
         """The reason why the next open must rebuild the store, or "" if it need not."""
         self.has_hole = False
         """Whether writes survive that are newer than lost ones, even if opening does not report
         it.
         """
-        self.lives: tuple[int, ...] = ()
+        self.incarnations: tuple[int, ...] = ()
         """The incarnations that wrote to this disk, or are known to have run elsewhere as this
         node.
         """
@@ -225,19 +225,19 @@ class Disk(FakeEngine):
     def image(self) -> Image:
         """Return a copy of the current contents, like a backup of a running node."""
         families = tuple(family.copy() for family in self.spaces.families)
-        return Image(families, self.damage, self.is_clean, self.lives)
+        return Image(families, self.damage, self.is_clean, self.incarnations)
 
     def restore(self, image: Image) -> None:
         """Replace the contents with an image. The store must be closed."""
         self.wipe()
         self.spaces = Spaces(family.copy() for family in image.families)
-        self.damage, self.is_clean, self.lives = image[1:]
+        self.damage, self.is_clean, self.incarnations = image[1:]
 
     def wipe(self) -> None:
         """Erase the disk. The store must be closed."""
         self.spaces = Spaces()
         self._log, self._synced, self._log_bytes, self._flipped = [], 0, 0, None
-        self.damage, self.is_clean, self.rebuild_asked, self.lives = (), False, "", ()
+        self.damage, self.is_clean, self.rebuild_reason, self.incarnations = (), False, "", ()
         self.has_hole = False
 
     # ---- damage --------------------------------------------------------------------------
@@ -295,13 +295,13 @@ class Disk(FakeEngine):
 
     def rebuild(self, why: str, salvage: Callable[[Disk, Disk], None]) -> None:
         """Replace the contents with what `salvage` copies to an empty disk, while closed."""
-        old, damage, lives = Disk(), self.damage, self.lives
+        old, damage, incarnations = Disk(), self.damage, self.incarnations
         old.spaces = self.spaces
         self.wipe()
         salvage(old, self)
         self.damage = (*damage, f"rebuilt: {why}")
         self.written = self.durable = Position(0)
-        self.rebuild_asked, self.lives = "", lives
+        self.rebuild_reason, self.incarnations = "", incarnations
 
     def take(self, batch: WriteBatch) -> None:
         """Store a batch's puts directly in the tables, bypassing the log."""

@@ -180,7 +180,7 @@ class Faults:
         for a, b in itertools.combinations(sorted(world.hosts), 2):
             ways = ((a, b), (b, a))
             if any(links[way].is_cut and way not in wanted for way in ways):
-                world.mend(a, b)
+                world.reconnect(a, b)
             for way in ways:
                 if way in wanted and not links[way].is_cut:
                     world.cut(*way, one_way=True)
@@ -193,7 +193,7 @@ class Faults:
                 if is_wanted and node not in client.cut_from:
                     client.cut(node)
                 elif not is_wanted and node in client.cut_from:
-                    client.mend(node)
+                    client.reconnect(node)
 
     def _settle_links(self) -> None:
         for pair, link in self._world.network.links.items():
@@ -240,9 +240,9 @@ class Faults:
     def _settle_nodes(self) -> None:
         paused = set().union(*self._paused.values())
         for node, host in self._world.hosts.items():
-            if host.life is not None and self._is_held_down(node):
+            if host.incarnation is not None and self._is_held_down(node):
                 host.kill()
-            elif host.life is not None and (node in paused) != host.is_paused:
+            elif host.incarnation is not None and (node in paused) != host.is_paused:
                 (host.pause if node in paused else host.resume)()
 
     def _is_held_down(self, node: NodeNumber) -> bool:
@@ -251,7 +251,7 @@ class Faults:
 
     def _start_dead(self) -> None:
         for node, host in self._world.hosts.items():
-            if host.life is None and not self._is_held_down(node) and self._starts(node):
+            if host.incarnation is None and not self._is_held_down(node) and self._starts(node):
                 is_held = _HELD in host.why_ended
                 if is_held:
                     self._end_copies(node)
@@ -286,13 +286,13 @@ class Faults:
     def _is_beside(self, ghost: Host) -> bool:
         hosts, links = self._world.hosts, self._world.network.links
         here = hosts[ghost.number]
-        if ghost.life is None or here.life is None or here.is_paused:
+        if ghost.incarnation is None or here.incarnation is None or here.is_paused:
             return False
         others = [each for each in hosts.values() if each is not here]
         return any(
             not (links[here.slot, each.slot].is_cut or links[each.slot, here.slot].is_cut)
             for each in others
-            if each.life is not None and not each.is_paused
+            if each.incarnation is not None and not each.is_paused
         )
 
     # ---- network ---------------------------------------------------------------------------
@@ -380,14 +380,14 @@ class Faults:
     def _crash(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
         """Cut the power of several nodes at once, and restart them when the fault ends."""
         for node in args["nodes"]:
-            if self._world.hosts[node].life is not None:
+            if self._world.hosts[node].incarnation is not None:
                 self._world.hosts[node].kill(keeps=args.get("keeps", True))
         self._stay_down(fault, args["nodes"])
 
     def _kill(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
         """Processes are killed (-9), and started later."""
         for node in args["nodes"]:
-            if self._world.hosts[node].life is not None:
+            if self._world.hosts[node].incarnation is not None:
                 self._world.hosts[node].end("killed")
         self._stay_down(fault, args["nodes"])
 
@@ -395,7 +395,7 @@ class Faults:
         """Nodes are stopped cleanly, and started later."""
         for node in args["nodes"]:
             host = self._world.hosts[node]
-            if host.life is not None and not host.is_paused:
+            if host.incarnation is not None and not host.is_paused:
                 host.stop()
         self._stay_down(fault, args["nodes"])
 
@@ -417,7 +417,7 @@ class Faults:
         if not self.atlas.may_damage(host.number):
             return False
         self.atlas.on_damage(host.number)
-        if host.life is not None:
+        if host.incarnation is not None:
             host.kill()
         host.wipe()
         self._stay_down(fault, [host.number])
@@ -431,7 +431,7 @@ class Faults:
         """
         host = self._world.hosts[args["node"]]
         self._images[fault.id] = host.disk.image()
-        if host.life is not None:
+        if host.incarnation is not None:
             host.end("to be started anew")
         self._start_dead()
 
@@ -440,7 +440,7 @@ class Faults:
             return False
         self.atlas.on_damage(node)
         host = self._world.hosts[node]
-        if host.life is not None:
+        if host.incarnation is not None:
             host.kill()
         host.restore(image)
         self._start_dead()
@@ -463,7 +463,7 @@ class Faults:
         return True
 
     def _end_duplicate(self, ghost: Host) -> None:
-        if ghost.life is not None:
+        if ghost.incarnation is not None:
             ghost.kill()
 
     def _strangers(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> bool:
@@ -499,7 +499,9 @@ class Faults:
     def _alter(self, chance: random.Random) -> None:
         """Change the temporary keyspace's n, unless the cluster is in the healing phase."""
         if not self.operator.goes_on:
-            self.operator.ask(chance, AlterKeyspace(EXTRA, {"n": chance.randint(1, _EXTRA_N_MAX)}))
+            self.operator.request_change(
+                chance, AlterKeyspace(EXTRA, {"n": chance.randint(1, _EXTRA_N_MAX)})
+            )
 
     def _turn_over(self, node: NodeNumber, change_id: bytes) -> None:
         """Create the temporary keyspace, or drop it if it exists, and schedule operations on it."""
@@ -548,7 +550,7 @@ class Faults:
             return False
         for _ in range(args["count"]):
             self.atlas.on_damage(host.number, host.disk.flip(chance))
-        if args.get("restarts") and host.life is not None:
+        if args.get("restarts") and host.incarnation is not None:
             host.end("to be started anew")
             self._stay_down(fault, [host.number])
         return True

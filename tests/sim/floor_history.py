@@ -62,13 +62,16 @@ class FloorHistory:
         return True
 
     def _has(self, node: NodeNumber, key: StorageKey, dot: Dot, is_range: bool) -> bool:
-        partition, life = self._cluster.partition_of(key), self._cluster.hosts[node].life
-        if life is None:
+        partition, incarnation = (
+            self._cluster.partition_of(key),
+            self._cluster.hosts[node].incarnation,
+        )
+        if incarnation is None:
             entry = self._on_disk(node).get(_NAME.pack(partition, dot.actor))
             return entry is not None and _covers(entry, dot.counter, is_range)
         if is_range:
-            return life.replica.node_clock.floor(partition, dot.actor) >= dot.counter
-        return life.replica.node_clock.has_seen(partition, dot)
+            return incarnation.replica.node_clock.floor(partition, dot.actor) >= dot.counter
+        return incarnation.replica.node_clock.has_seen(partition, dot)
 
     def _on_disk(self, node: NodeNumber) -> Mapping[bytes, bytes]:
         return self._cluster.hosts[node].disk.spaces.families[Family.FLOORS]

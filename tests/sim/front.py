@@ -51,7 +51,7 @@ _HURRY_MS = 20
 """A frame that was delayed by more than this has its deadlines shortened by the delay."""
 
 _PAGE_MS = 5_000
-_Asked = tuple[ClientList, int, Callable[[bytes | None], None]]
+_PendingPage = tuple[ClientList, int, Callable[[bytes | None], None]]
 """A pending scan page: its request, its start time and the callback for the response."""
 
 OpT = TypeVar("OpT", ClientGet, ClientWrite)
@@ -64,21 +64,21 @@ class Front:
         self.node: NodeNumber = host.number
         self._world = world
         self._host = host
-        self._life = host.life
+        self._incarnation = host.incarnation
         self._validator = Validator(
             self._topology, world.limits, cluster_key=CLUSTER_KEY, now_us=self._now
         )
         self._gate = AdmissionGate(
-            world.limits, submit=host.hear, refuse=self._push, now_us=self._now
+            world.limits, submit=host.submit, refuse=self._push, now_us=self._now
         )
         self._streams: dict[SessionId, Stream] = {}
         self._last_session = 0
-        self._pages: dict[SessionId, _Asked] = {}
+        self._pages: dict[SessionId, _PendingPage] = {}
 
     @property
     def is_over(self) -> bool:
         """Whether this incarnation has ended."""
-        return self._host.life is not self._life
+        return self._host.incarnation is not self._incarnation
 
     @property
     def is_silent(self) -> bool:
@@ -98,7 +98,7 @@ class Front:
         self._last_session += 1
         session = SessionId(self._last_session)
         self._streams[session] = stream
-        if self._world.tells_digests:
+        if self._world.supports_digests:
             # an empty frame that identifies the node
             self._host.soon(lambda: self._push(session, []))
         return session
@@ -126,19 +126,19 @@ class Front:
         keyspaces = list(request.keyspaces)
         gets, failures = decode_gets(self._validator, request.gets, keyspaces, epoch=request.epoch)
         puts, more = decode_puts(self._validator, request.puts, keyspaces)
-        asks, told = decode_digests(
+        digest_requests, digests = decode_digests(
             self._validator, request.digests, keyspaces, epoch=request.epoch
         )
-        if asks:
-            self._host.hear(ClientOps(session, (), (), asks))
-        if told:
-            self._push(session, [*told])
+        if digest_requests:
+            self._host.submit(ClientOps(session, (), (), digest_requests))
+        if digests:
+            self._push(session, [*digests])
         delay_ms = self._now() // 1_000 - request.sent_ms
         if delay_ms > _HURRY_MS:
             gets, puts = _hurried(gets, delay_ms), _hurried(puts, delay_ms)
         requests: list[ClientGet | ClientWrite] = [*gets, *puts]
         for each in requests:
-            self._world.tell("request", session, self.node, each)
+            self._world.trace("request", session, self.node, each)
             self._world.watch.on_request(self.node, session, each)
         if gets or puts:
             self._gate.enter(session, ClientOps(session, gets, puts), size=len(data))
@@ -151,10 +151,10 @@ class Front:
         limits, small = self._world.limits, self._gate._small
         running, waiting = limits.operations_running, limits.operations_waiting
         if small.running > running or small.waiting > waiting:
-            told = (
+            message = (
                 f"{small.running:,} operations run and {small.waiting:,} wait at node {self.node}"
             )
-            text = f"seed {self._world.seed}: {told}, {running:,} and {waiting:,} may"
+            text = f"seed {self._world.seed}: {message}, {running:,} and {waiting:,} may"
             raise Broken("9-within-bounds", text)
 
     def answer(self, session: SessionId, results: list[Result]) -> None:
@@ -167,17 +167,17 @@ class Front:
 
     def _push(self, session: SessionId, results: list[Result]) -> None:
         stream = self._streams.get(session)
-        if stream is None or self._life is None:
+        if stream is None or self._incarnation is None:
             return
         for result in results:
-            self._world.tell("answer", self.node, session, result)
+            self._world.trace("answer", self.node, session, result)
         wall_ms = self._world.wall_ms + self._host.ahead_ms
         frame = kv_pb2.PipelineResponse(
             format=FORMAT,
             epoch=self._validator.topology.epoch,
-            hlc=self._life.time_for_clients(wall_ms),
+            hlc=self._incarnation.time_for_clients(wall_ms),
             wall_ms=wall_ms,
-            node=self.node if self._world.tells_digests else 0,
+            node=self.node if self._world.supports_digests else 0,
         )
         explain_bytes = self._world.limits.explain_bytes
         stream.send_back(session, encode_results(frame, results, self._validator, explain_bytes))
@@ -189,20 +189,20 @@ class Front:
     def _list(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
         if self.is_over or self.is_closed:
             return
-        asked = list_of(self._validator, kv_pb2.ListRequest.FromString(data), _PAGE_MS)
+        request = list_of(self._validator, kv_pb2.ListRequest.FromString(data), _PAGE_MS)
         self._last_session += 1
         session = SessionId(self._last_session)
-        self._pages[session] = (asked, self._world.now_us, then)
-        self._host.hear(ClientLists(session, (asked,)))
+        self._pages[session] = (request, self._world.now_us, then)
+        self._host.submit(ClientLists(session, (request,)))
 
     def on_page(self, session: SessionId, page: ListResult | Failure) -> None:
         """Check a page that the core has produced, and pass it to the waiting callback."""
-        asked, began_us, then = self._pages.pop(session)
+        request, began_us, then = self._pages.pop(session)
         if isinstance(page, Failure):
             then(None)
             return
-        check_page(self._world, self.node, asked, page, began_us)
-        then(encode_page(self._validator, asked, page).SerializeToString())
+        check_page(self._world, self.node, request, page, began_us)
+        then(encode_page(self._validator, request, page).SerializeToString())
 
     def end_streams(self) -> None:
         """Close every stream, so that clients retry on other nodes."""

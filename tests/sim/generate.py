@@ -29,7 +29,7 @@ _MOST = 200
 """The default maximum of operations in the safety phase. A plan's cost grows with its operations,
 and two short plans find more bugs than one that is twice as long.
 """
-_MOST_ASKED = 600
+_OPERATIONS_MAX = 600
 _LATE_RATE = 5
 """Operations per second in the liveness phase."""
 _LONG_SHARE = 0.5
@@ -87,11 +87,11 @@ class _Setting:
     """The times at which faults begin or end."""
     gathers: float
     """The fraction of operations that begin close to one of `instants`."""
-    asks_any: float
+    random_node_share: float
     """The fraction of operations that are sent to a random node first."""
     hurries: float
     """The fraction of operations with a short timeout."""
-    asks_more: float
+    explicit_w_share: float
     """The fraction of writes that request their own w, at least the keyspace's."""
     larges: float
     """The fraction of values whose size is drawn from a log-uniform distribution."""
@@ -159,9 +159,9 @@ def _setting(
         spaces=_spaces(seed, nodes),
         instants=tuple(at for fault in faults for at in (fault.at_us, fault.at_us + fault.for_us)),
         gathers=chance.choice((0.0, 0.2, 0.6)),
-        asks_any=chance.choice((0.0, 0.3, 0.9)),
+        random_node_share=chance.choice((0.0, 0.3, 0.9)),
         hurries=chance.choice((0.0, 0.1, 0.5)),
-        asks_more=chance.choice((0.1, 0.1, 0.5)),
+        explicit_w_share=chance.choice((0.1, 0.1, 0.5)),
         larges=random.Random(f"{seed} larges").choice(_LARGES),
     )
 
@@ -171,7 +171,7 @@ def _operations(
 ) -> Iterator[Operation]:
     """Generate the client operations of the safety phase, and fewer for the liveness phase."""
     safety_us, drawn = setting.end_us, chance.choice((5, 20, 20, 20, 50))
-    most = _MOST if rate is None else _MOST_ASKED
+    most = _MOST if rate is None else _OPERATIONS_MAX
     count = min(most, (rate or drawn) * safety_us // _SECOND_US)
     end_us = safety_us + liveness_us
     later = replace(setting, begin_us=safety_us, end_us=end_us, instants=(), hurries=0.0)
@@ -357,7 +357,7 @@ def _operation(setting: _Setting, number: int) -> Operation:
         more["ttl_ms"] = chance.choice((100, 1_000, 5_000, 60_000))
     if kind in ("put", "edit") and chance.random() < setting.larges:
         more["size"] = int(_LARGEST ** chance.random())
-    if chance.random() < setting.asks_any:
+    if chance.random() < setting.random_node_share:
         more["at"] = chance.randint(1, setting.nodes)
     if chance.random() < setting.hurries:
         more["timeout_ms"] = chance.choice((50, 300, 1_000))
@@ -367,7 +367,7 @@ def _operation(setting: _Setting, number: int) -> Operation:
         more["explain"] = True
     client = chance.randrange(setting.clients)
     quorum = random.Random(f"{setting.seed} quorum {number}")
-    if kind != "get" and quorum.random() < setting.asks_more:
+    if kind != "get" and quorum.random() < setting.explicit_w_share:
         more["w"] = quorum.choice(
             (space.keyspace.n, quorum.randint(space.keyspace.w, space.keyspace.n))
         )

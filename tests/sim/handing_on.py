@@ -70,15 +70,15 @@ def check_drain(world: Cluster, leaving: NodeNumber, keys: Collection[Named]) ->
     before = {key: _value(world, reader, key) for key in lasting}
     world.change(leaving, b"drained %d" % world.now_us, SetNode(f"n{leaving}", weight=0))
 
-    def told_held() -> str:
+    def describe_held() -> str:
         held = world.topology.partitions_of(leaving)
         return f"node {leaving} owns partitions {held}" if held else misplaced(world)
 
-    wait_until(world, told_held, "10-only-owners-hold")
+    wait_until(world, describe_held, "10-only-owners-hold")
     for key, was in before.items():
         if (value := _value(world, reader, key)) != was:
-            told = f"{was!r} is read, then {value!r}, and only its copies have moved"
-            world.fail(storage_key(*key), told, name="7-a-transfer-decides-nothing")
+            message = f"{was!r} is read, then {value!r}, and only its copies have moved"
+            world.fail(storage_key(*key), message, name="7-a-transfer-decides-nothing")
 
 
 def _may_expire(world: Cluster, name: StorageKey) -> bool:

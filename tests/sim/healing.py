@@ -49,22 +49,22 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
     # These clients have the default bounds, so their sessions remember every read.
     readers = [Client(world, READERS + number) for number in range(2)]
     let_end(world, lambda: not world.watch.is_awaiting and not busy(world))
-    wait_until(world, lambda: _told_hints(world), "8-nothing-waits")
+    wait_until(world, lambda: _describe_hints(world), "8-nothing-waits")
     wait_until(world, lambda: misplaced(world), "10-only-owners-hold")
     world.watch.healed_us = world.now_us
     for _ in range(2):  # replicas reap independently, at different times
-        wait_until(world, lambda: told_differences(world, world.hosts), "8-owners-equal")
+        wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
         if not _graves(world) or 1_000 * world.limits.max_skew_ms > _REAP_US:
             break
         _let_graves_go(world, _REAP_US)
-    wait_until(world, lambda: told_differences(world, world.hosts), "8-owners-equal")
+    wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
     for keyspace, key in keys:
         read_in_full(world, readers, keyspace, key)
     wait_until(world, lambda: miscounts(world), "9-counts-are-true")
     wait_until(world, lambda: busy(world), "8-nothing-waits")
     wait_until(world, lambda: remains(world), "10-only-owners-hold")
     # Values may have expired meanwhile, and replicas reap them at different times.
-    wait_until(world, lambda: told_differences(world, world.hosts), "8-owners-equal")
+    wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
     check_full(world)
     return readers[0]
 
@@ -78,21 +78,21 @@ def let_end(world: Cluster, is_over: Callable[[], bool]) -> None:
 
 
 def wait_until(
-    world: Cluster, tell: Callable[[], str], name: str, among: Collection[int] = ()
+    world: Cluster, describe: Callable[[], str], name: str, among: Collection[int] = ()
 ) -> None:
-    """Run until `tell` returns an empty string, or report a violation of invariant `name`.
+    """Run until `describe` returns an empty string, or report a violation of invariant `name`.
 
     The report has the event log of the first key that differs `among` these nodes (default: all).
     """
     end_us = world.now_us + _WAIT_US + 5 * 1_000 * world.limits.exchange_interval_ms
-    while told := tell():
+    while message := describe():
         if world.now_us >= end_us:
             key = first_unequal(world, among or world.hosts)
-            world.watch.fail(name, key, f"for long {told}")
+            world.watch.fail(name, key, f"for long {message}")
         world.run(_STEP_US)
 
 
-def told_differences(world: Cluster, nodes: Collection[int]) -> str:
+def describe_differences(world: Cluster, nodes: Collection[int]) -> str:
     """Describe the first difference between these nodes, or return "" if they are equal."""
     return next(differences(world, nodes), "")
 
@@ -100,7 +100,9 @@ def told_differences(world: Cluster, nodes: Collection[int]) -> str:
 def read_in_full(world: Cluster, readers: list[Client], keyspace: str, key: bytes) -> None:
     """Read a key twice from all replicas; the results must agree and the second repair nothing."""
     name = storage_key(keyspace, key)
-    is_open = any(h.life and h.life.replica.conflicts.open for h in world.hosts.values())
+    is_open = any(
+        h.incarnation and h.incarnation.replica.conflicts.open for h in world.hosts.values()
+    )
     repaired = _read_twice(world, readers, keyspace, key)
     if repaired and is_open:  # replicas may have pruned losing siblings between the reads
         repaired = _read_twice(world, readers, keyspace, key)
@@ -109,8 +111,8 @@ def read_in_full(world: Cluster, readers: list[Client], keyspace: str, key: byte
         _let_graves_go(world, _EXPIRY_US)
         repaired = _read_twice(world, readers, keyspace, key)
     if repaired:
-        told = f"{repaired} were mended again"
-        world.fail(name, f"a key that was read in full: {told}", name="8-no-repairs-left")
+        message = f"{repaired} were mended again"
+        world.fail(name, f"a key that was read in full: {message}", name="8-no-repairs-left")
 
 
 def _read_twice(
@@ -122,8 +124,8 @@ def _read_twice(
     if first.outcome != OK or second.outcome != OK:
         world.fail(name, "a healed cluster gives no answer", name="8-healed-serves")
     if first.value != second.value and not _has_expired(world, name, began_ms):
-        told = f"{first.value!r}, then {second.value!r}, with no write between"
-        world.fail(name, f"two full reads differ: {told}", name="7-full-reads-agree")
+        message = f"{first.value!r}, then {second.value!r}, with no write between"
+        world.fail(name, f"two full reads differ: {message}", name="7-full-reads-agree")
     return second.repaired
 
 
@@ -145,28 +147,38 @@ def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> 
     read = reader.get(key, keyspace=keyspace, r=n, explain=True)
     found = sum(each.damaged + each.recovered for each in _recoveries(world))
     if read.outcome != OK and found > recovered:
-        wait_until(world, lambda: _told_damage(world), "8-nothing-waits")
+        wait_until(world, lambda: _describe_damage(world), "8-nothing-waits")
         read = reader.get(key, keyspace=keyspace, r=n, explain=True)
     return read
 
 
 def _recoveries(world: Cluster) -> list[RecordRecovery]:
     """Return each running node's component that recovers damaged records."""
-    lives = [host.life for host in world.hosts.values()]
-    return [life.integrity.recovery for life in lives if life is not None]
+    incarnations = [host.incarnation for host in world.hosts.values()]
+    return [
+        incarnation.integrity.recovery for incarnation in incarnations if incarnation is not None
+    ]
 
 
-def _told_damage(world: Cluster) -> str:
+def _describe_damage(world: Cluster) -> str:
     """Describe the nodes that have damaged records to recover, or return "" if none has."""
-    lives = {number: host.life for number, host in world.hosts.items()}
-    damaged = {n: life.integrity.recovery.damaged for n, life in lives.items() if life is not None}
+    incarnations = {number: host.incarnation for number, host in world.hosts.items()}
+    damaged = {
+        n: incarnation.integrity.recovery.damaged
+        for n, incarnation in incarnations.items()
+        if incarnation is not None
+    }
     return ", ".join(f"node {n} lacks {count} records" for n, count in damaged.items() if count)
 
 
-def _told_hints(world: Cluster) -> str:
+def _describe_hints(world: Cluster) -> str:
     """Describe the nodes that have pending hints, or return "" if none has."""
-    lives = {number: host.life for number, host in world.hosts.items()}
-    waiting = {n: life.hints.pending for n, life in lives.items() if life is not None}
+    incarnations = {number: host.incarnation for number, host in world.hosts.items()}
+    waiting = {
+        n: incarnation.hints.pending
+        for n, incarnation in incarnations.items()
+        if incarnation is not None
+    }
     return ", ".join(f"node {n} keeps {count} hints" for n, count in waiting.items() if count)
 
 

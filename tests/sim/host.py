@@ -23,7 +23,7 @@ from kvnode.core.messages import Event, Instant, NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.hash_trees import LEAVES, fingerprint
-from kvnode.core.replica.proofs import note_doubt
+from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
 from kvnode.runtime.lifecycle.startup import StartedNode, StartOptions, start_incarnation
@@ -55,7 +55,7 @@ _REMOVED_US, _REMOVED_LOOK_US = 30_000_000, 50_000
 class Host:
     """One node. Its disk and clock survive restarts.
 
-    `life`, `identity`, `pump`, `links` and `transport` belong to the current incarnation, and are
+    `incarnation`, `identity`, `pump`, `links` and `transport` belong to the current run, and are
     None while the node is down.
     """
 
@@ -78,14 +78,14 @@ class Host:
         self.disk.on_synced = self._on_synced
         self.ahead_ms = 0
         """How far its physical clock is ahead of true time."""
-        self.life: Node | None = None
+        self.incarnation: Node | None = None
         self.pump: CheckedPump | None = None
         self.links: CheckedLinks | None = None
         self.transport: Transport | None = None
         self.restored: list[tuple[int, bool]] = []
         """The responses to restoring conflicts from a backup: (id, whether there was space)."""
         self._world = world
-        self._lives = 0
+        self._incarnations = 0
         self._frozen: list[tuple[Callable[..., None], tuple[object, ...]]] | None = None
         """The callbacks that wait until a paused process is resumed."""
         self._filed = filed or world.topology
@@ -135,18 +135,18 @@ class Host:
         """Return a separate random stream for a power loss at this instant."""
         return self._world.chance(f"crash {self.slot} {self._world.now_us}")
 
-    def _tell(self, what: str, *facts: object) -> None:
+    def _trace(self, what: str, *facts: object) -> None:
         """Add an event to this machine's event log."""
-        self._world.tell_of((self.number,), what, self.slot, *facts)
+        self._world.trace_nodes((self.number,), what, self.slot, *facts)
 
     def _on_synced(self) -> None:
         # This is also called when a topology is stored, which syncs the whole log.
-        if self.life is not None and self.is_member:
+        if self.incarnation is not None and self.is_member:
             self._world.watch.on_sync(self.number)
 
     # ---- running code in the process -----------------------------------------------------
 
-    def hear(self, event: Event) -> None:
+    def submit(self, event: Event) -> None:
         """Submit an event to the pump, if the node is running."""
         if self.pump is not None:
             self.pump.submit(event)
@@ -158,11 +158,11 @@ class Host:
 
     def later(self, delay_us: int, act: Callable[[], None]) -> None:
         """Schedule a callback, which is dropped if this incarnation ends first."""
-        self._world.after(delay_us, self._fire, self._lives, act)
+        self._world.after(delay_us, self._fire, self._incarnations, act)
 
     def soon(self, act: Callable[[], None]) -> None:
         """Run a callback now, or when the process is resumed if it is paused."""
-        self._fire(self._lives, act)
+        self._fire(self._incarnations, act)
 
     def take(self, transport: Transport, handler: Callable[..., None], *args: object) -> None:
         """Handle input from a stream, unless the stream belongs to an earlier incarnation."""
@@ -176,11 +176,11 @@ class Host:
         except StorageError as exc:
             self.fail(exc)
 
-    def _fire(self, life: int, act: Callable[[], None]) -> None:
-        if self._lives != life or self.life is None:
+    def _fire(self, incarnation: int, act: Callable[[], None]) -> None:
+        if self._incarnations != incarnation or self.incarnation is None:
             return
         if self._frozen is not None:
-            self._frozen.append((self._fire, (life, act)))
+            self._frozen.append((self._fire, (incarnation, act)))
             return
         try:
             act()
@@ -195,21 +195,21 @@ class Host:
         With `is_restored`, the operator asserts that an incarnation on another machine has ended.
         """
         world = self._world
-        assert self.life is None
-        self._lives += 1
+        assert self.incarnation is None
+        self._incarnations += 1
         self.disk.open()
         try:
             begun = self._open(is_restored=is_restored)
         except (StorageError, ServeError) as exc:
-            self._tell("refused")
+            self._trace("refused")
             self._end(f"cannot begin: {exc}")
             return
-        self.life, self.identity = begun.node, begun.identity
-        self.disk.lives += (begun.identity.incarnation,)
+        self.incarnation, self.identity = begun.node, begun.identity
+        self.disk.incarnations += (begun.identity.incarnation,)
         self.pump = CheckedPump(self, world, begun.node)
         begun.identity.attach(self.pump)
         begun.identity.follow = self._on_followed
-        self._tell("start", self.life.replica.actor)
+        self._trace("start", self.incarnation.replica.actor)
         if self.is_member:
             world.watch.steps.on_begun(self.number)
         wire = Wire(
@@ -262,8 +262,8 @@ class Host:
 
     def _open(self, *, is_restored: bool) -> StartedNode:
         """Start the node, rebuilding the store if it is damaged. May raise StorageError."""
-        if self.disk.rebuild_asked:
-            self._rebuild(self.disk.rebuild_asked)
+        if self.disk.rebuild_reason:
+            self._rebuild(self.disk.rebuild_reason)
         try:
             return self._begin(is_restored=is_restored)
         except StorageDamaged as exc:
@@ -272,7 +272,7 @@ class Host:
 
     def _begin(self, *, is_restored: bool) -> StartedNode:
         world = self._world
-        world.lives += 1
+        world.incarnations += 1
         if self.is_member:
             world.watch.on_start(self.number)
         start = StartOptions(
@@ -303,33 +303,33 @@ class Host:
         return begun
 
     def _rebuild(self, why: str) -> None:
-        self._tell("rebuild")
+        self._trace("rebuild")
         self.disk.rebuild(why, lambda old, new: copy_readable(old, new.take, Salvage()))
 
     def kill(self, *, keeps: bool = True) -> None:
         """Cut the power. A random part of the unsynced log survives, or none if not `keeps`."""
-        assert self.life is not None
+        assert self.incarnation is not None
         self._boots += 1
         keep = self.disk.crash(self.crash_chance(), keeps=keeps)
-        self._tell("kill", keep)
+        self._trace("kill", keep)
         self._end("killed")
 
     def down(self) -> None:
         """Kill the node and keep it down until `start`, even if a rebuild is in progress."""
-        if self.life is not None:
+        if self.incarnation is not None:
             self.kill()
-        self._lives += 1
+        self._incarnations += 1
 
     def end(self, why: str = "ended") -> None:
         """Kill the process but not the machine, so that the page cache keeps all writes."""
-        assert self.life is not None
-        self._tell("end", why)
+        assert self.incarnation is not None
+        self._trace("end", why)
         self._end(why)
 
     def stop(self) -> None:
         """Stop cleanly: sync the store and mark it clean. Requests in flight are lost."""
-        assert self.life is not None
-        self._tell("stop")
+        assert self.incarnation is not None
+        self._trace("stop")
         try:
             self.disk.close()
         except StorageFenced as fenced:
@@ -341,10 +341,10 @@ class Host:
 
     def pause(self) -> None:
         """Pause the process. It does nothing until it is resumed."""
-        if self._frozen is None and self.life is not None:
+        if self._frozen is None and self.incarnation is not None:
             self._frozen = []
             self._paused_us = self._world.now_us
-            self._tell("pause")
+            self._trace("pause")
 
     def resume(self) -> None:
         """Resume a paused process, which then handles the queued events in order.
@@ -354,7 +354,7 @@ class Host:
         if self._frozen is None:
             return
         world = self._world
-        self._tell("resume")
+        self._trace("resume")
         frozen, self._frozen = self._frozen, None
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
@@ -364,58 +364,58 @@ class Host:
 
     def wipe(self) -> None:
         """Erase the disk. The node must not be running."""
-        assert self.life is None
+        assert self.incarnation is None
         self.disk.wipe()
-        self._tell("wipe")
+        self._trace("wipe")
 
     def restore(self, image: Image) -> None:
         """Restore an older disk image. The node must not be running."""
-        assert self.life is None
+        assert self.incarnation is None
         self.disk.restore(image)
-        self._tell("restore")
+        self._trace("restore")
 
     def mark_unproven(self) -> None:
         """Mark the store as unproven. The node must not be running."""
-        assert self.life is None
+        assert self.incarnation is None
         self.disk.open()
         batch = WriteBatch()
-        note_doubt(batch)
+        mark_all_unproven(batch)
         self.disk.write(batch)
         self.disk.flush()
 
     def set_clock(self, ahead_ms: int) -> None:
         """Offset the node's physical clock. It and its peers notice with the next heartbeats."""
         self.ahead_ms = ahead_ms
-        self._tell("clock", ahead_ms)
+        self._trace("clock", ahead_ms)
         self._world.watch.on_clock(ahead_ms)
 
     def fail(self, exc: BaseException) -> None:
         """End the node because of a refusal or a storage error."""
-        if self.life is None:
+        if self.incarnation is None:
             return
-        self._tell("fails", type(exc).__name__)
+        self._trace("fails", type(exc).__name__)
         damaged = isinstance(exc, StorageDamaged)
         self._end(f"{type(exc).__name__}: {exc}")
         if damaged:
-            self.disk.rebuild_asked = str(exc)
-            self._world.after(_RESTART_US, self._begin_anew, self._lives)
+            self.disk.rebuild_reason = str(exc)
+            self._world.after(_RESTART_US, self._restart, self._incarnations)
 
     def turn_away(self) -> None:
         """Close the node's streams, so that waiting clients and peers use other nodes."""
-        self._tell("blocked")
+        self._trace("blocked")
         assert self.transport is not None
         self.transport.on_away()
         front = self._world.front(self.number) if self.is_member else None
         if front is not None:
             front.end_streams()
 
-    def _begin_anew(self, life: int) -> None:
-        if self.life is None and self._lives == life:
+    def _restart(self, incarnation: int) -> None:
+        if self.incarnation is None and self._incarnations == incarnation:
             self.start()
 
     def _end(self, why: str) -> None:
         transport, self.transport, self.links = self.transport, None, None
-        self.life = self.identity = self.pump = self._frozen = None
+        self.incarnation = self.identity = self.pump = self._frozen = None
         self.why_ended = why
         self.disk.open_read_only()  # the checker reads the stores of stopped nodes
         if transport is not None:
@@ -445,8 +445,8 @@ class Host:
 
         A record that was damaged on disk keeps its old hash in the tree until it is read.
         """
-        assert self.life is not None
-        trees = self.life.replica.trees
+        assert self.incarnation is not None
+        trees = self.incarnation.replica.trees
         trees.check()
         if not trees.census.is_estimate:
             count = len(self._all(Family.RECORDS))

@@ -39,7 +39,7 @@ from kvnode.storage.port import StorageDamaged
 from tests.sim.checks import KEY_IN, cores
 from tests.sim.excuses import Excuse, Finding, Granted
 from tests.sim.history import Write, is_seen_by
-from tests.sim.stores import Fates, one_dot
+from tests.sim.stores import WriteOutcomes, one_dot
 from tests.sim.story import Broken, brief_record, brief_value, brief_version
 from tests.sim.turns import check_queues
 
@@ -64,25 +64,25 @@ def check_phase(cluster: Cluster) -> None:
 
 def check_core(cluster: Cluster, nodes: Collection[NodeNumber]) -> None:
     """Check that the replicas among these nodes hold the same data in every partition."""
-    for told in differences(cluster, nodes):
-        cluster.watch.fail("8-core-is-equal", first_unequal(cluster, nodes), told)
+    for message in differences(cluster, nodes):
+        cluster.watch.fail("8-core-is-equal", first_unequal(cluster, nodes), message)
 
 
 def check_full(cluster: Cluster) -> None:
     """Check all invariants of a cluster whose nodes have been healthy long enough to converge."""
-    for told in differences(cluster, cluster.hosts):
-        cluster.watch.fail("8-owners-equal", first_unequal(cluster, cluster.hosts), told)
+    for message in differences(cluster, cluster.hosts):
+        cluster.watch.fail("8-owners-equal", first_unequal(cluster, cluster.hosts), message)
     check_phase(cluster)
     for key in cluster.watch.all_keys():
         check_kept(cluster, key)
     for host in cluster.hosts.values():
         _named(cluster, "8-trees-are-true", host.check_trees)
-    if told := busy(cluster):
-        raise Broken("8-nothing-waits", f"seed {cluster.seed}: {told}")
-    if told := miscounts(cluster):
-        raise Broken("9-counts-are-true", f"seed {cluster.seed}: {told}")
-    if told := remains(cluster) or misplaced(cluster):
-        raise Broken("10-only-owners-hold", f"seed {cluster.seed}: {told}")
+    if message := busy(cluster):
+        raise Broken("8-nothing-waits", f"seed {cluster.seed}: {message}")
+    if message := miscounts(cluster):
+        raise Broken("9-counts-are-true", f"seed {cluster.seed}: {message}")
+    if message := remains(cluster) or misplaced(cluster):
+        raise Broken("10-only-owners-hold", f"seed {cluster.seed}: {message}")
 
 
 def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str]:
@@ -93,7 +93,7 @@ def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str
             least_n = max(at, beside) + 1
             if a not in nodes or b not in nodes:
                 continue
-            here, there = cluster.hosts[a].life, cluster.hosts[b].life
+            here, there = cluster.hosts[a].incarnation, cluster.hosts[b].incarnation
             if here is None or there is None:
                 yield f"node {a if here is None else b} is dead"
                 return
@@ -101,8 +101,8 @@ def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str
             if trees[0].root(place, least_n) != trees[1].root(place, least_n):
                 yield f"nodes {a} and {b} differ in partition {partition}"
     for number in nodes if len(nodes) == len(cluster.hosts) else ():
-        life = cluster.hosts[number].life
-        if life is None or not life.replica.is_proven:
+        incarnation = cluster.hosts[number].incarnation
+        if incarnation is None or not incarnation.replica.is_proven:
             yield f"node {number} is dead or in doubt"
 
 
@@ -122,9 +122,9 @@ def miscounts(cluster: Cluster) -> str:
     count may then be wrong until conflict resolution's periodic recount.
     """
     for host in cluster.hosts.values():
-        if host.life is None:
+        if host.incarnation is None:
             continue
-        counted = host.life.replica.conflicts
+        counted = host.incarnation.replica.conflicts
         try:
             host.read_records()
             fresh = host.conflict_log()
@@ -134,8 +134,8 @@ def miscounts(cluster: Cluster) -> str:
         here = (counted.open, counted.entries, counted.bytes)
         there = (fresh.open, fresh.entries, fresh.bytes)
         if here != there:
-            told = f"counts (open, entries, bytes) {here} of conflicts, there are {there}"
-            return f"node {host.number} {told}"
+            message = f"counts (open, entries, bytes) {here} of conflicts, there are {there}"
+            return f"node {host.number} {message}"
     return ""
 
 
@@ -195,11 +195,11 @@ def unmade(topology: Topology) -> list[int]:
 def check_bounds(cluster: Cluster) -> None:
     """Check that every queue is within its limit (9-within-bounds)."""
     for host in cluster.hosts.values():
-        if host.life is None:
+        if host.incarnation is None:
             continue
-        check_queues(host.life, nodes=len(cluster.hosts), seed=cluster.seed)
-        _named(cluster, "9-within-bounds", host.life.replica.node_clock.check)
-        _named(cluster, "9-counts-are-true", host.life.hints.check)
+        check_queues(host.incarnation, nodes=len(cluster.hosts), seed=cluster.seed)
+        _named(cluster, "9-within-bounds", host.incarnation.replica.node_clock.check)
+        _named(cluster, "9-counts-are-true", host.incarnation.hints.check)
 
 
 # ---- keys ------------------------------------------------------------------------------------
@@ -231,15 +231,17 @@ def _check_orders(cluster: Cluster, key: StorageKey, states: list[Record]) -> No
     keyspace, owners = cluster.keyspace_of(key), cluster.owners(key)
     stored = [_stored(key, state) for state in states]  # equal replicas yield the same order
     for order in islice(dict.fromkeys(permutations(stored)), _ORDERS):
-        mended = _mended(cluster, key, order)
+        repaired = _repaired(cluster, key, order)
         if first is None:
-            first = mended
-        elif mended != first:
-            both = _stored(key, first), _stored(key, mended)
-            here, there = (_mended(cluster, key, each) for each in permutations(both))
+            first = repaired
+        elif repaired != first:
+            both = _stored(key, first), _stored(key, repaired)
+            here, there = (_repaired(cluster, key, each) for each in permutations(both))
             if here != there:
-                told = f"{brief_record(here)}, or {brief_record(there)}"
-                cluster.watch.fail("7-order-of-repair", key, f"left by the order of repair: {told}")
+                message = f"{brief_record(here)}, or {brief_record(there)}"
+                cluster.watch.fail(
+                    "7-order-of-repair", key, f"left by the order of repair: {message}"
+                )
     assert first is not None
     winner = decide(
         first, owners=owners, unanswered=0, now_ms=cluster.wall_ms, resolve=keyspace.resolve
@@ -253,7 +255,7 @@ def _stored(key: StorageKey, state: Record) -> Encoded | None:
     return encode(key, state) if state.versions else None
 
 
-def _mended(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None]) -> Record:
+def _repaired(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None]) -> Record:
     """Return the record that results from repairing the first state with the others, in order."""
     clock = HybridClock(max_skew_ms=cluster.limits.max_skew_ms)
     owner = Replica(cluster.owners(key)[0], 1, cluster.topology, clock, NodeClock())
@@ -273,16 +275,16 @@ def _check_floors(cluster: Cluster, key: StorageKey) -> None:
         alive.update((version.dot, version.write_id) for version in state.versions)
     for node, state in states.items():
         host = cluster.hosts[node]
-        if host.life is None or host.is_stalled:
+        if host.incarnation is None or host.is_stalled:
             continue
-        node_clock = host.life.replica.node_clock
-        partition = host.life.replica.trees.partition_of(key)
+        node_clock = host.incarnation.replica.node_clock
+        partition = host.incarnation.replica.trees.partition_of(key)
         for dot, write_id in alive.items():
             if covers(state.context, dot) or not node_clock.has_seen(partition, dot):
                 continue
-            if not watch.fates.is_gone(write_id):
-                told = f"the floor of node {node} passes {dot} for superseded, which nothing did"
-                watch.fail("4-floor-is-honest", key, told)
+            if not watch.write_outcomes.is_gone(write_id):
+                message = f"the floor of node {node} passes {dot} for superseded, which nothing did"
+                watch.fail("4-floor-is-honest", key, message)
 
 
 def check_kept(cluster: Cluster, key: StorageKey) -> None:
@@ -291,8 +293,8 @@ def check_kept(cluster: Cluster, key: StorageKey) -> None:
     joined = states[0][1] if states else EMPTY
     for node, state in states:
         if not is_same_state(joined, state):
-            told = f"node {states[0][0]} holds {brief_record(joined)}"
-            text = f"{told}, node {node} holds {brief_record(state)}"
+            message = f"node {states[0][0]} holds {brief_record(joined)}"
+            text = f"{message}, node {node} holds {brief_record(state)}"
             watch.fail("8-owners-equal", key, text)
     for version in joined.versions:
         watch.require(key, partial(_check_alive, cluster, version))
@@ -330,8 +332,8 @@ def _check_known(
         }
         if not lacking or _may_lack_floor(cluster, key, dot, lacking, granted):
             return None
-    told = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"
-    return Finding("1-acknowledged-kept", told)
+    message = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"
+    return Finding("1-acknowledged-kept", message)
 
 
 def _may_lack_floor(
@@ -357,17 +359,17 @@ def _check_left(cluster: Cluster, write: Write, live: set[bytes]) -> Finding | N
     for.
     """
     watch = cluster.watch
-    heirs = [heir for name in write.write_ids for heir in watch.fates.heirs(name)]
-    if live.intersection(heirs) or Fates.REAPED in heirs or Fates.SETTLED in heirs:
+    heirs = [heir for name in write.write_ids for heir in watch.write_outcomes.heirs(name)]
+    if live.intersection(heirs) or WriteOutcomes.REAPED in heirs or WriteOutcomes.SETTLED in heirs:
         return None
-    ends = [each for each in (*write.write_ids, *heirs) if not watch.fates.is_gone(each)]
+    ends = [each for each in (*write.write_ids, *heirs) if not watch.write_outcomes.is_gone(each)]
     if any(_may_be_superseded(cluster, end) for end in ends):
         return None  # superseded unobserved: within a turn, or on arrival as a hint
-    told = f"{brief_value(write.value)} was acknowledged, and is gone"
+    message = f"{brief_value(write.value)} was acknowledged, and is gone"
     if not heirs:
-        return Finding("1-acknowledged-kept", f"{told}: nothing superseded it")
+        return Finding("1-acknowledged-kept", f"{message}: nothing superseded it")
     names = [brief_value(it.value) for h in heirs if (it := watch.writes_by_id.get(h)) is not None]
-    text = f"{told}: what superseded it ({', '.join(names)}) is not there either"
+    text = f"{message}: what superseded it ({', '.join(names)}) is not there either"
     return Finding("1-acknowledged-kept", text)
 
 
@@ -403,16 +405,21 @@ def busy(cluster: Cluster) -> str:
     Per-operation state must keep returning to zero (8-nothing-waits).
     """
     for number, host in cluster.hosts.items():
-        life, transport = host.life, host.transport
-        if life is None or transport is None:
+        incarnation, transport = host.incarnation, host.transport
+        if incarnation is None or transport is None:
             return f"node {number} is dead"
         # If the conflict log is full, open conflicts cause checks and requests indefinitely.
         for what, count in (
-            ("operations", life.coordinator.in_flight),
-            ("requests", transport.unanswered() if not life.replica.conflicts.open else 0),
-            ("hints under way", life.handoff.in_flight),
-            ("hints", life.hints.pending),
-            ("conflicts", 0 if life.replica.conflicts.open else life.background.settler.in_flight),
+            ("operations", incarnation.coordinator.in_flight),
+            ("requests", transport.unanswered() if not incarnation.replica.conflicts.open else 0),
+            ("hints under way", incarnation.handoff.in_flight),
+            ("hints", incarnation.hints.pending),
+            (
+                "conflicts",
+                0
+                if incarnation.replica.conflicts.open
+                else incarnation.background.settler.in_flight,
+            ),
         ):
             if count:
                 return f"node {number} holds {count} {what} long after all has healed"

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 _DELAY_US = (100, 1_000)
-_PATIENCE_US = 1_500_000
+_TIMEOUT_US = 1_500_000
 """The timeout for one page, after which the request is sent again to a random node."""
 _PAUSE_US = 100_000
 """The delay before a failed page is retried."""
@@ -42,30 +42,30 @@ class Listing:
     """One scan, from its first page to its last."""
 
     def __init__(
-        self, world: Cluster, name: str, asked: kv_pb2.ListRequest, *, for_us: int
+        self, world: Cluster, name: str, request: kv_pb2.ListRequest, *, for_us: int
     ) -> None:
         """Start the scan. `name` selects its random stream."""
         self.outcome: str | None = None
         self.value = None
-        self.told: dict[bytes, bytes] = {}
+        self.returned: dict[bytes, bytes] = {}
         """The keys returned so far, with their values if those were requested."""
         self._world = world
         self._chance = world.chance(f"listing {name}")
-        self._asked = asked
+        self._request = request
         self._ends_us = world.now_us + for_us
         self._question = 0
-        self._ask()
+        self._send_request()
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         world = self._world
         if world.now_us >= self._ends_us:
             self.outcome = FAILED
             return
         self._question += 1
         question, node = self._question, self._chance.choice(sorted(world.hosts))
-        data = self._asked.SerializeToString()
+        data = self._request.SerializeToString()
         world.later(self._chance.randint(*_DELAY_US), lambda: self._arrive(question, node, data))
-        world.later(_PATIENCE_US, lambda: self._hear(question, None))
+        world.later(_TIMEOUT_US, lambda: self._on_page(question, None))
 
     def _arrive(self, question: int, node: NodeNumber, data: bytes) -> None:
         host = self._world.hosts.get(node)
@@ -74,58 +74,60 @@ class Listing:
             delay_us = self._chance.randint(*_DELAY_US)
             front.list_page(
                 data,
-                lambda page: self._world.later(delay_us, lambda: self._hear(question, page)),
+                lambda page: self._world.later(delay_us, lambda: self._on_page(question, page)),
             )
 
-    def _hear(self, question: int, data: bytes | None) -> None:
+    def _on_page(self, question: int, data: bytes | None) -> None:
         """Handle a page, or None if the request failed or timed out."""
         if question != self._question or self.outcome is not None:
             return
         if data is None:
-            self._world.later(_PAUSE_US, self._ask)
+            self._world.later(_PAUSE_US, self._send_request)
             self._question += 1
             return
         page = kv_pb2.ListResponse.FromString(data)
         for entry in page.entries:
-            if entry.key in self.told:
+            if entry.key in self.returned:
                 text = f"seed {self._world.seed}: {entry.key!r} is told twice by one listing"
                 self._world.watch.fail("11-listed-once", None, text)
-            self.told[entry.key] = entry.value
-        self._asked.cursor = page.next
+            self.returned[entry.key] = entry.value
+        self._request.cursor = page.next
         if page.next:
-            self._ask()
+            self._send_request()
         else:
             self.outcome = OK
 
 
 def check_page(
-    world: Cluster, node: NodeNumber, asked: ClientList, page: ListResult, began_us: int
+    world: Cluster, node: NodeNumber, request: ClientList, page: ListResult, began_us: int
 ) -> None:
     """Check a page at the instant that a node returns it, raising `Broken` on a violation."""
-    span = asked.span
+    span = request.span
     low, high = span.start, span.end
     if span.is_reverse:
         low = page.place or low
     else:
         high = page.place or high
-    told = {row.key: row for row in page.listed if not is_counted(row.key)}
+    reported = {row.key: row for row in page.listed if not is_counted(row.key)}
     meant = [
         key
         for key in world.watch.all_keys()
         if low <= key and (not high or key < high)
         and has_head(key, span.head) and (not span.is_plain or is_plain(key))
     ]  # fmt: skip
-    if foreign := told.keys() - {*meant}:
+    if foreign := reported.keys() - {*meant}:
         what = ", ".join(map(brief_key, sorted(foreign)))
         text = f"node {node} tells {what}, which nobody wrote, or which lies behind its place"
         world.watch.fail("11-listed-once", None, text)
-    if asked.what is ScanDetail.COUNT:
+    if request.what is ScanDetail.COUNT:
         return
     for key in meant:
-        row = told.get(key)
-        if row is not None and (asked.what is not ScanDetail.ITEMS or row.confidence == _SIBLINGS):
+        row = reported.get(key)
+        if row is not None and (
+            request.what is not ScanDetail.ITEMS or row.confidence == _SIBLINGS
+        ):
             continue
-        read = Read(key, began_us, r=asked.r, value=None if row is None else row.value)
+        read = Read(key, began_us, r=request.r, value=None if row is None else row.value)
         # Contexts are checked only for gets, so give this read one that passes.
         _, required = world.watch.of(key).before(began_us)
         read.context = Context(required.tops)
@@ -133,7 +135,7 @@ def check_page(
 
 
 def _check(world: Cluster, node: NodeNumber, key: StorageKey, read: Read) -> None:
-    world.tell("listed", node, read)
+    world.trace("listed", node, read)
     try:
         world.watch.answers.on_read(read)
     except AssertionError as broken:

@@ -58,12 +58,12 @@ class Sum:
         ]
 
 
-def verdicts(seeds: Iterable[int], *, jobs: int, wishes: dict[str, Any]) -> Iterator[Verdict]:
+def verdicts(seeds: Iterable[int], *, jobs: int, overrides: dict[str, Any]) -> Iterator[Verdict]:
     """Run the plans of these seeds, at most `jobs` at a time, and yield verdicts as they finish.
 
-    `wishes` are keyword arguments for `generate`.
+    `overrides` are keyword arguments for `generate`.
     """
-    work = partial(_run_seed, wishes=wishes)
+    work = partial(_run_seed, overrides=overrides)
     if jobs == 1:
         yield from map(work, seeds)
         return
@@ -80,5 +80,5 @@ def verdicts(seeds: Iterable[int], *, jobs: int, wishes: dict[str, Any]) -> Iter
                 yield future.result()
 
 
-def _run_seed(seed: int, *, wishes: dict[str, Any]) -> Verdict:
-    return run(generate(seed, **wishes))
+def _run_seed(seed: int, *, overrides: dict[str, Any]) -> Verdict:
+    return run(generate(seed, **overrides))

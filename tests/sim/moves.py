@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 _LOOK_US = 200_000
-_PATIENCE_US = 11_000_000
+_TIMEOUT_US = 11_000_000
 """The timeout for a change, which is longer than the node's own deadline for it."""
 _TRIES = 3
 """The number of attempts for a change whose result does not matter."""
@@ -54,12 +54,12 @@ class Operator:
         self._world = world
         self._atlas = atlas
         self._start = start
-        self._asked = 0
-        self._joining: _Asked | None = None
+        self._request_count = 0
+        self._joining: _ChangeRequest | None = None
         """The latest change that adds a node."""
         self.goes_on = False
         """Whether rebalancing must now run to completion, without further pauses."""
-        self._asks: list[_Asked] = []
+        self._requests: list[_ChangeRequest] = []
         """The requested changes that may still be applied."""
 
     def begin(self, what: str, args: dict[str, Any], chance: random.Random) -> bool:
@@ -70,32 +70,32 @@ class Operator:
         name, weight = f"n{node}", args.get("weight", 1.0)
         match what:
             case "add":
-                return self._ask_to_join(lambda new: (_added(new, weight),), chance)
+                return self._request_join(lambda new: (_added(new, weight),), chance)
             case "remove":
-                self.ask(chance, RemoveNode(name))
+                self.request_change(chance, RemoveNode(name))
             case "replace":
-                return self._ask_to_join(lambda new: (_replaced(name, new),), chance)
+                return self._request_join(lambda new: (_replaced(name, new),), chance)
             case "swap":
                 both = RemoveNode(name)
-                return self._ask_to_join(lambda new: (both, _added(new, weight)), chance)
+                return self._request_join(lambda new: (both, _added(new, weight)), chance)
             case "lose":
                 return self._lose(node, chance, is_replaced=args["is_replaced"])
             case "weigh":
-                self.ask(chance, SetNode(name, weight=weight))
+                self.request_change(chance, SetNode(name, weight=weight))
             case "alter":
-                self.ask(chance, self._alteration(args))
+                self.request_change(chance, self._alteration(args))
             case _:
-                self.ask(chance, SteerTransfers(TransferAction[what.upper()]))
+                self.request_change(chance, SteerTransfers(TransferAction[what.upper()]))
         return True
 
-    def ask(self, chance: random.Random, *changes: Change) -> None:
+    def request_change(self, chance: random.Random, *changes: Change) -> None:
         """Request a change, and retry a few times if its result is unknown."""
-        _Asked(self, self._next_id(), changes, chance, tries=_TRIES)
+        _ChangeRequest(self, self._next_id(), changes, chance, tries=_TRIES)
 
-    def told_waiting(self) -> str:
+    def describe_pending(self) -> str:
         """Describe a change that is still pending, or return "" if there is none."""
-        self._asks = [asked for asked in self._asks if not asked.is_over]
-        return f"{self._asks[0].changes} is asked for" if self._asks else ""
+        self._requests = [request for request in self._requests if not request.is_over]
+        return f"{self._requests[0].changes} is asked for" if self._requests else ""
 
     def resume(self) -> None:
         """From now on, keep rebalancing going and request no more pauses.
@@ -114,8 +114,8 @@ class Operator:
         elif self._world.topology.is_paused or unmade(self._world.topology):
             order = SteerTransfers(TransferAction.RESUME)
         if order is not None:
-            _Asked(self, self._next_id(), (order,), self._world.chance("resume"), tries=1)
-        self._world.later(_PATIENCE_US, self._look)
+            _ChangeRequest(self, self._next_id(), (order,), self._world.chance("resume"), tries=1)
+        self._world.later(_TIMEOUT_US, self._look)
 
     @property
     def _owners(self) -> int:
@@ -124,12 +124,12 @@ class Operator:
 
     def can_decide(self, lost: tuple[str, ...] = ()) -> bool:
         """Return whether, without `lost`, a majority of voters still remember their promises."""
-        lives = {
-            number: host.life.proposer.voter.life
+        incarnations = {
+            number: host.incarnation.proposer.voter.store_id
             for number, host in self._world.hosts.items()
-            if host.life is not None
+            if host.incarnation is not None
         }
-        return can_decide(self._world.topology, lost, lives)
+        return can_decide(self._world.topology, lost, incarnations)
 
     def _alteration(self, args: dict[str, Any]) -> AlterKeyspace:
         """Return the planned change of n, r and w, adjusted to the node count and to r + w > n."""
@@ -154,20 +154,20 @@ class Operator:
             self._have_enough(chance)
 
         how: dict[str, Any] = {"tries": 0, "done": done, "way_out": Recover((f"n{node}",))}
-        if not is_replaced or not self._ask_to_join(
+        if not is_replaced or not self._request_join(
             lambda new: (_replaced(f"n{node}", new, lost=True),), chance, **how
         ):
             change = RemoveNode(f"n{node}", lost=True)
-            _Asked(self, self._next_id(), (change,), chance, **how)
+            _ChangeRequest(self, self._next_id(), (change,), chance, **how)
         return True
 
     def _have_enough(self, chance: random.Random) -> None:
         """Add nodes until there are at least as many as the replication factor."""
         if self._owners < self._world.topology.replicas:
-            self._ask_to_join(lambda new: (_added(new),), chance, tries=0)
+            self._request_join(lambda new: (_added(new),), chance, tries=0)
             self._world.later(_LOOK_US, lambda: self._have_enough(chance))
 
-    def _ask_to_join(
+    def _request_join(
         self,
         changes: Callable[[Host], tuple[Change, ...]],
         chance: random.Random,
@@ -186,12 +186,14 @@ class Operator:
         if not world.strangers:
             world.add_strangers(1)
         new = world.strangers[min(world.strangers)]
-        self._joining = _Asked(self, self._next_id(), changes(new), chance, tries=tries, **how)
+        self._joining = _ChangeRequest(
+            self, self._next_id(), changes(new), chance, tries=tries, **how
+        )
         return True
 
     def _next_id(self) -> bytes:
-        self._asked += 1
-        return b"asked %d" % self._asked
+        self._request_count += 1
+        return b"asked %d" % self._request_count
 
 
 def _added(new: Host, weight: float = 1.0) -> AddNode:
@@ -202,7 +204,7 @@ def _replaced(node: str, new: Host, *, lost: bool = False) -> ReplaceNode:
     return ReplaceNode(node, f"n{new.number}", f"sim:{new.number}", lost=lost)
 
 
-class _Asked:
+class _ChangeRequest:
     """A requested topology change, with its retries."""
 
     def __init__(
@@ -231,30 +233,32 @@ class _Asked:
         self._way_out = way_out
         self.is_over = False
         """Whether the result is known or the operator has stopped retrying."""
-        operator._asks.append(self)
-        self._ask()
+        operator._requests.append(self)
+        self._send_request()
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         if self._operator.goes_on and SteerTransfers(TransferAction.PAUSE) in self.changes:
             self.is_over = True
             return
-        alive = [number for number, host in self._world.hosts.items() if host.life is not None]
+        alive = [
+            number for number, host in self._world.hosts.items() if host.incarnation is not None
+        ]
         at = self._chance.choice(alive or [*self._world.hosts])
         self._outcomes = self._world.change(at, self._id, *self.changes)
-        self._until_us = self._world.now_us + _PATIENCE_US
+        self._until_us = self._world.now_us + _TIMEOUT_US
         self._tries -= 1
         self._world.later(_LOOK_US, self._look)
 
     def _look(self) -> None:
-        fate = self._outcomes[0].result if self._outcomes else None
-        if fate is not None and fate not in _UNSETTLED:
+        result = self._outcomes[0].result if self._outcomes else None
+        if result is not None and result not in _UNSETTLED:
             self.is_over = True
-            self._done(fate)
-        elif fate is None and self._world.now_us < self._until_us:
+            self._done(result)
+        elif result is None and self._world.now_us < self._until_us:
             self._world.later(_LOOK_US, self._look)
         elif self._tries:
             if self._way_out is not None and not self._operator.can_decide(self._way_out.lost):
                 self.changes = (self._way_out,)
-            self._ask()
+            self._send_request()
         else:
             self.is_over = True

@@ -81,8 +81,8 @@ def hunt_all(bugs: Iterable[Mutant], seeds: Sequence[int]) -> Iterator[Hunt]:
             took_s[name] += verdict.cpu_s
             if (broken := verdict.violation) is not None:
                 del open_[name]
-                told = broken.invariant, broken.message
-                yield Hunt(name, count, seed, *told, tuple(unsound), took_s[name])
+                reported = broken.invariant, broken.message
+                yield Hunt(name, count, seed, *reported, tuple(unsound), took_s[name])
     for name in open_:
         yield Hunt(name, len(seeds), unsound=tuple(unsound), took_s=took_s[name])
 
@@ -96,19 +96,19 @@ def sample(names: Sequence[str], count: int, seed: int) -> list[str]:
 def main(words: Sequence[str] | None = None) -> int:
     """Search for the named mutants, a sample or all of them, and return the exit status."""
     parser = _parser()
-    asked = parser.parse_args(words)
-    names = asked.mutant or list(MUTANTS)
+    args = parser.parse_args(words)
+    names = args.mutant or list(MUTANTS)
     if unknown := [name for name in names if name not in MUTANTS]:
         parser.error(f"no mutant {unknown[0]!r}; there are: {'; '.join(MUTANTS)}")
-    if asked.sample:
-        names = sample(names, asked.sample, asked.first)
-    seeds = range(asked.first, asked.first + asked.seeds)
+    if args.sample:
+        names = sample(names, args.sample, args.first)
+    seeds = range(args.first, args.first + args.seeds)
     print("| mutant | seeds | breaks | took |\n|---|---|---|---|", flush=True)
     hunts = []
-    for each in _hunts(names, seeds, jobs=asked.jobs):
+    for each in _hunts(names, seeds, jobs=args.jobs):
         hunts.append(each)
         print(each.row, flush=True)
-    if asked.stories:
+    if args.stories:
         print(*(f"\n{each.name}: seed {each.seed}\n{each.message}" for each in hunts), sep="\n")
     if unsound := sorted({seed for each in hunts for seed in each.unsound}):
         print(f"broken without any mutant: seeds {', '.join(map(str, unsound))}")

@@ -108,7 +108,7 @@ class Network:
             found = self.links[source, target] = Link(chance)
         return found
 
-    def carry(
+    def transmit(
         self,
         slots: tuple[Slot, Slot],
         latest_us: list[int],

@@ -47,14 +47,14 @@ class Sent:
 class Owners:
     """The records of one key on replicas 0 to n - 1, followed by the fallback nodes."""
 
-    def __init__(self, n: int, *, stand_ins: int = 0) -> None:
-        self.records: list[Record] = [EMPTY] * (n + stand_ins)
+    def __init__(self, n: int, *, fallbacks: int = 0) -> None:
+        self.records: list[Record] = [EMPTY] * (n + fallbacks)
         self.numbers = tuple(range(n))
         self.newest_accepted: dict[int, Version] = {}
         """The newest version that each replica ever accepted, for rules that kvnode does not
         use.
         """
-        self._counters = [0] * (n + stand_ins)
+        self._counters = [0] * (n + fallbacks)
 
     def write(
         self,

@@ -51,7 +51,7 @@ class Passing:
 
     def __init__(self, world: Cluster) -> None:
         self._world = world
-        self._lives: dict[bytes, set[int]] = {}
+        self._generations: dict[bytes, set[int]] = {}
         """For each value that was put, the keyspace generations in which a node received it."""
         self._callers = 0
         self.reads = 0
@@ -89,7 +89,7 @@ class Passing:
     def on_put(self, put: ClientWrite) -> None:
         """Record a write that a node receives from a client or from another node."""
         if _is_ours(put):
-            self._lives.setdefault(put.operation.value, set()).add(put.keyspace.life)
+            self._generations.setdefault(put.operation.value, set()).add(put.keyspace.generation)
 
     def on_put_result(self, put: ClientWrite, result: Result) -> None:
         """Record the outcome of a caller's write."""
@@ -110,15 +110,15 @@ class Passing:
         if result.value is None:
             return
         self.reads += 1
-        lives = self._lives.get(result.value, set())
-        if request.keyspace.life not in lives:
-            text = f"{result.value!r} was written in {sorted(lives)} and is read in {request}"
+        generations = self._generations.get(result.value, set())
+        if request.keyspace.generation not in generations:
+            text = f"{result.value!r} was written in {sorted(generations)} and is read in {request}"
             raise Broken("10-a-life-is-its-own", f"seed {self._world.seed}: {text}")
 
     def on_stored(self, node: NodeNumber, key: StorageKey) -> None:
         """Check that a node stores no record in a keyspace that it knows was dropped."""
-        life = self._world.hosts[node].life
-        if life is not None and life.replica.is_dropped(key):
+        incarnation = self._world.hosts[node].incarnation
+        if incarnation is not None and incarnation.replica.is_dropped(key):
             text = f"node {node} stores {decode_key(key)}, which it knows to be dropped"
             raise Broken("10-dropped-is-gone", f"seed {self._world.seed}: {text}")
 
@@ -141,10 +141,10 @@ class _Caller:
         self._chance = world.chance(f"passing {number}")
         self._left = count
         self._puts = puts
-        self._asked: dict[int, bytes] = {}
+        self._requested: dict[int, bytes] = {}
         self._contexts: dict[bytes, bytes] = {}
         self._epoch = 0
-        world.later(_EVERY_US, self._ask)
+        world.later(_EVERY_US, self._send_request)
 
     def is_answered(self) -> bool:
         """Return whether every request has been sent and answered."""
@@ -157,23 +157,23 @@ class _Caller:
         self._unanswered -= len(response.gets.id) + len(response.puts.id) + len(response.failures)
         for results in (response.gets, response.puts):
             for number, context in zip(results.id, results.context, strict=False):
-                self._contexts[self._asked[number]] = context
+                self._contexts[self._requested[number]] = context
         for failure in response.failures:
             # Only a node with the newest epoch counts; an older one would defer to other nodes.
             if failure.code == ErrorCode.INVALID_REQUEST and response.epoch == self._epoch:
                 text = f"seed {self._world.seed}: a session is told: {failure.message}"
                 raise Broken("10-sessions-go-on", text)
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         self._left -= 1
         if self._left > 0:
-            self._world.later(_EVERY_US, self._ask)
+            self._world.later(_EVERY_US, self._send_request)
         front = self._world.front(self._chance.choice([*self._world.hosts]))
         key = b"k%d" % (self._left if self._is_in_order else self._chance.randrange(_KEYS))
         is_put = self._chance.random() < self._puts
         if front is None or front.is_silent or front.is_closed:
             return
-        self._asked[self._left] = key
+        self._requested[self._left] = key
         now_ms = self._world.now_us // 1_000
         request = kv_pb2.PipelineRequest(epoch=self._epoch, keyspaces=[EXTRA], sent_ms=now_ms)
         columns = request.puts if is_put else request.gets

@@ -130,7 +130,7 @@ class Plan:
         data = {"format": FORMAT, **asdict(self)}
         for keyspace in data["keyspaces"]:
             for name in (
-                "life",
+                "generation",
                 "other",
                 "stage",
                 "since",

@@ -31,7 +31,7 @@ from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.faults import Faults
 from tests.sim.handing_on import drain_a_voter
-from tests.sim.healing import end_well, let_end, told_differences, wait_until
+from tests.sim.healing import describe_differences, end_well, let_end, wait_until
 from tests.sim.history import OK
 from tests.sim.invariants import check_bounds, check_core, check_phase
 from tests.sim.keys import name_of, storage_key
@@ -145,7 +145,7 @@ class Running:
         self.world.watch.is_unsafe = plan.is_unsafe
         self.world.turn_us = int(plan.knobs.get("world turn_us", 0))
         self.world.cold_us = int(plan.knobs.get("world cold_us", 0))
-        self.world.tells_digests = "world digests" in plan.knobs
+        self.world.supports_digests = "world digests" in plan.knobs
         self._bounds = knobs.client_bounds(plan.knobs)
         self._set_up_links()
         self.clients = [
@@ -198,10 +198,10 @@ class Running:
             if can_serve and item.at_us >= self._served_from_us and self._has_room(item):
                 self._must_serve.append(item)
                 made = self.world.topology.made
-                self.world.after(1_000 * item.timeout_ms, self._judge_anew, item, made)
+                self.world.after(1_000 * item.timeout_ms, self._reassess, item, made)
         self.workloads.begin(item)
 
-    def _judge_anew(self, item: Operation, made: tuple[AppliedChange, ...]) -> None:
+    def _reassess(self, item: Operation, made: tuple[AppliedChange, ...]) -> None:
         """At an operation's deadline, stop requiring success if a topology change made that
         impossible.
 
@@ -260,7 +260,7 @@ class Running:
             if item in self._must_serve and call.outcome != OK:
                 self._fail(item)
         if self.faults.atlas.is_whole:  # otherwise repairing the damage may need all replicas
-            wait_until(world, self._told_core, "8-core-is-equal", self._core)
+            wait_until(world, self._describe_core, "8-core-is-equal", self._core)
             if self._knows_newest():
                 check_core(world, self._core)
 
@@ -275,12 +275,15 @@ class Running:
         """Return whether the core has the newest topology, which others may have made without
         it.
         """
-        lives = [self.world.hosts[node].life for node in self._core]
+        incarnations = [self.world.hosts[node].incarnation for node in self._core]
         epoch = self.world.topology.epoch
-        return all(life is None or life.topology.epoch == epoch for life in lives)
+        return all(
+            incarnation is None or incarnation.topology.epoch == epoch
+            for incarnation in incarnations
+        )
 
-    def _told_core(self) -> str:
-        return told_differences(self.world, self._core) if self._knows_newest() else ""
+    def _describe_core(self) -> str:
+        return describe_differences(self.world, self._core) if self._knows_newest() else ""
 
     def _can_serve(self, item: Operation) -> bool:
         """Return whether the core can serve an operation that begins now."""
@@ -289,7 +292,7 @@ class Running:
             return False  # other nodes reject such timestamps until that time
         if not self._knows_newest():
             return False
-        if self.faults.atlas.damaged is not None or self._asks_beside(item, partition):
+        if self.faults.atlas.damaged is not None or self._sends_watermark(item, partition):
             return False
         if not self._can_go_by_both(item, partition):
             return False
@@ -309,9 +312,10 @@ class Running:
 
     def _can_read(self, item: Operation, partition: Partition) -> bool:
         """Return whether the core has r proven replicas."""
-        lives = [self.world.hosts[node].life for node in self._core_owners(item)]
+        incarnations = [self.world.hosts[node].incarnation for node in self._core_owners(item)]
         proven = sum(
-            life is not None and life.replica.proofs.is_proven(partition) for life in lives
+            incarnation is not None and incarnation.replica.proofs.is_proven(partition)
+            for incarnation in incarnations
         )
         r = item.r or self._keyspace_of(item).r
         # Reads may switch to another preference list during the operation.
@@ -350,7 +354,7 @@ class Running:
         owners = self.world.owners(storage_key(item.keyspace, item.key.encode()))
         return [node for node in owners if node in self._core]
 
-    def _asks_beside(self, item: Operation, partition: Partition) -> bool:
+    def _sends_watermark(self, item: Operation, partition: Partition) -> bool:
         """Return whether a session sends a watermark, which demands more than the dots it has
         seen.
         """
@@ -370,15 +374,17 @@ class Running:
         world = self.world
         name = storage_key(item.keyspace, item.key.encode())
         outcomes = [call.outcome for each, call in self.workloads.calls if each is item]
-        told = f"{item} ended {outcomes}; core {self._core}, owners {world.owners(name)}"
-        world.fail(name, f"what the core could serve failed: {told}", name="liveness-core-serves")
+        message = f"{item} ended {outcomes}; core {self._core}, owners {world.owners(name)}"
+        world.fail(
+            name, f"what the core could serve failed: {message}", name="liveness-core-serves"
+        )
 
     # ---- healing ---------------------------------------------------------------------------
 
     def _heal(self) -> None:
         self.faults.heal_core()
         let_end(self.world, self.workloads.are_over)
-        wait_until(self.world, self.faults.operator.told_waiting, "8-nothing-waits")
+        wait_until(self.world, self.faults.operator.describe_pending, "8-nothing-waits")
         named = {
             (item.keyspace, key.encode())
             for item in self.plan.operations

@@ -286,7 +286,7 @@ class CheckedPump(Pump):
             fetched=len(records) + len(more["hints"]),
             limits=world.limits,
             topology=node.topology,
-            lives=world.lives,
+            incarnations=world.incarnations,
         )
         check_queues(node, nodes=len(node.topology.members), seed=world.seed)
         if not node.replica.is_proven:
@@ -297,7 +297,7 @@ class CheckedPump(Pump):
 
     def _check_honest(self, events: list[Event], turn: Turn) -> None:
         """Assert that the node gives no authoritative response for an unproven partition."""
-        asked = {
+        requested = {
             (event.sender, read.id): read.key
             for event in events
             if isinstance(event, PeerRequests)
@@ -309,7 +309,7 @@ class CheckedPump(Pump):
             for target, messages in box.items():
                 for message in messages:
                     if isinstance(message, ReplicaReadReply) and message.status is Status.DONE:
-                        key = asked.get((target, message.id))
+                        key = requested.get((target, message.id))
                         if key is not None and not proofs.is_proven(partition_of_key(key, bits)):
                             claim = f"node {self._number} counts, and is in doubt"
                             self._world.fail(key, claim, name="5-unproven-says-so")

@@ -23,7 +23,7 @@ from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 
 Attempt = tuple[NodeNumber, int | Dot]
 """The coordinator and the dot that it writes, or its operation id if the message has no dot."""
-Asked = dict[NodeNumber, NodeNumber]
+Targets = dict[NodeNumber, NodeNumber]
 """For each node, the replica whose slot it was asked to fill."""
 _UNKNOWN = NodeNumber(0)
 
@@ -34,7 +34,7 @@ class Slots:
     def __init__(self) -> None:
         self._took: dict[bytes, dict[NodeNumber, None]] = {}
         """The nodes that were asked to coordinate each write id."""
-        self._asked: dict[StorageKey, dict[Attempt, dict[int, Asked]]] = {}
+        self._targets: dict[StorageKey, dict[Attempt, dict[int, Targets]]] = {}
         """For each attempt and each of its operation ids, the nodes that were asked to store it."""
 
     def on_put(self, node: NodeNumber, put: ClientWrite) -> None:
@@ -45,11 +45,11 @@ class Slots:
         """Record that a node is asked to store a write."""
         if message.kind is WriteKind.HANDOFF:
             return
-        attempts = self._asked.setdefault(message.key, {})
-        asked = attempts.setdefault((source, _written(message)), {}).setdefault(message.id, {})
+        attempts = self._targets.setdefault(message.key, {})
+        targets = attempts.setdefault((source, _written(message)), {}).setdefault(message.id, {})
         slot = message.fallback_for or target
-        if asked.setdefault(target, slot) != slot:
-            asked[target] = _UNKNOWN  # operation ids restart with each incarnation
+        if targets.setdefault(target, slot) != slot:
+            targets[target] = _UNKNOWN  # operation ids restart with each incarnation
 
     def filled(
         self,
@@ -68,21 +68,21 @@ class Slots:
             return sum(node in row for node in acked)
         took = self._took.get(write_id, {})
         found = [
-            _count(coordinator, row, holders, acked, asked)
-            for (coordinator, _), numbers in self._asked.get(key, {}).items()
+            _count(coordinator, row, holders, acked, targets)
+            for (coordinator, _), numbers in self._targets.get(key, {}).items()
             if coordinator in took
-            for asked in _so_far(numbers)
-            if all(node in asked or node in holders or node == coordinator for node in acked)
+            for targets in _so_far(numbers)
+            if all(node in targets or node in holders or node == coordinator for node in acked)
         ]
         return max(found, default=len(acked))
 
 
-def _so_far(numbers: dict[int, Asked]) -> Iterator[Asked]:
+def _so_far(numbers: dict[int, Targets]) -> Iterator[Targets]:
     """Yield the cumulative requests up to each operation id; a response may belong to any."""
-    asked: Asked = {}
+    targets: Targets = {}
     for number in sorted(numbers):
-        asked = asked | numbers[number]
-        yield asked
+        targets = targets | numbers[number]
+        yield targets
 
 
 def _written(message: ReplicaWrite) -> int | Dot:
@@ -104,10 +104,10 @@ def _count(
     row: Sequence[NodeNumber],
     holders: frozenset[NodeNumber],
     acked: Collection[NodeNumber],
-    asked: Asked,
+    targets: Targets,
 ) -> int:
     """Return how many slots the acknowledging nodes fill, assuming this attempt."""
-    known = {node: node for node in holders} | asked
+    known = {node: node for node in holders} | targets
     if coordinator not in holders:
         known[coordinator] = _UNKNOWN
     slots = [known[node] for node in acked]

@@ -104,17 +104,17 @@ class World:
         value: bytes | None,
         *,
         seen: Context,
-        told: tuple[bytes | None, ...] = (),
+        siblings: tuple[bytes | None, ...] = (),
         client: int | None = None,
     ) -> None:
         """Simulate a client read that returns this value and context."""
-        read = Read(NAME, self.cluster.now_us, OK, value, seen, frozenset((value, *told)))
+        read = Read(NAME, self.cluster.now_us, OK, value, seen, frozenset((value, *siblings)))
         read.client = client
         self.watch.began(read)
         self.cluster.run(1_000)
         self.watch.ended(read)
 
-    def is_told_ok(self, name: str, seen: Context, *, by: tuple[int, ...] = ()) -> None:
+    def is_acknowledged(self, name: str, seen: Context, *, by: tuple[int, ...] = ()) -> None:
         """Simulate an `ok` for the named write, acknowledged `by` (default: two replicas)."""
         self._requests += 1
         put = ClientWrite(
@@ -148,10 +148,10 @@ def ctx(*dots: str) -> Context:
 
 def raise_floors(world: World, name: str, *, at: tuple[int, ...] | None = None) -> None:
     for node in world.owners if at is None else at:
-        life = world.cluster.hosts[node].life
-        assert life is not None
-        partition = life.replica.trees.partition_of(NAME)
-        life.replica.node_clock.add(partition, version(name, key=NAME).dot)
+        incarnation = world.cluster.hosts[node].incarnation
+        assert incarnation is not None
+        partition = incarnation.replica.trees.partition_of(NAME)
+        incarnation.replica.node_clock.add(partition, version(name, key=NAME).dot)
 
 
 def holds_unseen(world: World, *states: Record) -> None:

@@ -56,7 +56,7 @@ from kvnode.core.versions.touch_note import is_touched
 from kvnode.storage.port import Reader
 from tests.sim.floor_history import FloorHistory
 from tests.sim.history import NOT_APPLIED, OK, Write
-from tests.sim.stores import Fates, Stores, one_dot
+from tests.sim.stores import Stores, WriteOutcomes, one_dot
 from tests.sim.story import brief_context, brief_dot, brief_record, brief_version
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class Judge(Protocol):
     """The part of the checker that `Steps` uses: its state, and how to report a violation."""
 
     stores: Stores
-    fates: Fates
+    write_outcomes: WriteOutcomes
     node_clock: FloorHistory
     writes_by_id: dict[bytes, Write]
     lead_ms: int
@@ -91,7 +91,7 @@ class Steps:
     def __init__(self, cluster: Cluster, judge: Judge) -> None:
         self._cluster = cluster
         self._judge = judge
-        self._stores, self._fates = judge.stores, judge.fates
+        self._stores, self._write_outcomes = judge.stores, judge.write_outcomes
         self._payloads: dict[tuple[int, Dot], tuple[StorageKey, int]] = {}
         """The key and checksum of each version, by (partition, dot)."""
         self._cast: set[tuple[StorageKey, NodeNumber, Dot]] = set()
@@ -156,7 +156,7 @@ class Steps:
         except DamagedRecord:
             return None
         for version in versions:
-            self._fates.note_version(message.key, version)
+            self._write_outcomes.note_version(message.key, version)
         return versions
 
     def _note_came(self, node: NodeNumber, key: StorageKey, versions: Sequence[Version]) -> None:
@@ -180,14 +180,14 @@ class Steps:
         store.
         """
         for version in seen:
-            if self._fates.is_gone(version.write_id) or version in held.versions:
+            if self._write_outcomes.is_gone(version.write_id) or version in held.versions:
                 continue
             if not covers(held.context, version.dot):
                 continue
             ahead = self._ahead_of(key, version)
             for other in (*held.versions, *seen):
                 if other.write_id != version.write_id and self._supersedes(other, version, ahead):
-                    self._fates.note_gone(version.write_id, other.write_id)
+                    self._write_outcomes.note_gone(version.write_id, other.write_id)
 
     def offer(self, node: NodeNumber, key: StorageKey, what: Dot | bytes) -> None:
         """Allow a node to vote for this dot, or for the dots of this write id."""
@@ -219,7 +219,7 @@ class Steps:
         (loser,) = entry.loser.versions
         self._logged.setdefault(node, set()).add((entry.time_ms, entry.key, loser.dot))
         if entry.rule == CROWDED_OUT:  # logged in the batch that removes it
-            self._fates.note_gone(loser.write_id, Fates.SETTLED)
+            self._write_outcomes.note_gone(loser.write_id, WriteOutcomes.SETTLED)
             self._note_came(node, entry.key, (loser,))  # it may have arrived in this turn
 
     def _note_crowded_out(
@@ -230,7 +230,7 @@ class Steps:
         for other in new.versions:
             is_new = other not in old.versions
             if is_new and (wall_ms(other.timestamp), key, version.dot) in logged:
-                self._fates.note_gone(version.write_id, Fates.SETTLED)
+                self._write_outcomes.note_gone(version.write_id, WriteOutcomes.SETTLED)
 
     def on_start(self, node: NodeNumber) -> None:
         """Reset the state of a starting node, whose unsynced floors may be lost."""
@@ -259,11 +259,11 @@ class Steps:
 
     def _knows(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
         """Return whether a node's floors cover a context. A node that is merely down counts."""
-        life = self._cluster.hosts[node].life
-        if life is None:
+        incarnation = self._cluster.hosts[node].incarnation
+        if incarnation is None:
             return node not in self._gone
-        partition = life.replica.trees.partition_of(key)
-        return not life.replica.node_clock.lacks(partition, context)
+        partition = incarnation.replica.trees.partition_of(key)
+        return not incarnation.replica.node_clock.lacks(partition, context)
 
     def on_floors(
         self, node: NodeNumber, entries: dict[bytes, bytes | None], engine: Reader
@@ -282,18 +282,18 @@ class Steps:
                 is_any_lower = True
         if is_any_lower:
             self._note_unknown(node)
-        if (life := self._cluster.hosts[node].life) is not None:
-            self._drops[life.replica.actor] = life.replica.node_clock.drops
+        if (incarnation := self._cluster.hosts[node].incarnation) is not None:
+            self._drops[incarnation.replica.actor] = incarnation.replica.node_clock.drops
 
     def _on_lowered(self, node: NodeNumber, name: bytes, old: bytes) -> None:
         partition, actor = int.from_bytes(name[:4], "big"), int.from_bytes(name[4:], "big")
         dropped = self._dropped.setdefault((node, partition), {})
-        life = self._cluster.hosts[node].life
-        if actor not in dropped and life is not None:
-            replica = life.replica
+        incarnation = self._cluster.hosts[node].incarnation
+        if actor not in dropped and incarnation is not None:
+            replica = incarnation.replica
             if replica.node_clock.drops == self._drops.get(replica.actor, 0):
-                told = f"node {node} lowers a floor of partition {partition}, and dropped none"
-                self._judge.fail("4-seen-never-shrinks", None, told)
+                message = f"node {node} lowers a floor of partition {partition}, and dropped none"
+                self._judge.fail("4-seen-never-shrinks", None, message)
         dropped[actor] = max(_highest_of(old), dropped.get(actor, 0))
 
     def on_removed(self, node: NodeNumber, key: StorageKey, old: Record | None) -> None:
@@ -309,7 +309,7 @@ class Steps:
         if not self.has_floor_seen(node, key, old.context):
             seen = brief_context(old.context)
             self._fail("4-seen-never-shrinks", key, f"node {node} no longer knows {seen}")
-        gone = [self._fates.is_gone(version.write_id) for version in old.versions]
+        gone = [self._write_outcomes.is_gone(version.write_id) for version in old.versions]
         if not all(gone):
             if all(self._is_absence(version) for version in old.versions):
                 self._check_proof(node, key, old)
@@ -318,7 +318,7 @@ class Steps:
                 for version in old.versions:
                     self._check_vanished(node, f"node {node}", key, version, nothing)
         for version in old.versions:
-            self._fates.note_gone(version.write_id, Fates.REAPED)
+            self._write_outcomes.note_gone(version.write_id, WriteOutcomes.REAPED)
         self.reaped[key] = join(self.reaped.get(key, NOTHING_SEEN), old.context)
 
     def on_given_up(
@@ -335,16 +335,16 @@ class Steps:
         owners = self._cluster.rows(key, node)[0]
         w = min(self._cluster.keyspace_of(key).w, len(owners))
         for version in old.versions:
-            attempts = [*self._fates.dots.get(version.write_id, (version.dot,))]
+            attempts = [*self._write_outcomes.dots.get(version.write_id, (version.dot,))]
             slots = sum(
                 self._has_any(owner, key, version, attempts)
                 or (counts_hints and self._stores.has_handed(owner, key, attempts))
                 for owner in owners
             )
             if slots < w:
-                told = f"node {node} gives up {brief_version(version)}"
+                message = f"node {node} gives up {brief_version(version)}"
                 self._fail(
-                    "10-former-owners-keep", key, f"{told}, which fewer than {w} owners have"
+                    "10-former-owners-keep", key, f"{message}, which fewer than {w} owners have"
                 )
 
     def on_hint(
@@ -369,8 +369,8 @@ class Steps:
                 continue
             if sum(self._has_taken(target, key, version) for target in owners) >= w:
                 continue
-            told = f"node {node} deletes its hint for node {owner}, which has not stored"
-            self._fail("1-hint-kept", key, f"{told} {brief_version(version)} durably")
+            message = f"node {node} deletes its hint for node {owner}, which has not stored"
+            self._fail("1-hint-kept", key, f"{message} {brief_version(version)} durably")
 
     # ---- rules -----------------------------------------------------------------------------
 
@@ -379,10 +379,10 @@ class Steps:
 
         This is only for judging the node's own changes. It is no evidence for another node.
         """
-        life = self._cluster.hosts[node].life
-        if life is None:
+        incarnation = self._cluster.hosts[node].incarnation
+        if incarnation is None:
             return False
-        replica = life.replica
+        replica = incarnation.replica
         partition = replica.trees.partition_of(key)
         if not replica.proofs.is_proven(partition) or self._is_dropped(node, partition, replica):
             return True  # exchanges that began after the loss will restore them
@@ -395,7 +395,7 @@ class Steps:
         The floors must really have covered it. An earlier state counts only while the node is dead
         or is known to have lost its floors, because the report may have been sent just before.
         """
-        is_dead = self._cluster.hosts[node].life is None
+        is_dead = self._cluster.hosts[node].incarnation is None
         if not is_dead and not self.has_floor_seen(node, key, context):
             return False
         return self._judge.node_clock.has_ever_seen(node, key, context)
@@ -417,7 +417,7 @@ class Steps:
             self._fail("3-records-are-in-order", key, str(error))
         partition = partition_of_key(key, self._cluster.topology.partition_bits)
         for version in record.versions:
-            self._fates.note_version(key, version)
+            self._write_outcomes.note_version(key, version)
             newest = self._newest_plain.get(key)
             if not version.is_explicit and (newest is None or newest.timestamp < version.timestamp):
                 self._newest_plain[key] = version
@@ -426,15 +426,17 @@ class Steps:
                 self._fail("3-one-payload-a-dot", key, f"{version.dot} names two payloads")
             write = self._judge.writes_by_id.get(version.write_id)
             if write is not None and write.outcome == NOT_APPLIED:
-                told = f"{brief_version(version)} is stored"
-                self._fail("6-not-applied-unseen", key, f"{told}, and was called not applied")
+                message = f"{brief_version(version)} is stored"
+                self._fail("6-not-applied-unseen", key, f"{message}, and was called not applied")
 
     def _check_revived(self, node: NodeNumber, key: StorageKey, old: Record, new: Record) -> None:
         held = {version.dot for version in old.versions}
         for version in new.versions:
             if version.dot not in held and covers(old.context, version.dot):
-                told = f"{brief_version(version)} had been superseded at node {node}, and is back"
-                self._fail("4-superseded-stays-so", key, told)
+                message = (
+                    f"{brief_version(version)} had been superseded at node {node}, and is back"
+                )
+                self._fail("4-superseded-stays-so", key, message)
 
     def _check_fence(self, node: NodeNumber, key: StorageKey, old: Record, new: Record) -> None:
         """Check that a prune applies to exactly the record that the replica had reported."""
@@ -449,8 +451,8 @@ class Steps:
         ):
             return
         if digest(encode(key, old)) != prune.fence.digest:
-            told = f"node {node} prunes {brief_record(old)}"
-            self._fail("1-pruned-as-told", key, f"{told}, which it had not told of as that")
+            message = f"node {node} prunes {brief_record(old)}"
+            self._fail("1-pruned-as-told", key, f"{message}, which it had not told of as that")
 
     def _check_vanished(
         self, node: NodeNumber, where: str, key: StorageKey, version: Version, new: Record
@@ -462,27 +464,27 @@ class Steps:
                 return  # a duplicate of it remains
             # Record this even if it has a successor already, which may be lost with a log.
             if self._supersedes(other, version, ahead):
-                self._fates.note_gone(version.write_id, other.write_id)
+                self._write_outcomes.note_gone(version.write_id, other.write_id)
         self._note_late(node, key, version, ahead)
         for heir in ahead.values():
-            self._fates.note_gone(version.write_id, heir)  # another attempt was replaced
+            self._write_outcomes.note_gone(version.write_id, heir)  # another attempt was replaced
         logs = self._stores.logged.get((key, version.write_id), {})
         w = self._cluster.keyspace_of(key).w
         if len(logs) >= w:
-            self._fates.note_gone(version.write_id, Fates.SETTLED)
-        if self._fates.is_gone(version.write_id) or self._was_replaced_unmet(key, version):
+            self._write_outcomes.note_gone(version.write_id, WriteOutcomes.SETTLED)
+        if self._write_outcomes.is_gone(version.write_id) or self._was_replaced_unmet(key, version):
             return
-        told = f"{brief_version(version)} vanishes from {where}: nothing there supersedes it"
+        message = f"{brief_version(version)} vanishes from {where}: nothing there supersedes it"
         if logs:
             logged = f"it is in the conflict log of {list(logs)} alone, not of {w} owners"
-            self._fail("1-logged-before-pruned", key, f"{told}, and {logged}")
-        self._fail("1-nothing-vanishes", key, told)
+            self._fail("1-logged-before-pruned", key, f"{message}, and {logged}")
+        self._fail("1-nothing-vanishes", key, message)
 
     def _was_replaced_unmet(self, key: StorageKey, version: Version) -> bool:
         """Return whether a version's successor was itself replaced before any store had both."""
-        for heir in self._fates.written(key):
-            if self._fates.is_gone(heir) and self._was_shown(heir, version):
-                self._fates.note_gone(version.write_id, heir)
+        for heir in self._write_outcomes.written(key):
+            if self._write_outcomes.is_gone(heir) and self._was_shown(heir, version):
+                self._write_outcomes.note_gone(version.write_id, heir)
                 return True
         return False
 
@@ -490,24 +492,28 @@ class Steps:
         self, node: NodeNumber, key: StorageKey, version: Version, ahead: Collection[Dot]
     ) -> None:
         """Account for a late attempt that superseded this version and was then dropped itself."""
-        fates, gone = self._fates, version.write_id
+        write_outcomes, gone = self._write_outcomes, version.write_id
         for other in self._came.get((node, key), ()):
-            if fates.is_gone(other.write_id) and self._supersedes(other, version, ahead):
-                fates.note_gone(gone, other.write_id)
+            if write_outcomes.is_gone(other.write_id) and self._supersedes(other, version, ahead):
+                write_outcomes.note_gone(gone, other.write_id)
         # Reads merge hints as the replicas will, so a plain put in a hint supersedes too.
         newest = self._newest_plain.get(key)
-        if newest is None or fates.is_gone(gone) or not self._cluster.keyspace_of(key).sloppy:
+        if (
+            newest is None
+            or write_outcomes.is_gone(gone)
+            or not self._cluster.keyspace_of(key).sloppy
+        ):
             return
         if self._supersedes(newest, version, ahead):
-            fates.note_gone(gone, newest.write_id)
+            write_outcomes.note_gone(gone, newest.write_id)
 
     def _ahead_of(self, key: StorageKey, version: Version) -> dict[Dot, bytes]:
         """Return the versions that replace this one by write id, unless their writer was denied it.
 
         A writer was denied a version if its read hid that version as a losing sibling.
         """
-        dots = self._fates.dots.get(version.write_id, {version.dot: None})
-        heirs = self._fates.ahead_of(key, identity_of(version))
+        dots = self._write_outcomes.dots.get(version.write_id, {version.dot: None})
+        heirs = self._write_outcomes.ahead_of(key, identity_of(version))
         return {
             dot: heir
             for dot, heir in heirs.items()
@@ -530,14 +536,14 @@ class Steps:
         write = self._judge.writes_by_id.get(write_id)
         if write is None:
             return False
-        dots = self._fates.dots[version.write_id]
+        dots = self._write_outcomes.dots[version.write_id]
         return any(covers(write.seen, dot) and dot not in write.unseen for dot in dots)
 
     def _check_proof(self, node: NodeNumber, key: StorageKey, old: Record) -> None:
         for owner in self._cluster.holders(key, node):
             if not self.could_have_reported(owner, key, old.context):
-                told = f"node {node} reaps what the floors of node {owner} do not cover:"
-                self._fail("2-reaped-with-proof", key, f"{told} {brief_context(old.context)}")
+                message = f"node {node} reaps what the floors of node {owner} do not cover:"
+                self._fail("2-reaped-with-proof", key, f"{message} {brief_context(old.context)}")
 
     def _is_absence(self, version: Version) -> bool:
         now_ms = self._cluster.wall_ms + self._judge.lead_ms
@@ -551,16 +557,18 @@ class Steps:
             if cast in self._cast:
                 continue
             if not self._may_vote(vote.owner, key, new, vote.dot):
-                told = f"a vote of node {vote.owner} for {brief_dot(vote.dot)} appears at {node}"
-                self._fail("5-votes-are-facts", key, f"{told}: it was never cast")
+                message = f"a vote of node {vote.owner} for {brief_dot(vote.dot)} appears at {node}"
+                self._fail("5-votes-are-facts", key, f"{message}: it was never cast")
             self._cast.add(cast)
         if old is None or not old.votes or old.votes == new.votes:
             return
         alive = {version.dot for version in new.versions}
         for vote in old.votes:
             if vote.dot in alive and vote not in new.votes:
-                told = f"the vote of node {vote.owner} for {brief_dot(vote.dot)} is gone at {node}"
-                self._fail("5-votes-are-facts", key, told)
+                message = (
+                    f"the vote of node {vote.owner} for {brief_dot(vote.dot)} is gone at {node}"
+                )
+                self._fail("5-votes-are-facts", key, message)
 
     def _may_vote(self, node: NodeNumber, key: StorageKey, record: Record, dot: Dot) -> bool:
         if self.issuers.get(dot.actor) == node:
@@ -574,7 +582,7 @@ class Steps:
             if version.dot == dot and is_touched(
                 version.extension
             ):  # a touched version inherits the write's votes
-                return any(one in offered for one in self._fates.dots[version.write_id])
+                return any(one in offered for one in self._write_outcomes.dots[version.write_id])
         return False
 
     def _has_any(
@@ -591,7 +599,7 @@ class Steps:
         if not self.could_have_reported(owner, key, one_dot(version.dot)):
             return False
         self._note_late(owner, key, version, self._ahead_of(key, version))
-        return self._fates.is_gone(version.write_id)
+        return self._write_outcomes.is_gone(version.write_id)
 
     def _fail(self, name: str, key: StorageKey, message: str) -> None:
         self._judge.fail(name, key, message)

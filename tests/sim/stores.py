@@ -228,7 +228,7 @@ class _Names:
         return dict(self._heirs[bisect_right(self._ends, write_id) :])
 
 
-class Fates:
+class WriteOutcomes:
     """Tracks why each write is no longer live: which write superseded it, or how it was removed."""
 
     REAPED, SETTLED = b"reaped", b"settled"

@@ -39,7 +39,7 @@ from kvnode.core.writes.put import Delete
 
 KEPT = 800
 """The number of events kept per key. For a longer failure, shrink the plan instead."""
-_ASKED = 10_000
+_REQUESTS_MAX = 10_000
 """The number of peer requests whose key is remembered, because replies do not name a key."""
 
 Event = tuple[int, str, tuple[object, ...]]
@@ -63,7 +63,7 @@ class Stories:
         self._count: dict[StorageKey, int] = {}
         self._machines: deque[tuple[Collection[NodeNumber], Event]] = deque(maxlen=KEPT)
         """Machine and link events, each with the nodes that it affects."""
-        self._asked: dict[tuple[NodeNumber, int], StorageKey] = {}
+        self._request_keys: dict[tuple[NodeNumber, int], StorageKey] = {}
         """The key of each request, by sender and request id."""
 
     def note(self, key: StorageKey, now_us: int, what: str, facts: tuple[object, ...]) -> None:
@@ -80,13 +80,13 @@ class Stories:
     ) -> None:
         """Record a message that a node receives from a peer or from itself."""
         if isinstance(message, _ANSWERS):
-            key = self._asked.get((target, message.id))
+            key = self._request_keys.get((target, message.id))
             if key is not None:
                 self.note(key, now_us, "reply", (source, target, Answer(key, message)))
         elif (key := getattr(message, "key", None)) is not None:
-            if len(self._asked) >= _ASKED:
-                del self._asked[next(iter(self._asked))]
-            self._asked[source, message.id] = key
+            if len(self._request_keys) >= _REQUESTS_MAX:
+                del self._request_keys[next(iter(self._request_keys))]
+            self._request_keys[source, message.id] = key
             self.note(key, now_us, "message", (source, target, message))
 
     def note_machines(
@@ -100,7 +100,7 @@ class Stories:
         """Return all keys to which something happened, in order of the first event."""
         return list(self._events)
 
-    def tell(self, key: StorageKey, owners: Collection[NodeNumber] = ()) -> str:
+    def describe(self, key: StorageKey, owners: Collection[NodeNumber] = ()) -> str:
         """Return a key's event log, one event per line."""
         events: Sequence[Event] = self._events.get(key, ())
         left_out = self._count.get(key, 0) - len(events)
@@ -146,23 +146,25 @@ class Answer:
     """A node's response to a client or to another node."""
 
     key: StorageKey
-    told: Result | ReplicaWriteReply | ReplicaReadReply
+    result: Result | ReplicaWriteReply | ReplicaReadReply
 
     def brief(self) -> str:
         """Return a one-line description."""
-        match self.told:
+        match self.result:
             case PutResult():
-                return f"ok, held by {', '.join(map(str, self.told.acked))}"
+                return f"ok, held by {', '.join(map(str, self.result.acked))}"
             case GetResult():
-                verb = "holds" if self.told.digest else "reads"
-                return f"{verb} {brief_value(self.told.value)}"
+                verb = "holds" if self.result.digest else "reads"
+                return f"{verb} {brief_value(self.result.value)}"
             case DigestResult():
-                return f"holds what has the digest {self.told.digest:x}"
+                return f"holds what has the digest {self.result.digest:x}"
             case Failure():
-                return f"{self.told.outcome.name}: {self.told.message}"
+                return f"{self.result.outcome.name}: {self.result.message}"
             case ReplicaWriteReply() | ReplicaReadReply():
-                held = f", holds {_held(self.key, self.told.record)}" if self.told.record else ""
-                return f"{self.told.status.name} #{self.told.id & 0xFFFF_FFFF}{held}"
+                held = (
+                    f", holds {_held(self.key, self.result.record)}" if self.result.record else ""
+                )
+                return f"{self.result.status.name} #{self.result.id & 0xFFFF_FFFF}{held}"
 
 
 _ANSWERS = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
@@ -199,8 +201,8 @@ def brief(fact: object) -> str:
 
 def brief_record(record: Record) -> str:
     """Format a record's versions, their voters and its context."""
-    told = [f"{brief_version(v)}{_voters(record, v)}" for v in record.versions]
-    return f"{'; '.join(told) or 'nothing'} under {brief_context(record.context)}"
+    reported = [f"{brief_version(v)}{_voters(record, v)}" for v in record.versions]
+    return f"{'; '.join(reported) or 'nothing'} under {brief_context(record.context)}"
 
 
 def brief_version(version: Version) -> str:

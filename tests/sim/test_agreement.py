@@ -84,7 +84,7 @@ def test_node_exits_if_it_cannot_sync_a_decided_topology(
 
     monkeypatch.setattr(host.disk, "write", written)
     cluster.change(2, b"id", CARTS)
-    assert cluster.run(5 * S, until=lambda: host.life is None)
+    assert cluster.run(5 * S, until=lambda: host.incarnation is None)
     assert host.why_ended.startswith("StorageFenced")
 
 
@@ -95,11 +95,11 @@ def test_wiped_node_soon_votes_on_topology_changes_again(seed: int) -> None:
     host.wipe()
     host.start()
     cluster.run(3 * S)
-    assert host.life is not None
+    assert host.incarnation is not None
     assert host.identity is not None
     member = host.identity.topology.by_number(3)
     assert member is not None
-    assert member.voter == host.life.proposer.voter.life != 0
+    assert member.voter == host.incarnation.proposer.voter.store_id != 0
     for number in (1, 2):
         cluster.hosts[number].kill()
     outcomes = cluster.change(3, b"id", CARTS)
@@ -116,4 +116,4 @@ def test_dropped_and_recreated_keyspace_gets_a_new_generation(seed: int) -> None
     assert cluster.hosts[1].identity is not None
     carts = cluster.hosts[1].identity.topology.keyspace("carts")
     assert carts is not None
-    assert carts.life == 4
+    assert carts.generation == 4

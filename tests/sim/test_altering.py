@@ -40,8 +40,10 @@ def filled(seed: int, *keyspaces: Keyspace, nodes: int = 5) -> Cluster:
 
 
 def change(cluster: Cluster, *changes: Change) -> None:
-    asked = next(number for number, host in cluster.hosts.items() if host.life is not None)
-    outcomes = cluster.change(asked, b"%d" % cluster.now_us, *changes)
+    coordinator = next(
+        number for number, host in cluster.hosts.items() if host.incarnation is not None
+    )
+    outcomes = cluster.change(coordinator, b"%d" % cluster.now_us, *changes)
     assert cluster.run(10 * S, until=lambda: bool(outcomes)), cluster.seed
     assert outcomes[0].result is ProposalResult.MADE, outcomes
 

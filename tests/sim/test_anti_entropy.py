@@ -29,10 +29,14 @@ def converge(cluster: Cluster) -> None:
         host.check_trees()
 
 
-def mended(cluster: Cluster) -> int:
+def repaired(cluster: Cluster) -> int:
     """Return the number of keys that anti-entropy has repaired so far."""
-    lives = [host.life for host in cluster.hosts.values()]
-    return sum(life.background.schedule.progress.repaired for life in lives if life is not None)
+    incarnations = [host.incarnation for host in cluster.hosts.values()]
+    return sum(
+        incarnation.background.schedule.progress.repaired
+        for incarnation in incarnations
+        if incarnation is not None
+    )
 
 
 def reaped_everywhere(cluster: Cluster) -> bool:
@@ -82,10 +86,10 @@ def test_differing_replicas_converge_and_then_repairs_fall_to_zero(seed: int, wh
         assert values(held(cluster, c)) == [b"new"]
     cluster.run(REAP_US)
     converge(cluster)
-    settled = mended(cluster)
+    settled = repaired(cluster)
     assert settled >= 1
     cluster.run(60 * SECOND_US)
-    assert mended(cluster) == settled
+    assert repaired(cluster) == settled
 
 
 @pytest.mark.slow
@@ -101,12 +105,12 @@ def test_anti_entropy_under_load_repairs_and_deletes_nothing(seed: int) -> None:
         written[key] = b"v%d" % count
         cluster.run(chance.randrange(60_000))
     assert cluster.now_us > 20 * SECOND_US
-    assert mended(cluster) == 0
+    assert repaired(cluster) == 0
     for key, value in written.items():
         assert reader(cluster, 0).get(key).value == value
     cluster.run(30 * SECOND_US)
     converge(cluster)
-    assert mended(cluster) == 0
+    assert repaired(cluster) == 0
 
 
 def test_delayed_anti_entropy_repair_does_not_undo_a_newer_write(seed: int) -> None:
@@ -172,7 +176,11 @@ def test_late_hinted_tombstone_does_not_delete_a_newer_value(seed: int) -> None:
     cluster.run(2 * SECOND_US)
     assert client.delete(KEY, at=a).outcome == OK
     cluster.run(50_000)
-    (fallback,) = [n for n, host in cluster.hosts.items() if host.life and host.life.hints.pending]
+    (fallback,) = [
+        n
+        for n, host in cluster.hosts.items()
+        if host.incarnation and host.incarnation.hints.pending
+    ]
     cluster.heal()
     cluster.isolate(fallback)
     cluster.run(REAP_US + CONVERGE_US, until=lambda: reaped_everywhere(cluster))
@@ -192,7 +200,11 @@ def cut_off_fallback(cluster: Cluster) -> NodeNumber:
     cluster.run(2 * SECOND_US)
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
     cluster.run(50_000)
-    (fallback,) = [n for n, host in cluster.hosts.items() if host.life and host.life.hints.pending]
+    (fallback,) = [
+        n
+        for n, host in cluster.hosts.items()
+        if host.incarnation and host.incarnation.hints.pending
+    ]
     cluster.heal()
     cluster.isolate(fallback)
     cluster.run(2 * SECOND_US)
@@ -209,7 +221,7 @@ def test_hint_that_outlived_the_reaped_tombstone_resurrects_nothing(seed: int) -
     assert deleter.delete(KEY, at=a).outcome == OK
     cluster.run(REAP_US + CONVERGE_US, until=lambda: reaped_everywhere(cluster))
     assert reaped_everywhere(cluster)  # despite the undelivered hint
-    assert cluster.hosts[fallback].life is not None
+    assert cluster.hosts[fallback].incarnation is not None
     cluster.heal()
     for _ in range(30):
         cluster.run(SECOND_US)
@@ -276,7 +288,7 @@ def test_wiped_node_does_not_count_towards_r_until_it_has_caught_up(seed: int) -
     cluster.hosts[c].wipe()
     cluster.hosts[c].start()
     cluster.run(20 * SECOND_US)
-    host = cluster.hosts[c].life
+    host = cluster.hosts[c].incarnation
     assert host is not None
     partition = host.replica.trees.partition_of(NAME)
     assert not host.replica.proofs.is_proven(partition)  # b may hold writes that c acknowledged

@@ -67,14 +67,14 @@ def removed_ends_at_once() -> Sequence[Place]:
 
 
 def a_voter_loses_power_after_it_promised(cluster: Cluster) -> None:
-    asks, link = BallotKind.PREPARE, cluster.network.link(2, 3)
+    requests, link = BallotKind.PREPARE, cluster.network.link(2, 3)
     link.holds = lambda message: isinstance(message, Ballot)
-    cluster.inject(3, 2, Ballot(asks, 1, Round(9, 3), 0))
+    cluster.inject(3, 2, Ballot(requests, 1, Round(9, 3), 0))
     assert cluster.run(S, until=lambda: bool(link.held))
     cluster.hosts[2].kill(keeps=False)
     cluster.hosts[2].start()
     cluster.run(S)
-    cluster.inject(1, 2, Ballot(asks, 1, Round(5, 1), 0))
+    cluster.inject(1, 2, Ballot(requests, 1, Round(5, 1), 0))
     cluster.run(S)
 
 
@@ -100,7 +100,7 @@ def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> 
     decided.wipe()
     cluster.heal()
     for number in others:
-        cluster.mend(4, number)
+        cluster.reconnect(4, number)
     decided.start()
     cluster.run(5 * S)
     outcomes = cluster.change(others[0], b"two", CARTS)

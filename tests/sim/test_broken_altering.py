@@ -102,10 +102,19 @@ def all_owners_get_one_more_keyspace(cluster: Cluster) -> None:
     name = encode_key(TWO.name, KEY)
     partition = cluster.partition_of(name)
     first, _, third = cluster.topology.current_replicas(partition, 3)
-    lives = [cluster.hosts[node].life for node in (first, third)]
+    incarnations = [cluster.hosts[node].incarnation for node in (first, third)]
 
     def has_taken_over() -> bool:
-        return len({life.replica.node_clock.report(partition) for life in lives if life}) == 1
+        return (
+            len(
+                {
+                    incarnation.replica.node_clock.report(partition)
+                    for incarnation in incarnations
+                    if incarnation
+                }
+            )
+            == 1
+        )
 
     assert cluster.run(200 * S, until=has_taken_over)
     alter(cluster, TWO.name, n=3)
@@ -124,8 +133,8 @@ def an_owner_was_away_and_reads_ask_one(cluster: Cluster) -> None:
         cluster.cut(away, node)
     cluster.hosts[away].start()
     cluster.run(S)
-    asked = next(node for node in cluster.hosts if node != away)
-    cluster.change(asked, b"fewer", AlterKeyspace("default", {"r": 1, "w": 3}))
+    coordinator = next(node for node in cluster.hosts if node != away)
+    cluster.change(coordinator, b"fewer", AlterKeyspace("default", {"r": 1, "w": 3}))
     cluster.run(5 * S)
     cluster.heal()
     cluster.run(S // 5)
@@ -142,7 +151,11 @@ def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
     for node in others:
         for late in behind:
             cluster.cut(late, node)
-    known = [host.life.topology for host in (cluster.hosts[node] for node in behind) if host.life]
+    known = [
+        host.incarnation.topology
+        for host in (cluster.hosts[node] for node in behind)
+        if host.incarnation
+    ]
     assert [each.altering[0].stage for each in known] == [TransferStage.FILLING] * 2
     cluster.run(20 * S)
     Client(cluster, 1).put(KEY, b"new", at=others[0])
@@ -186,17 +199,17 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
     name = encode_key(TWO.name, KEY)
     stays, goes = cluster.owners(name)
     host = cluster.hosts[goes]
-    hear, waiting = host.hear, list[Event]()
+    submit, waiting = host.submit, list[Event]()
 
     def put_aside(event: Event) -> None:
         writes = event.writes if isinstance(event, PeerRequests) else ()
-        (waiting.append if name in [write.key for write in writes] else hear)(event)
+        (waiting.append if name in [write.key for write in writes] else submit)(event)
 
     alter(cluster, TWO.name, n=1)
     until(
         cluster, TransferStage.HANDING_OVER, TWO.name
     )  # both replicas are in sync, and writes still go to both
-    with planted(Mutant("waits", "", lambda: [(host, "hear", put_aside)])):
+    with planted(Mutant("waits", "", lambda: [(host, "submit", put_aside)])):
         written = Client(cluster, 1).put(
             KEY, b"new", keyspace=TWO.name, at=stays, timeout_us=60 * S, wait=False
         )
@@ -204,7 +217,7 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
         wait_until(cluster, lambda: misplaced(cluster), "10-only-owners-hold")
     assert waiting
     for event in waiting:
-        host.hear(event)
+        host.submit(event)
     cluster.run(S)
     wait_until(cluster, lambda: misplaced(cluster), "10-only-owners-hold")
     assert written.outcome == OK

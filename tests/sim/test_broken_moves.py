@@ -122,12 +122,12 @@ def filled(cluster: Cluster) -> tuple[NodeNumber, NodeNumber]:
     cluster.change(leaving, b"drained", SetNode(f"n{leaving}", weight=0))
     assert cluster.run(30 * S, until=lambda: transfer(cluster) is not None)
     (newcomer,) = cluster.topology.pending_replicas(partition)
-    life = cluster.hosts[newcomer].life
-    assert life is not None
+    incarnation = cluster.hosts[newcomer].incarnation
+    assert incarnation is not None
 
     def is_there() -> bool:
-        began = life.topology.term(partition, newcomer) > 1
-        return began and life.replica.proofs.is_proven(partition)
+        began = incarnation.topology.term(partition, newcomer) > 1
+        return began and incarnation.replica.proofs.is_proven(partition)
 
     assert cluster.run(30 * S, until=is_there)
     return leaving, newcomer
@@ -152,12 +152,16 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     partition = cluster.partition_of(NAME)
 
     def is_known() -> bool:
-        told = [host.life.rebalancer.view.statuses.get(newcomer) for host in others if host.life]
-        return all(each is not None and partition in each.proven for each in told)
+        reported = [
+            host.incarnation.rebalancer.view.statuses.get(newcomer)
+            for host in others
+            if host.incarnation
+        ]
+        return all(each is not None and partition in each.proven for each in reported)
 
     assert cluster.run(S, until=is_known)
     for node in cluster.hosts:
-        cluster.network.link(newcomer, node).holds = lambda told: type(told) is not Ballot
+        cluster.network.link(newcomer, node).holds = lambda reported: type(reported) is not Ballot
     for number, order in enumerate((TransferAction.CANCEL, TransferAction.RESUME)):
         cluster.change(others[0].number, b"%d" % number, SteerTransfers(order))
         cluster.run(S)
@@ -191,7 +195,7 @@ def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
     writer, others = Client(cluster, 1), [node for node in cluster.hosts if node != leaving]
     for node in others:
         writer.cut(node)
-        cluster.network.link(leaving, node).holds = lambda told: type(told) in BRING_RECORDS
+        cluster.network.link(leaving, node).holds = lambda reported: type(reported) in BRING_RECORDS
     writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
     assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
     cluster.run(S // 10)  # all nodes learn the new topology

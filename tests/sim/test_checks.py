@@ -125,16 +125,16 @@ def a_vote_is_gone(world: World) -> None:
 
 
 def a_hint_is_deleted_too_early(world: World) -> None:
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
-    world.hints(stand_in, world.owners[0], record(version("a1", key=NAME)))
-    world.hints(stand_in, world.owners[0], None)
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    world.hints(fallback, world.owners[0], record(version("a1", key=NAME)))
+    world.hints(fallback, world.owners[0], None)
 
 
 def a_hint_loses_a_sibling(world: World) -> None:
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
-    world.hints(stand_in, world.owners[0], record(version("a1", ms=5, key=NAME)))
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    world.hints(fallback, world.owners[0], record(version("a1", ms=5, key=NAME)))
     late = record(version("b1", ms=1, key=NAME), seen=ctx("a1", "b1"))
-    world.hints(stand_in, world.owners[0], late)
+    world.hints(fallback, world.owners[0], late)
 
 
 def what_could_not_be_read_is_written_over(world: World) -> None:
@@ -148,25 +148,25 @@ def ok_before_the_sync(world: World) -> None:
     batch = WriteBatch()
     batch.put(Family.RECORDS, NAME, encode(NAME, record(version("a1", key=NAME))))
     world.watch.on_write(world.owners[1], world.cluster.hosts[world.owners[1]].disk, batch)
-    world.is_told_ok("a1", ctx("a1"))
+    world.is_acknowledged("a1", ctx("a1"))
 
 
 def a_hint_counts_in_a_strict_keyspace(world: World) -> None:
     world.writes("a1", at=world.owners[:1])
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
-    world.hints(stand_in, world.owners[1], record(version("a1", key=NAME)))
-    world.is_told_ok("a1", ctx("a1"))
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    world.hints(fallback, world.owners[1], record(version("a1", key=NAME)))
+    world.is_acknowledged("a1", ctx("a1"))
 
 
-def an_owner_and_its_stand_in_count_as_two(world: World) -> None:
+def an_owner_and_its_fallback_count_as_two(world: World) -> None:
     world.writes("a1")  # the third replica happens to have it too
     first, second, _ = world.owners
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
-    for target, slot in ((second, 0), (stand_in, second)):
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    for target, slot in ((second, 0), (fallback, second)):
         data = encode(NAME, record(version("a1", key=NAME)))
         write = ReplicaWrite(7, NAME, data, Instant(1 << 60), WriteKind.WRITE, 0, slot)
         world.watch.on_message(first, target, write)
-    world.is_told_ok("a1", ctx("a1"), by=(second, stand_in))
+    world.is_acknowledged("a1", ctx("a1"), by=(second, fallback))
 
 
 def shown_before_it_is_durable(world: World) -> None:
@@ -254,10 +254,12 @@ def an_heir_is_nowhere(world: World) -> None:
         batch = WriteBatch()
         batch.delete(Family.RECORDS, NAME)
         disk.write(batch)
-        life = world.cluster.hosts[node].life
-        assert life is not None
+        incarnation = world.cluster.hosts[node].incarnation
+        assert incarnation is not None
         for counter in (1, 2):
-            life.replica.node_clock.add(life.replica.trees.partition_of(NAME), Dot(1, counter))
+            incarnation.replica.node_clock.add(
+                incarnation.replica.trees.partition_of(NAME), Dot(1, counter)
+            )
     check_kept(world.cluster, NAME)
 
 
@@ -296,9 +298,9 @@ def the_core_differs(world: World) -> None:
 
 def an_operation_is_under_way(world: World) -> None:
     Client(world.cluster, 1).get(b"k", at=world.owners[0], wait=False)
-    life = world.cluster.hosts[world.owners[0]].life
-    assert life is not None
-    assert world.cluster.run(1_000_000, lambda: life.coordinator.in_flight > 0)
+    incarnation = world.cluster.hosts[world.owners[0]].incarnation
+    assert incarnation is not None
+    assert world.cluster.run(1_000_000, lambda: incarnation.coordinator.in_flight > 0)
     check_full(world.cluster)
 
 
@@ -314,23 +316,23 @@ def a_tree_is_another(world: World) -> None:
 
 
 def a_doubt_stays(world: World) -> None:
-    life = world.cluster.hosts[1].life
-    assert life is not None
-    life.replica.proofs.mark_unproven(life.replica.proofs.owned())
+    incarnation = world.cluster.hosts[1].incarnation
+    assert incarnation is not None
+    incarnation.replica.proofs.mark_unproven(incarnation.replica.proofs.owned())
     check_full(world.cluster)
 
 
 def a_queue_is_too_long(world: World) -> None:
-    life = world.cluster.hosts[1].life
-    assert life is not None
-    life.replica.conflicts.bytes = life.limits.conflict_log_bytes + 1
+    incarnation = world.cluster.hosts[1].incarnation
+    assert incarnation is not None
+    incarnation.replica.conflicts.bytes = incarnation.limits.conflict_log_bytes + 1
     check_bounds(world.cluster)
 
 
 def a_queue_is_too_long_after_a_turn(world: World) -> None:
-    life = world.cluster.hosts[1].life
-    assert life is not None
-    life.replica.conflicts.bytes = life.limits.conflict_log_bytes + 1
+    incarnation = world.cluster.hosts[1].incarnation
+    assert incarnation is not None
+    incarnation.replica.conflicts.bytes = incarnation.limits.conflict_log_bytes + 1
     world.cluster.run(400_000)  # shorter than the interval of the periodic check
 
 
@@ -348,9 +350,9 @@ def a_floor_sinks(world: World) -> None:
 
 
 def conflicts_are_miscounted(world: World) -> None:
-    life = world.cluster.hosts[1].life
-    assert life is not None
-    life.replica.conflicts.open = 7
+    incarnation = world.cluster.hosts[1].incarnation
+    assert incarnation is not None
+    incarnation.replica.conflicts.open = 7
     check_full(world.cluster)
 
 
@@ -387,7 +389,7 @@ PLANTED: tuple[tuple[Plant, str], ...] = (
     (what_could_not_be_read_is_written_over, "1-error-is-not-absence"),
     (ok_before_the_sync, "1-ok-is-durable"),
     (a_hint_counts_in_a_strict_keyspace, "1-ok-is-durable"),
-    (an_owner_and_its_stand_in_count_as_two, "1-a-slot-counts-once"),
+    (an_owner_and_its_fallback_count_as_two, "1-a-slot-counts-once"),
     (shown_before_it_is_durable, "5-read-is-durable"),
     (what_was_not_applied_was_stored, "6-not-applied-unseen"),
     (what_was_not_applied_is_stored_later, "6-not-applied-unseen"),
@@ -424,9 +426,9 @@ PLANTED: tuple[tuple[Plant, str], ...] = (
 def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
     """Add a record that no store has to these nodes' hash trees."""
     for node in nodes:
-        life = world.cluster.hosts[node].life
-        assert life is not None
-        life.replica.trees.note(NAME, None, encode(NAME, record(version("a1", key=NAME))))
+        incarnation = world.cluster.hosts[node].incarnation
+        assert incarnation is not None
+        incarnation.replica.trees.note(NAME, None, encode(NAME, record(version("a1", key=NAME))))
 
 
 @pytest.mark.slow

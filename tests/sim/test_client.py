@@ -75,7 +75,7 @@ def test_put_stuck_in_a_cut_connection_is_uncertain_and_may_apply_later(
     write = client.put(KEY, b"v", timeout_us=1_000_000)
     assert write.outcome == UNCERTAIN
     for node in cluster.hosts:
-        client.mend(node)
+        client.reconnect(node)
     cluster.run(1_000_000)
     assert client.get(KEY).value in (b"v", None)
 
@@ -154,8 +154,8 @@ def test_session_can_read_a_reaped_key_while_a_replica_has_lost_its_node_clock(s
     cluster.hosts[c].stop()
     cluster.hosts[c].disk.damage = ("log: its end is lost",)
     cluster.hosts[c].start()
-    life = cluster.hosts[c].life
-    assert life is not None
-    assert not life.replica.is_proven
+    incarnation = cluster.hosts[c].incarnation
+    assert incarnation is not None
+    assert not incarnation.replica.is_proven
     assert client.get(KEY, at=a).value == b"new"
-    assert not life.replica.is_proven
+    assert not incarnation.replica.is_proven

@@ -52,10 +52,15 @@ def relink(cluster: Cluster) -> None:
     """Restore all links, which resets their connections, and wait until running nodes relink."""
     cluster.heal()
     cluster.run(10_000)
-    lives = [host.life for host in cluster.hosts.values() if host.life is not None]
-    others = len(lives) - 1
+    incarnations = [
+        host.incarnation for host in cluster.hosts.values() if host.incarnation is not None
+    ]
+    others = len(incarnations) - 1
     assert cluster.run(
-        5_000_000, until=lambda: all(len(life.coordinator.reachable) == others for life in lives)
+        5_000_000,
+        until=lambda: all(
+            len(incarnation.coordinator.reachable) == others for incarnation in incarnations
+        ),
     )
 
 
@@ -225,9 +230,9 @@ def test_wiped_coordinator_issues_no_dot_twice_and_counts_towards_r_once_caught_
     assert Client(cluster, 1).get(KEY, at=a).value == b"3"
     assert client.put(KEY, b"4", at=a).outcome == OK
     assert Client(cluster, 2).get(KEY, at=b).value == b"4"
-    life = cluster.hosts[a].life
-    assert life is not None
-    assert cluster.run(60_000_000, until=lambda: life.replica.is_proven)
+    incarnation = cluster.hosts[a].incarnation
+    assert incarnation is not None
+    assert cluster.run(60_000_000, until=lambda: incarnation.replica.is_proven)
     cluster.hosts[b].kill()
     cluster.run(2_000_000)
     assert Client(cluster, 3).get(KEY, at=a).value == b"4"
@@ -348,13 +353,13 @@ def test_wrong_clock_breaks_no_causal_order_and_does_not_advance_other_clocks(
     for number, at in enumerate((a, b, c, a, b, c)):
         assert client.put(KEY, b"v%d" % number, at=at).outcome == OK
         assert client.get(KEY, at=at).value == b"v%d" % number
-    life = cluster.hosts[a].life
-    assert life is not None
-    assert life.coordinator.clock_is_off == (abs(ahead_ms) > cluster.limits.max_skew_ms)
+    incarnation = cluster.hosts[a].incarnation
+    assert incarnation is not None
+    assert incarnation.coordinator.clock_is_off == (abs(ahead_ms) > cluster.limits.max_skew_ms)
     for node in (b, c):
-        life = cluster.hosts[node].life
-        assert life is not None
-        ahead = (life.clock.last >> 16) - cluster.wall_ms
+        incarnation = cluster.hosts[node].incarnation
+        assert incarnation is not None
+        ahead = (incarnation.clock.last >> 16) - cluster.wall_ms
         assert ahead <= cluster.limits.max_skew_ms
 
 
@@ -508,12 +513,12 @@ def test_put_with_too_few_reachable_replicas_fails_at_once_as_not_applied(seed: 
     cluster.run(2_000_000)
     client = Client(cluster, 0)
     client.put(KEY, b"v", at=a, wait=False)
-    told: list[Refusal] = []
+    reported: list[Refusal] = []
     client.engine.on_refusal = lambda lane, operation, refusal, now: (  # type: ignore[method-assign]
-        told.append(refusal)
+        reported.append(refusal)
     )
     cluster.run(5_000)
-    (refusal,) = told
+    (refusal,) = reported
     assert (refusal.code, refusal.is_uncertain) == (Code.UNAVAILABLE, False)
     assert set(cores(cluster, NAME).values()) == {b""}
 

@@ -59,9 +59,9 @@ def test_violation_exits_1_and_prints_the_shrink_command(
     verdict = Verdict(SEED, Violation("2-deleted-stays-deleted", "its story"), digest="ab")
     monkeypatch.setattr(command, "run", lambda plan: verdict)
     assert command.main(["--seed", str(SEED), "--keep", "o1,f0"]) == 1
-    told = capsys.readouterr().out
-    assert "2-deleted-stays-deleted: its story" in told
-    assert f"shrink: python -m tests.sim --seed {SEED} --keep o1,f0 --shrink" in told
+    output = capsys.readouterr().out
+    assert "2-deleted-stays-deleted: its story" in output
+    assert f"shrink: python -m tests.sim --seed {SEED} --keep o1,f0 --shrink" in output
 
 
 def test_plan_options_apply_to_both_seed_and_seeds(
@@ -92,9 +92,9 @@ def test_run_of_many_seeds_prints_totals_and_the_failing_seeds(
 
     monkeypatch.setattr(many, "run", run)
     assert command.main(["--seeds", "1-4"]) == 1
-    told = capsys.readouterr().out
-    assert "4 runs, 2.00 simulated hours" in told
-    assert "violation: seed 2: 3-x" in told
+    output = capsys.readouterr().out
+    assert "4 runs, 2.00 simulated hours" in output
+    assert "violation: seed 2: 3-x" in output
 
 
 @pytest.mark.slow
@@ -105,11 +105,11 @@ def test_jobs_option_works_with_the_spawn_start_method() -> None:
         f"sys.argv = ['', '--seeds', '{SEED}-{SEED}', '--jobs', '2'];"
         "runpy.run_module('tests.sim', run_name='__main__', alter_sys=True)"
     )
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", words], cwd=ROOT, capture_output=True, text=True, check=False
     )
-    assert told.returncode == 0, told.stderr
-    assert "1 runs, " in told.stdout
+    assert output.returncode == 0, output.stderr
+    assert "1 runs, " in output.stdout
 
 
 @pytest.mark.slow
@@ -130,7 +130,7 @@ def test_hours_option_runs_until_the_virtual_time_or_violation_limit_is_reached(
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "expected"),
     [
         ([], "required"),
         (["--seed", "x"], "expected a whole number"),
@@ -150,14 +150,14 @@ def test_hours_option_runs_until_the_virtual_time_or_violation_limit_is_reached(
     ],
 )
 def test_invalid_argument_exits_2_with_a_one_line_error(
-    words: list[str], told: str, capsys: pytest.CaptureFixture[str]
+    words: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_:
         command.main(words)
     assert exit_.value.code == 2
-    said = capsys.readouterr().err
-    assert told in said
-    assert len(said.splitlines()) == 1
+    stderr = capsys.readouterr().err
+    assert expected in stderr
+    assert len(stderr.splitlines()) == 1
 
 
 def test_replay_rejects_a_file_that_is_not_a_valid_plan(

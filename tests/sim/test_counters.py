@@ -59,7 +59,7 @@ def test_increments_on_both_sides_of_a_network_partition_each_count_once() -> No
     world.heal()
     for client in clients:
         for node in world.hosts:
-            client.mend(node)
+            client.reconnect(node)
     counters.check(end_well(world, [("default", b"#k")]))
     known = counters.added["default", "#k"]
     assert sum(each.outcome == OK for each in known) > 12
@@ -80,9 +80,9 @@ def test_put_or_delete_resets_a_counter_and_keeps_later_increments(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_in_doubt", [True, False])
+@pytest.mark.parametrize("is_unproven", [True, False])
 def test_increment_result_may_miss_an_earlier_one_only_if_a_replica_is_unproven(
-    is_in_doubt: bool, monkeypatch: pytest.MonkeyPatch
+    is_unproven: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of the two replicas with the first increment, one is isolated and the other is wiped."""
     world = Cluster(6, nodes=5)
@@ -95,12 +95,12 @@ def test_increment_result_may_miss_an_earlier_one_only_if_a_replica_is_unproven(
     world.hosts[b].wipe()
     world.heal()
     world.isolate(a)
-    if not is_in_doubt:  # as if it had lost data without becoming unproven
-        monkeypatch.setattr(world.watch, "_note_doubts", lambda life: None)
+    if not is_unproven:  # as if it had lost data without becoming unproven
+        monkeypatch.setattr(world.watch, "_note_unproven", lambda incarnation: None)
     world.hosts[b].start()
     world.run(FIVE_S)
     counters.add(Client(world, 2), "default", "#k", timeout_us=FIVE_S)
-    if not is_in_doubt:
+    if not is_unproven:
         with pytest.raises(Broken, match="5-counts-are-whole"):
             world.run(FIVE_S)
         return

@@ -22,7 +22,7 @@ QUIET = Limits(exchange_interval_ms=86_400_000)
 def cluster_of(seed: int, **settings: object) -> Cluster:
     """Return a cluster of five linked nodes that support digest requests."""
     cluster = Cluster(seed, limits=QUIET, **settings)  # type: ignore[arg-type]
-    cluster.tells_digests = True
+    cluster.supports_digests = True
     cluster.run(10_000)
     return cluster
 

@@ -56,15 +56,15 @@ def test_crash_keeps_synced_writes_and_either_a_prefix_of_the_rest_or_reports_da
 
 
 def test_gap_in_the_unsynced_log_is_reported_as_damage(rng: random.Random) -> None:
-    told = 0
+    reported = 0
     for _ in range(100):
         disk = Disk()
         for number in range(20):
             put(disk, number, size=700)
         left = disk.crash(rng)
-        told += bool(disk.damage)
+        reported += bool(disk.damage)
         assert not disk.damage or left < 20
-    assert told > 10
+    assert reported > 10
 
 
 def test_flush_syncs_only_the_writes_made_before_it_began(rng: random.Random) -> None:

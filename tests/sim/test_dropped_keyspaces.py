@@ -76,7 +76,7 @@ def test_recreated_keyspace_neither_returns_nor_keeps_data_of_the_dropped_one(se
     assert remains(cluster) == ""
     assert entries(cluster, Family.RECORDS)  # of the current generation
     assert all(
-        host.life is not None and host.life.background.cleanup.next_wake() is None
+        host.incarnation is not None and host.incarnation.background.cleanup.next_wake() is None
         for host in cluster.hosts.values()
     )
 
@@ -155,10 +155,10 @@ def test_checker_detects_a_lost_write_in_a_keyspace_created_at_run_time(is_slopp
 def test_checker_detects_a_node_that_stores_a_record_of_a_dropped_keyspace(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)
-    life = cluster.topology.keyspace(EXTRA).life
+    generation = cluster.topology.keyspace(EXTRA).incarnation
     change(cluster, 1, DROPPED)
     with pytest.raises(Broken, match="10-dropped-is-gone"):
-        cluster.passing.on_stored(1, encode_key(EXTRA, b"k", life=life))
+        cluster.passing.on_stored(1, encode_key(EXTRA, b"k", generation=generation))
 
 
 def test_checker_detects_a_valid_session_context_rejected_as_forged(seed: int) -> None:

@@ -104,8 +104,8 @@ def test_session_that_rewrites_its_key_never_reads_its_own_stuck_attempt(
     for number in range(rewrites):
         assert session.put(KEY, b"new %d" % number, at=a).outcome == OK
     for other in (b, c):  # not yet to the fallbacks that hold their hints
-        cluster.mend(a, other)
-        session.mend(other)
+        cluster.reconnect(a, other)
+        session.reconnect(other)
     cluster.run(1_000_000)
     for number in range(12):
         if number == 6:

@@ -41,7 +41,7 @@ from tests.sim.staged import (
     neighbour,
     raise_floors,
 )
-from tests.sim.stores import Fates
+from tests.sim.stores import WriteOutcomes
 from tests.sim.story import Broken
 from tests.unit.core.builders import record, stamp, tombstone, version, write_id
 
@@ -70,7 +70,7 @@ def test_only_replicas_of_a_keyspace_with_lower_n_may_lack_the_floor_of_a_reaped
         batch = WriteBatch()
         batch.delete(Family.RECORDS, NAME)
         world.cluster.hosts[node].disk.write(batch)
-    world.watch.fates.note_gone(write_id("a1"), Fates.REAPED)
+    world.watch.write_outcomes.note_gone(write_id("a1"), WriteOutcomes.REAPED)
     raise_floors(world, "a1", at=tuple(set(world.owners) - {world.owners[lacks]}))
     with pytest.raises(Broken, match="no owner knows"):
         check_kept(world.cluster, NAME)  # no replica was seen to reap it
@@ -83,16 +83,16 @@ def test_only_replicas_of_a_keyspace_with_lower_n_may_lack_the_floor_of_a_reaped
 def test_node_clock_reset_is_no_excuse_once_the_floors_are_restored(seed: int) -> None:
     world = World(seed)
     node, partition = world.owners[0], world.cluster.partition_of(NAME)
-    life = world.cluster.hosts[node].life
-    assert life is not None
+    incarnation = world.cluster.hosts[node].incarnation
+    assert incarnation is not None
     name = struct.pack(">IQ", partition, 1)
     world.stores(node, (Family.FLOORS, name, struct.pack("<BQ", 1, 2)))
-    life.replica.node_clock.drop(partition)
+    incarnation.replica.node_clock.drop(partition)
     world.stores(node, (Family.FLOORS, name, None))
     has_seen = world.watch.steps.has_floor_seen
     assert has_seen(node, NAME, ctx("b1"))
     for counter in (1, 2):
-        life.replica.node_clock.add(partition, Dot(1, counter))
+        incarnation.replica.node_clock.add(partition, Dot(1, counter))
     assert has_seen(node, NAME, ctx("a2"))
     assert not has_seen(node, NAME, ctx("b1"))
 
@@ -103,7 +103,7 @@ def test_damaged_record_excuses_only_its_own_hash_tree_leaf(seed: int) -> None:
     host = world.cluster.hosts[world.owners[0]]
     host.disk.garble(Family.RECORDS, NAME)
     host.check_trees()
-    trees, other = host.life.replica.trees, neighbour(world.cluster)
+    trees, other = host.incarnation.replica.trees, neighbour(world.cluster)
     assert trees.leaf_of(other) != trees.leaf_of(NAME)
     trees.note(other, None, encode(other, record(version("a1", key=other))))
     trees.census.change(-1)
@@ -119,7 +119,7 @@ def test_reaped_delete_counts_as_forgotten_only_when_no_replica_has_its_floors(s
     *dropping, last = world.owners
     world.cluster.hosts[last].kill()
     for node in dropping:
-        world.cluster.hosts[node].life.replica.node_clock.drop(partition)
+        world.cluster.hosts[node].incarnation.replica.node_clock.drop(partition)
         steps.on_begun(node)
     assert steps.unknown == {}  # the dead node may return
     world.watch.on_gone(last)
@@ -130,12 +130,12 @@ def test_hint_may_be_deleted_once_w_replicas_have_synced_the_write_by_any_flush(
     """The flush need not come from a turn: storing a topology also syncs the whole log."""
     world = World(seed)
     away, *others = world.owners
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
     state = record(version("a1", key=NAME))
-    world.hints(stand_in, away, state)
+    world.hints(fallback, away, state)
     for node in others:
         world.holds(node, state)
-    world.hints(stand_in, away, None)
+    world.hints(fallback, away, None)
 
 
 def test_acknowledgement_is_checked_against_the_replicas_that_its_coordinator_knew(
@@ -163,7 +163,7 @@ def test_correct_history_breaks_no_invariant(seed: int) -> None:
     world.writes("a1")
     world.reads(b"a1", seen=ctx("a1"))
     world.writes("a2", seen=ctx("a1"), ms=1)
-    world.is_told_ok("a2", ctx("a2"))
+    world.is_acknowledged("a2", ctx("a2"))
     world.is_shown(b"a2", ctx("a2"))
     world.writes("a3", deletes=True, seen=ctx("a2"), ms=2)
     world.reads(None, seen=ctx("a3"))
@@ -213,7 +213,7 @@ def stale_read():
 def replace_on_a_fallback(world, name, *, seen):
     """Have a node apply a put with a context, which no replica of the key has received."""
     world.writes(name, is_explicit=True, seen=seen, at=(), outcome=UNCERTAIN)
-    world.watch.fates.note_version(NAME, version(name, key=NAME, is_explicit=True))
+    world.watch.write_outcomes.note_version(NAME, version(name, key=NAME, is_explicit=True))
 
 
 def test_an_excuse_is_counted_only_if_it_changes_the_verdict():
@@ -255,16 +255,16 @@ def test_a_sloppy_read_may_miss_only_a_write_that_waits_on_a_fallback():
 def test_a_sloppy_read_may_be_stale_only_if_it_asked_a_fallback_that_can_hold_a_hint():
     world = World(1, SLOPPY)
     fallback = next(node for node in world.cluster.hosts if node not in world.owners)
-    ask = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_fallback=True)
+    query = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_fallback=True)
     world.writes("a1")
     world.writes("a2", ms=1)
-    world.watch.on_sent(world.owners[0], fallback, [ask])
+    world.watch.on_sent(world.owners[0], fallback, [query])
     with stale_read():
         world.reads(b"a1", seen=ctx("a1"))
     world.hints(fallback, world.owners[0], record(version("a1", key=NAME)))
     with stale_read():
         world.reads(b"a1", seen=ctx("a1"))
-    world.watch.on_sent(world.owners[0], fallback, [ask])
+    world.watch.on_sent(world.owners[0], fallback, [query])
     world.reads(b"a1", seen=ctx("a1"))
     assert world.watch.excuses.used == {Excuse.SLOPPY_STALE_READ: 1}
 
@@ -283,7 +283,7 @@ def test_older_value_may_survive_a_put_only_if_that_put_was_replaced_on_fallback
     world = World(1, SLOPPY)
     world.writes("a1")
     plain = world.writes("b1", ms=1, at=())
-    world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+    world.watch.write_outcomes.note_version(NAME, version("b1", ms=1, key=NAME))
     world.watch.healed_us = world.cluster.now_us
     plain.used_fallback = True
     world.writes("c1", is_explicit=True, seen=ctx("b1"), at=(), outcome=NOT_APPLIED)
@@ -313,7 +313,7 @@ def test_put_replaced_on_fallbacks_may_miss_an_explicit_put_of_its_own_session(
     world.writes("a1", is_explicit=is_explicit, client=1)
     plain = world.writes("b1", ms=1, seen=ctx("a1") if is_named else NOTHING_SEEN, at=(), client=1)
     plain.used_fallback = used_fallback
-    world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+    world.watch.write_outcomes.note_version(NAME, version("b1", ms=1, key=NAME))
     with pytest.raises(Broken, match=found):
         world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
     replace_on_a_fallback(world, "b2", seen=ctx("b1"))
@@ -348,13 +348,13 @@ def test_replaced_write_may_return_only_as_a_late_duplicate_that_no_version_reme
     world.writes("a1", is_explicit=True)
     if is_retried:
         duplicate = version("b1", key=NAME, is_explicit=True, write_id=write_id("a1"))
-        world.watch.fates.note_version(NAME, duplicate)
+        world.watch.write_outcomes.note_version(NAME, duplicate)
     for number in range(1, others + 1):
         world.writes(f"c{number}", is_explicit=True, at=())
     plain = world.writes("d1", ms=1, at=())
     plain.acked_context = ctx("a1", "b1") if is_met else ctx("a1")
     with nullcontext() if is_excused else stale_read():
-        world.reads(b"a1", seen=ctx("a1", "b1", "c4", "d1"), told=(b"d1",))
+        world.reads(b"a1", seen=ctx("a1", "b1", "c4", "d1"), siblings=(b"d1",))
     assert world.watch.excuses.used[Excuse.LATE_DUPLICATE] == is_excused
 
 
@@ -369,7 +369,7 @@ def test_a_lost_disk_excuses_only_the_puts_that_ended_after_the_loss():
     with stale_read():
         world.reads(b"a1", seen=ctx("a1", "b1", "c1"))
     losses_us.append(lost_us)
-    world.reads(b"a1", seen=ctx("a1", "b1", "c1"), told=(b"b1", b"c1"))
+    world.reads(b"a1", seen=ctx("a1", "b1", "c1"), siblings=(b"b1", b"c1"))
     assert world.watch.excuses.used == {Excuse.EMPTY_REPLICA_ACK: 1}
 
 
@@ -426,8 +426,8 @@ def test_one_lost_disk_excuses_a_lost_write_only_if_w_is_one(w):
 def test_a_delete_may_be_forgotten_only_once_every_replica_has_dropped_its_floors():
     world = World(1)
     world.writes("a1", deletes=True, at=())
-    world.watch.fates.note_version(NAME, tombstone("a1", key=NAME))
-    world.watch.fates.note_gone(write_id("a1"), Fates.REAPED)
+    world.watch.write_outcomes.note_version(NAME, tombstone("a1", key=NAME))
+    world.watch.write_outcomes.note_gone(write_id("a1"), WriteOutcomes.REAPED)
     world.watch.steps.reaped[NAME] = ctx("a1")
     with pytest.raises(Broken, match="no owner knows"):
         check_kept(world.cluster, NAME)
@@ -487,7 +487,7 @@ def test_only_a_put_that_some_node_applied_explains_a_missing_write(outcome, is_
     world.writes("a1", at=())
     world.writes("b1", ms=1, at=(), outcome=outcome)
     if is_applied:
-        world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+        world.watch.write_outcomes.note_version(NAME, version("b1", ms=1, key=NAME))
     with nullcontext() if is_applied else pytest.raises(Broken, match="1-acknowledged-kept"):
         check_kept(world.cluster, NAME)
 
@@ -517,7 +517,7 @@ def test_reaping_needs_the_floor_of_a_replica_that_is_dead_or_unproven(state, ha
     if has_floor:
         store_floor(world, third)
     if state == "unproven":
-        host.life.replica.proofs.mark_unproven([world.cluster.partition_of(NAME)])
+        host.incarnation.replica.proofs.mark_unproven([world.cluster.partition_of(NAME)])
     else:
         host.kill()
     if state == "wiped":
@@ -565,7 +565,7 @@ def test_checker_detects_a_read_that_omits_a_sibling(seed: int) -> None:
     write.outcome, write.ended_us = OK, world.cluster.now_us
     world.watch.ended(write)
     world.cluster.run(1_000)
-    world.reads(b"b1", seen=both.context, told=(b"a1",))
+    world.reads(b"b1", seen=both.context, siblings=(b"a1",))
     with pytest.raises(Broken, match=r"5-read-is-current.*b'a1' was acknowledged"):
         world.reads(b"b1", seen=both.context)
 
@@ -601,7 +601,7 @@ def test_former_replica_may_drop_a_write_that_others_hold_as_another_attempt(see
     world = World(seed)
     world.writes("a1")
     retry = version("a1", key=NAME)._replace(dot=Dot(7, 1))
-    world.watch.fates.note_version(NAME, retry)
+    world.watch.write_outcomes.note_version(NAME, retry)
     guest = next(node for node in world.cluster.hosts if node not in world.owners)
 
     world.watch.steps.on_given_up(guest, NAME, record(retry))
@@ -631,10 +631,10 @@ def test_hint_allows_dropping_a_surplus_replica_only_in_a_sloppy_keyspace(
 ):
     world = World(1, keyspace)
     first, second, _ = world.owners
-    surplus, stand_in = (node for node in world.cluster.hosts if node not in world.owners)
+    surplus, fallback = (node for node in world.cluster.hosts if node not in world.owners)
     world.writes("a1", at=(first,))
     state = record(version("a1", key=NAME))
     if is_handed:
-        world.hints(stand_in, second, state)
+        world.hints(fallback, second, state)
     with nullcontext() if may_go else pytest.raises(Broken, match="10-former-owners-keep"):
         world.watch.steps.on_removed(surplus, NAME, state)

@@ -13,7 +13,7 @@ from kvnode.core.versions.duplicates import (
 )
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
-from tests.sim.stores import Fates
+from tests.sim.stores import WriteOutcomes
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
@@ -34,7 +34,7 @@ def version(counter: int, write: WriteIdentity, extension: bytes) -> Version:
 def test_index_of_replaced_writes_matches_is_behind_on_each_version() -> None:
     for case in range(scaled(30, soak=1_000)):
         chance = random.Random(derive(run_seed(), f"names of writes {case}"))
-        fates = Fates()
+        write_outcomes = WriteOutcomes()
         held: list[Version] = []
         names = [
             WriteIdentity(write_id(client, number), chance.random() < 0.3)
@@ -46,14 +46,14 @@ def test_index_of_replaced_writes_matches_is_behind_on_each_version() -> None:
             replaced = chance.sample(names, chance.randrange(4))
             older = [each.extension for each in chance.sample(held, min(len(held), 2))]
             held.append(version(counter, new, encode_replaced(new, replaced, older)))
-            fates.note_version(KEY, held[-1])
-            fates.note_version(KEY, chance.choice(held))
+            write_outcomes.note_version(KEY, held[-1])
+            write_outcomes.note_version(KEY, chance.choice(held))
 
         for name in names:
-            told = {
+            reported = {
                 each.dot: each.write_id
                 for each in held
                 if is_replaced_by(name, identity_of(each), each.extension)
             }
-            assert fates.ahead_of(KEY, name) == told
-            assert fates.ahead_of(OTHER, name) == {}
+            assert write_outcomes.ahead_of(KEY, name) == reported
+            assert write_outcomes.ahead_of(OTHER, name) == {}

@@ -46,7 +46,7 @@ def links(cluster: Cluster) -> list[tuple[object, ...]]:
 def state(cluster: Cluster) -> list[tuple[object, ...]]:
     hosts = [
         (
-            *(host.life is not None, host.is_paused, host.ahead_ms, host.disk.sync_us),
+            *(host.incarnation is not None, host.is_paused, host.ahead_ms, host.disk.sync_us),
             *(host.disk.noise_us, host.disk.is_full, host.disk.is_exhausted, host.disk.is_stalled),
         )
         for host in cluster.hosts.values()
@@ -157,8 +157,8 @@ def test_random_choices_of_one_power_loss_do_not_affect_a_later_one(seed: int) -
             host.kill()
             left = host.disk.written - before
             host.start()
-        assert host.life is not None
-        return left, host.life.replica.actor
+        assert host.incarnation is not None
+        return left, host.incarnation.replica.actor
 
     batch = WriteBatch()
     batch.put(Family.RECORDS, NAME, b"")
@@ -213,9 +213,9 @@ def test_simulated_operator_restarts_a_node_that_exited_by_itself(seed: int) -> 
     faults.begin(Fault(id="f0", at_us=0, kind="fail_sync", args={"node": a}, for_us=100_000))
     clients[0].put(KEY, b"v", at=a)
     cluster.run(100_000)
-    assert cluster.hosts[a].life is None
+    assert cluster.hosts[a].incarnation is None
     cluster.run(3_000_000)
-    assert cluster.hosts[a].life is not None
+    assert cluster.hosts[a].incarnation is not None
 
 
 def test_flush_times_of_a_noisy_disk_vary(seed: int) -> None:
@@ -258,7 +258,7 @@ def test_copied_node_may_keep_running_while_no_peer_reaches_both_it_and_the_orig
     begin_duplicate(faults)
     cluster.run(20_000_000)
     (ghost,) = cluster.ghosts
-    assert None not in (ghost.life, cluster.hosts[3].life)
+    assert None not in (ghost.incarnation, cluster.hosts[3].incarnation)
 
 
 def test_node_that_joins_after_the_last_fault_is_not_left_cut_off() -> None:

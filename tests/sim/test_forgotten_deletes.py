@@ -40,13 +40,13 @@ def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None
     )[:150]
     name, key = names[-1]  # in the third slice of a scan of the tombstones
     owners = cluster.owners(name)
-    stand_ins = [node for node in cluster.hosts if node not in owners]
-    for node in stand_ins:
+    fallbacks = [node for node in cluster.hosts if node not in owners]
+    for node in fallbacks:
         for owner in owners:
             cluster.cut(node, owner)
     cluster.run(2 * S)
-    assert Client(cluster, 1).put(key, b"old", at=stand_ins[0]).outcome == OK
-    hinted = [owner for node in stand_ins for owner, _ in kept_for(cluster, node)]
+    assert Client(cluster, 1).put(key, b"old", at=fallbacks[0]).outcome == OK
+    hinted = [owner for node in fallbacks for owner, _ in kept_for(cluster, node)]
     (early,) = (owner for owner in owners if owner not in hinted)
     for owner in hinted:
         cluster.hosts[owner].set_clock(-40_000)  # within max_skew, so it reaps later
@@ -60,9 +60,9 @@ def test_put_older_than_a_forgotten_delete_is_not_resurrected(seed: int) -> None
     )
     cluster.isolate(early)
     assert [len(held(cluster, owner, name).versions) for owner in hinted] == [1, 1]
-    for node in stand_ins:
+    for node in fallbacks:
         for owner in hinted:
-            cluster.mend(node, owner)
+            cluster.reconnect(node, owner)
     assert cluster.run(30 * S, until=lambda: pending(cluster) == 0)
     forgotten = WriteBatch()
     forgotten.delete(Family.TOMBSTONES, name)

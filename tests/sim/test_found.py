@@ -72,11 +72,16 @@ def heal(cluster: Cluster) -> None:
     """Restore all links, and wait until all running nodes are linked again."""
     cluster.heal()
     cluster.run(S)
-    lives = [host.life for host in cluster.hosts.values() if host.life is not None]
-    wanted = len(lives) - 1
+    incarnations = [
+        host.incarnation for host in cluster.hosts.values() if host.incarnation is not None
+    ]
+    wanted = len(incarnations) - 1
     must(
         cluster.run(
-            10 * S, until=lambda: all(len(life.coordinator.reachable) == wanted for life in lives)
+            10 * S,
+            until=lambda: all(
+                len(incarnation.coordinator.reachable) == wanted for incarnation in incarnations
+            ),
         )
     )
 
@@ -101,17 +106,17 @@ def a_put_over_an_old_read_makes_a_session_forget_nothing(seed: int) -> None:
     """
     cluster = cluster_of(seed, SLOPPY_ONE, QUIET)
     a, b, c = cluster.owners(NAME)
-    stand_in, other = (node for node in cluster.hosts if node not in (a, b, c))
+    fallback, other = (node for node in cluster.hosts if node not in (a, b, c))
     client = Client(cluster, 0)
     nothing = client.get(KEY, at=a)
-    apart(cluster, stand_in)
-    must(client.put(KEY, b"first", at=stand_in).outcome == OK)
+    apart(cluster, fallback)
+    must(client.put(KEY, b"first", at=fallback).outcome == OK)
     heal(cluster)
-    must(cluster.run(60 * S, until=lambda: not _hints(cluster, stand_in)))
+    must(cluster.run(60 * S, until=lambda: not _hints(cluster, fallback)))
     for owner in (a, b, c):
-        cluster.cut(stand_in, owner)
+        cluster.cut(fallback, owner)
     cluster.run(3 * S)
-    must(client.put(KEY, b"second", at=stand_in, context=nothing).outcome == OK)
+    must(client.put(KEY, b"second", at=fallback, context=nothing).outcome == OK)
     must(cluster.run(60 * S, until=lambda: not _hints(cluster, other)))
     holder = next(node for node in (b, c) if _has(cluster, node, b"second"))
     must(not _has(cluster, holder, b"first"))
@@ -136,7 +141,7 @@ def a_single_dot_asks_for_nothing_that_nobody_has(seed: int) -> None:
     heal(cluster)
     read = _answer_held_back(cluster, client, at=b)
     must(client.put(KEY, b"new", at=a, context=before, w=3).outcome == OK)
-    client.mend(b)
+    client.reconnect(b)
     must(cluster.run(S, until=lambda: read.outcome is not None))
     cluster.hosts[a].kill()
     cluster.run(2 * S)
@@ -159,12 +164,12 @@ def what_finds_no_room_is_counted_as_forgotten(seed: int) -> None:
         client.cut(node)
     reads = [client.get(KEY, at=node, wait=False) for node in (a, b, c)]
     for node, read in zip((a, b, c), reads, strict=True):
-        client.mend(node)
+        client.reconnect(node)
         must(cluster.run(S // 10, until=lambda read=read: read.outcome == OK))  # type: ignore[misc]
     # The session keeps the third context, plus the pair of the newer actor of the other two.
-    lives = {node: cluster.hosts[node].life for node in (a, b)}
-    kept = max((a, b), key=lambda node: lives[node].replica.actor)  # type: ignore[union-attr]
-    cluster.mend(kept, c)
+    incarnations = {node: cluster.hosts[node].incarnation for node in (a, b)}
+    kept = max((a, b), key=lambda node: incarnations[node].replica.actor)  # type: ignore[union-attr]
+    cluster.reconnect(kept, c)
     cluster.run(3 * S)
     assert client.get(KEY, at=c).outcome == OK  # or 5-session-goes-on fails
 
@@ -172,9 +177,9 @@ def what_finds_no_room_is_counted_as_forgotten(seed: int) -> None:
 def _answer_held_back(cluster: Cluster, client: Client, *, at: NodeNumber) -> Read:
     """Start a read whose response is held until the client's link is restored."""
     read = client.get(KEY, at=at, wait=False)
-    life = cluster.hosts[at].life
-    assert life is not None
-    must(cluster.run(S, until=lambda: life.coordinator.in_flight > 0))
+    incarnation = cluster.hosts[at].incarnation
+    assert incarnation is not None
+    must(cluster.run(S, until=lambda: incarnation.coordinator.in_flight > 0))
     client.cut(at)
     cluster.run(20_000)
     must(read.outcome is None)
@@ -253,9 +258,9 @@ def trees_that_outlived_their_records_are_not_believed(seed: int) -> None:
     must(bool(families[Family.TREES]))
     host.disk.damage = ("log: its end is lost",)
     host.start()
-    life = host.life
-    assert life is not None
-    must(cluster.run(120 * S, until=lambda: life.replica.is_proven))
+    incarnation = host.incarnation
+    assert incarnation is not None
+    must(cluster.run(120 * S, until=lambda: incarnation.replica.is_proven))
     assert Client(cluster, 1).get(KEY, at=c, r=1).value == b"v"
 
 
@@ -299,8 +304,8 @@ def a_look_that_is_not_paid_for_yet_is_not_tried_before(seed: int) -> None:
 
 
 def _turns(cluster: Cluster) -> list[int]:
-    lives = [host.life for host in cluster.hosts.values()]
-    return [life.replica.turn for life in lives if life is not None]
+    incarnations = [host.incarnation for host in cluster.hosts.values()]
+    return [incarnation.replica.turn for incarnation in incarnations if incarnation is not None]
 
 
 def an_older_folder_that_was_started_often_is_doubted(seed: int) -> None:
@@ -319,25 +324,27 @@ def an_older_folder_that_was_started_often_is_doubted(seed: int) -> None:
         host.start()
         host.end()
     host.start()
-    life = host.life
-    assert cluster.run(S, until=lambda: life is not None and not life.replica.is_proven)
+    incarnation = host.incarnation
+    assert cluster.run(
+        S, until=lambda: incarnation is not None and not incarnation.replica.is_proven
+    )
 
 
 def what_a_reaped_delete_merely_postdated_stays_superseded(seed: int) -> None:
     """Only partitioned fallback nodes have the old put, so the deleting client never saw it."""
     cluster = cluster_of(seed, Keyspace(name="default"))
     owners = cluster.owners(NAME)
-    stand_ins = [node for node in cluster.hosts if node not in owners]
-    for node in stand_ins:
+    fallbacks = [node for node in cluster.hosts if node not in owners]
+    for node in fallbacks:
         for owner in owners:
             cluster.cut(node, owner)
     cluster.run(2 * S)
-    must(Client(cluster, 0).put(KEY, b"old", at=stand_ins[0]).outcome == OK)
+    must(Client(cluster, 0).put(KEY, b"old", at=fallbacks[0]).outcome == OK)
     must(Client(cluster, 1).put(KEY, b"new", at=owners[0]).outcome == OK)
     must(Client(cluster, 2).delete(KEY, at=owners[1]).outcome == OK)
     must(cluster.run(160 * S, until=lambda: not any(_records(cluster))))
     heal(cluster)
-    assert cluster.run(30 * S, until=lambda: not any(_hints(cluster, node) for node in stand_ins))
+    assert cluster.run(30 * S, until=lambda: not any(_hints(cluster, node) for node in fallbacks))
     cluster.run(30 * S)
     assert not any(_records(cluster))
     # No hints are left, so the nodes may forget the key entirely.

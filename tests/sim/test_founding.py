@@ -109,7 +109,7 @@ def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
         change = ReplaceNode(f"n{number}", f"n{new}", f"sim:{new}")
         world.change(number, b"%d" % number, change)
         assert world.run(60 * S, until=lambda number=number: number not in world.hosts)
-        world.run(5 * S, until=lambda number=number: world.hosts.left[number].life is None)
+        world.run(5 * S, until=lambda number=number: world.hosts.left[number].incarnation is None)
     assert {*world.hosts} == {3, 4, 5}
 
     away.start()
@@ -118,12 +118,12 @@ def test_returning_member_gets_the_topology_after_all_its_peers_were_replaced(
         return away.identity is not None and away.identity.topology == world.topology
 
     assert world.run(5 * S, until=is_told)
-    assert away.life is not None
-    counts = [away.life.replica.proofs.is_proven(each) for each in map(Partition, range(8))]
+    assert away.incarnation is not None
+    counts = [away.incarnation.replica.proofs.is_proven(each) for each in map(Partition, range(8))]
     assert counts == [not is_wiped] * 8, "nobody who is left knows of its earlier life"
-    assert (away.life.proposer.voter.life != 0) == is_wiped
+    assert (away.incarnation.proposer.voter.store_id != 0) == is_wiped
     world.run(10 * S)
-    assert away.life.replica.is_proven
+    assert away.incarnation.replica.is_proven
     assert Client(world, 1).get(KEY).value == b"v"
 
 

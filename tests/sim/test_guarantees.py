@@ -82,7 +82,9 @@ def test_the_availability_table_matches_a_simulated_cluster(row):
     for node in replicas[0][:down]:
         cluster.hosts[node].kill()
     cluster.run(SECOND_US)
-    running = [sum(cluster.hosts[node].life is not None for node in each) for each in replicas]
+    running = [
+        sum(cluster.hosts[node].incarnation is not None for node in each) for each in replicas
+    ]
     quickly = {"timeout_us": SECOND_US // 2, "wait": False}
 
     gets = succeeded(cluster, [reader.get(key, **quickly) for key in old])
@@ -97,7 +99,7 @@ def test_the_availability_table_matches_a_simulated_cluster(row):
     fresh = succeeded(cluster, reads)
     listing = Listing(cluster, "all", kv_pb2.ListRequest(), for_us=3 * SECOND_US)
     (is_listed,) = succeeded(cluster, [listing])
-    alive = next((node for node, host in cluster.hosts.items() if host.life is not None), 1)
+    alive = next((node for node, host in cluster.hosts.items() if host.incarnation is not None), 1)
     outcomes = cluster.change(alive, b"change", CreateKeyspace("other", {}))
     cluster.run(SECOND_US, until=lambda: bool(outcomes))
     is_changed = bool(outcomes) and outcomes[0].result is ProposalResult.MADE

@@ -30,5 +30,5 @@ def test_a_replica_that_missed_entries_of_a_large_collection_is_repaired(
         assert client.put(key, b"v", at=first).outcome == OK
     cluster.hosts[last].start()
     converge(cluster)
-    sums = cluster.hosts[first].life.replica.trees.sums
+    sums = cluster.hosts[first].incarnation.replica.trees.sums
     assert sums.are_any, "the exchange did not request chunk digests"

@@ -35,8 +35,8 @@ def filled(seed: int, **settings: Any) -> tuple[Cluster, Client]:
     return cluster, client
 
 
-def listing(cluster: Cluster, *, for_us: int = 30_000_000, **asked: Any) -> Listing:
-    return Listing(cluster, "test", kv_pb2.ListRequest(**asked), for_us=for_us)
+def listing(cluster: Cluster, *, for_us: int = 30_000_000, **requested: Any) -> Listing:
+    return Listing(cluster, "test", kv_pb2.ListRequest(**requested), for_us=for_us)
 
 
 def test_scan_returns_each_unchanged_key_once_while_nodes_are_killed_and_paused(seed: int) -> None:
@@ -53,7 +53,7 @@ def test_scan_returns_each_unchanged_key_once_while_nodes_are_killed_and_paused(
         cluster.hosts[3].resume()
         assert cluster.run(30_000_000, until=lambda: found.outcome is not None)
     assert found.outcome == OK
-    assert {key: found.told.get(key) for key in KEYS[5:]} == {
+    assert {key: found.returned.get(key) for key in KEYS[5:]} == {
         key: b"value of " + key for key in KEYS[5:]
     }
 
@@ -63,7 +63,7 @@ def test_checker_detects_a_scan_page_that_misses_an_acknowledged_key(seed: int) 
     front = cluster.front(1)
     assert front is not None
     with pytest.raises(Broken) as broken:
-        tell(cluster, front, ListResult(1, (), 0, b""))
+        send_result(cluster, front, ListResult(1, (), 0, b""))
     assert broken.value.invariant == "11-listed-as-read"
 
 
@@ -72,21 +72,21 @@ def test_checker_detects_a_scan_page_with_keys_never_written_or_past_its_cursor(
     front = cluster.front(1)
     assert front is not None
     names = sorted(encode_key("default", key) for key in (*KEYS, b"never"))
-    for told in (
+    for reported in (
         ListResult(1, tuple(map(ListedKey, names)), len(names), b""),
         ListResult(1, (ListedKey(names[-1]),), 1, names[0]),
     ):
         with pytest.raises(Broken) as broken:
-            tell(cluster, front, told)
+            send_result(cluster, front, reported)
         assert broken.value.invariant == "11-listed-once"
 
 
-def tell(cluster: Cluster, front: Front, told: ListResult) -> None:
+def send_result(cluster: Cluster, front: Front, reported: ListResult) -> None:
     """Make a node return a made-up page."""
     front.list_page(kv_pb2.ListRequest().SerializeToString(), lambda _: None)
     session = SessionId(front._last_session)
     assert cluster.now_us == Instant(cluster.now_us)
-    front.on_page(session, told)
+    front.on_page(session, reported)
 
 
 @pytest.mark.parametrize("bug", ["", "one owner will do", "any digest will do"])
@@ -107,17 +107,17 @@ def test_checker_detects_a_scan_that_trusts_one_stale_replica(
     elif bug:
         monkeypatch.setattr(page, "digest_of", lambda states: 1)
         monkeypatch.setattr(slices, "digest_of", lambda states: 1)
-    told: list[bytes | None] = []
+    reported: list[bytes | None] = []
     front = cluster.front(3)
     assert front is not None
-    front.list_page(kv_pb2.ListRequest().SerializeToString(), told.append)
+    front.list_page(kv_pb2.ListRequest().SerializeToString(), reported.append)
     if not bug:
-        assert cluster.run(5_000_000, until=lambda: bool(told))
-        assert told[0] is not None
-        assert len(kv_pb2.ListResponse.FromString(told[0]).entries) == len(KEYS)
+        assert cluster.run(5_000_000, until=lambda: bool(reported))
+        assert reported[0] is not None
+        assert len(kv_pb2.ListResponse.FromString(reported[0]).entries) == len(KEYS)
     else:
         with pytest.raises(Broken) as broken:
-            cluster.run(5_000_000, until=lambda: bool(told))
+            cluster.run(5_000_000, until=lambda: bool(reported))
         assert broken.value.invariant == "11-listed-as-read"
 
 
@@ -128,4 +128,4 @@ def test_checker_detects_a_scan_that_returns_a_key_twice(seed: int) -> None:
     found.outcome = None
     again = kv_pb2.ListResponse(entries=[kv_pb2.ListEntry(key=KEYS[0])])
     with pytest.raises(Broken, match="told twice"):
-        found._hear(found._question, again.SerializeToString())
+        found._on_page(found._question, again.SerializeToString())

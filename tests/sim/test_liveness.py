@@ -27,21 +27,23 @@ def cluster_of(seed: int, *, sloppy: bool = True) -> Cluster:
     """Return a cluster of five nodes that have been up and idle for a while."""
     cluster = Cluster(seed, keyspace=Keyspace(name="default", sloppy=sloppy))
     cluster.run(5 * S)
-    assert all(standing is PeerState.UP for standing in standings(cluster).values())
+    assert all(peer_state is PeerState.UP for peer_state in peer_states(cluster).values())
     return cluster
 
 
-def standings(cluster: Cluster) -> dict[tuple[NodeNumber, NodeNumber], PeerState]:
+def peer_states(cluster: Cluster) -> dict[tuple[NodeNumber, NodeNumber], PeerState]:
     """Return each running node's view of each peer."""
     return {
-        (here, there): host.links.standing(there)
+        (here, there): host.links.peer_state(there)
         for here, host in cluster.hosts.items()
         for there in cluster.hosts
         if here != there and host.links is not None
     }
 
 
-def told(cluster: Cluster, here: NodeNumber, there: NodeNumber, since_us: int) -> list[str]:
+def state_changes(
+    cluster: Cluster, here: NodeNumber, there: NodeNumber, since_us: int
+) -> list[str]:
     """Return the names of the state changes that a node has seen for a peer."""
     return [
         type(change.event).__name__
@@ -53,27 +55,27 @@ def told(cluster: Cluster, here: NodeNumber, there: NodeNumber, since_us: int) -
 def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topology(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard: list[int] = []
+    received: list[int] = []
     echo = Transport._echo
 
     def noting(self: Transport, accepted: Accepted, number: int) -> None:
-        heard.append(accepted.stream.source)
+        received.append(accepted.stream.source)
         echo(self, accepted, number)
 
     monkeypatch.setattr(Transport, "_echo", noting)
     cluster = cluster_of(seed)
-    assert len(heard) >= 5 * 4, "the first of each stream"
-    heard.clear()
+    assert len(received) >= 5 * 4, "the first of each stream"
+    received.clear()
     cluster.run(S)
-    assert heard == []
+    assert received == []
     cluster.network.links[1, 2].duplicates = 0.01
     cluster.run(S)
-    assert set(heard) == {1, 2}
-    heard.clear()
+    assert set(received) == {1, 2}
+    received.clear()
     cluster.network.links[1, 2].duplicates = 0.0
     cluster.follow(3, cluster.topology.with_members(cluster.topology.members))
     cluster.run(S)
-    assert heard, "a topology is news"
+    assert received, "a topology is news"
     epochs = {host.identity.topology.epoch for host in cluster.hosts.values() if host.identity}
     assert epochs == {2}
 
@@ -81,7 +83,7 @@ def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topolo
 def most_in_a_minute(cluster: Cluster, since_us: int) -> int:
     """Return the most state changes that one node saw for one peer within any minute."""
     most = 0
-    for pair in standings(cluster):
+    for pair in peer_states(cluster):
         instants = [
             at
             for at, who, change in cluster.changes
@@ -91,7 +93,7 @@ def most_in_a_minute(cluster: Cluster, since_us: int) -> int:
     return most
 
 
-def ask_until(cluster: Cluster, clients: list[Client], until_us: int) -> None:
+def read_until(cluster: Cluster, clients: list[Client], until_us: int) -> None:
     """Read and write a few times a second until `until_us`."""
     number = 0
     while cluster.now_us < until_us:
@@ -106,8 +108,8 @@ def test_all_peers_notice_a_killed_node_within_milliseconds(seed: int) -> None:
     cluster.hosts[3].kill()
     cluster.run(5 * MS)
     assert all(
-        (standing is PeerState.DOWN) == (there == 3)
-        for (_, there), standing in standings(cluster).items()
+        (peer_state is PeerState.DOWN) == (there == 3)
+        for (_, there), peer_state in peer_states(cluster).items()
     )
 
 
@@ -118,7 +120,7 @@ def test_restarted_node_is_marked_up_within_milliseconds(seed: int) -> None:
         cluster.run(5 * MS)
         cluster.hosts[3].start()
         cluster.run(20 * MS)
-        assert all(standing is PeerState.UP for standing in standings(cluster).values())
+        assert all(peer_state is PeerState.UP for peer_state in peer_states(cluster).values())
 
 
 @pytest.mark.parametrize("one_way", [False, True])
@@ -128,7 +130,8 @@ def test_isolated_node_is_marked_down_by_all_within_two_seconds(seed: int, one_w
         cluster.cut(3, other, one_way=one_way)
     cluster.run(2 * S)
     assert all(
-        (standing is PeerState.DOWN) == (3 in pair) for pair, standing in standings(cluster).items()
+        (peer_state is PeerState.DOWN) == (3 in pair)
+        for pair, peer_state in peer_states(cluster).items()
     )
 
 
@@ -138,7 +141,7 @@ def test_all_nodes_are_marked_up_within_a_second_after_a_partition_heals(seed: i
     cluster.run(10 * S)
     cluster.heal()
     cluster.run(S)
-    assert all(standing is PeerState.UP for standing in standings(cluster).values())
+    assert all(peer_state is PeerState.UP for peer_state in peer_states(cluster).values())
 
 
 @pytest.mark.slow
@@ -147,9 +150,9 @@ def test_one_way_cut_under_load_marks_the_peer_down_once_and_fails_no_write(seed
     clients = [Client(cluster, number) for number in range(3)]
     cut_us = cluster.now_us
     cluster.cut(3, 1, one_way=True)
-    ask_until(cluster, clients, cut_us + 2 * MINUTE_US)
+    read_until(cluster, clients, cut_us + 2 * MINUTE_US)
     for here, there in ((1, 3), (3, 1)):
-        changes = told(cluster, here, there, cut_us)
+        changes = state_changes(cluster, here, there, cut_us)
         assert [what for what in changes if what != "PeerSuspect"] == ["PeerDown"]
     assert most_in_a_minute(cluster, cut_us) <= 2
     writes = [write for write in cluster.watch.writes if write.began_us >= cut_us]
@@ -168,7 +171,7 @@ def test_lossy_links_change_a_peer_state_at_most_three_times_a_minute(
         for link in cluster.network.links.values():
             link.drops = drops
         begun = cluster.now_us
-        ask_until(cluster, clients, begun + MINUTE_US)
+        read_until(cluster, clients, begun + MINUTE_US)
         cluster.run(MINUTE_US)
         assert most_in_a_minute(cluster, begun) <= 3, cluster.seed
 
@@ -201,7 +204,7 @@ def test_isolated_node_suspects_peers_after_failover_ms_despite_earlier_slow_lin
     cut_us = cluster.now_us
     Client(cluster, 1).put(KEY, b"v", at=a, wait=False)
     cluster.run(320 * MS)  # the adaptive timeout would be 400 ms
-    assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSuspect"]] * 2
+    assert [state_changes(cluster, a, other, cut_us) for other in others] == [["PeerSuspect"]] * 2
 
 
 @pytest.mark.slow

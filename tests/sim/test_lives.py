@@ -20,18 +20,18 @@ from tests.sim.test_cluster import KEY, NAME, cluster_of, relink
 
 
 def written_in(
-    cluster: Cluster, life: int, *, but: NodeNumber = 0, is_delete: bool = False
+    cluster: Cluster, incarnation: int, *, but: NodeNumber = 0, is_delete: bool = False
 ) -> None:
-    """Write the key as the actor `life` to all its replicas except `but`."""
+    """Write the key as the actor `incarnation` to all its replicas except `but`."""
     version = make_version(
         NAME,
-        dot=Dot(life, 1),
-        timestamp=Timestamp((cluster.wall_ms << 16) + life),
-        write_id=b"%08d%08d" % (life, life),
-        value=b"" if is_delete else b"v%d" % life,
+        dot=Dot(incarnation, 1),
+        timestamp=Timestamp((cluster.wall_ms << 16) + incarnation),
+        write_id=b"%08d%08d" % (incarnation, incarnation),
+        value=b"" if is_delete else b"v%d" % incarnation,
         is_tombstone=is_delete,
     )
-    data = encode(NAME, Record(Context({life: 1}), (version,), ()))
+    data = encode(NAME, Record(Context({incarnation: 1}), (version,), ()))
     owners = cluster.owners(NAME)
     elsewhere = next(node for node in cluster.hosts if node not in owners)
     until = Instant(cluster.now_us + 10_000_000)
@@ -47,7 +47,7 @@ def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """Return a cluster without the checks that assume that all writes come from clients."""
     monkeypatch.setattr(steps, "covers_all", lambda *_: True)  # contexts may shrink here
     made = cluster_of(seed)
-    made.lives = 2 * CONTEXT_ENTRIES_MAX  # enough for all the actors that will write
+    made.incarnations = 2 * CONTEXT_ENTRIES_MAX  # enough for all the actors that will write
     made.watch.answers.on_get_result = lambda *_: None  # type: ignore[method-assign]
     made.watch.answers.on_read = lambda *_: None  # type: ignore[method-assign]
     made.watch.check_read = lambda *_: None  # type: ignore[method-assign]
@@ -58,14 +58,14 @@ def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 def test_session_keeps_reading_while_the_oldest_actors_are_pruned_from_the_context(
     cluster: Cluster,
 ) -> None:
-    for life in range(1, CONTEXT_ENTRIES_MAX + 1):
-        written_in(cluster, life)
+    for incarnation in range(1, CONTEXT_ENTRIES_MAX + 1):
+        written_in(cluster, incarnation)
     reader = Client(cluster, 1)
-    for life in range(CONTEXT_ENTRIES_MAX + 1, CONTEXT_ENTRIES_MAX + 4):
+    for incarnation in range(CONTEXT_ENTRIES_MAX + 1, CONTEXT_ENTRIES_MAX + 4):
         assert reader.get(KEY).outcome == OK
-        written_in(cluster, life)
+        written_in(cluster, incarnation)
     last = reader.get(KEY)
-    assert (last.outcome, last.value) == (OK, b"v%d" % life)
+    assert (last.outcome, last.value) == (OK, b"v%d" % incarnation)
 
 
 @pytest.mark.slow
@@ -74,8 +74,8 @@ def test_replica_that_missed_more_actors_than_a_context_holds_converges(cluster:
     written_in(cluster, 1)
     cluster.isolate(away)
     last = CONTEXT_ENTRIES_MAX + 5
-    for life in range(2, last + 1):
-        written_in(cluster, life, but=away, is_delete=life == last)
+    for incarnation in range(2, last + 1):
+        written_in(cluster, incarnation, but=away, is_delete=incarnation == last)
     relink(cluster)
     cluster.run(60_000_000)
     assert len(set(cores(cluster, NAME).values())) == 1

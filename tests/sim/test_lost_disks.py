@@ -122,7 +122,11 @@ def test_reaped_key_stays_deleted_after_all_replicas_reset_their_node_clocks(see
     for host in cluster.hosts.values():
         host.start()
     cluster.run(CONVERGE_US)
-    lives = [host.life for host in cluster.hosts.values()]
-    assert not any(list(life.replica.node_clock) for life in lives if life is not None)
+    incarnations = [host.incarnation for host in cluster.hosts.values()]
+    assert not any(
+        list(incarnation.replica.node_clock)
+        for incarnation in incarnations
+        if incarnation is not None
+    )
     check_full(cluster)
     assert Client(cluster, 1).get(KEY).value is None

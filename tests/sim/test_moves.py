@@ -26,7 +26,7 @@ def begin(seed: int) -> tuple[Cluster, Operator, Client]:
 
     def start() -> None:
         for number, host in world.hosts.items():
-            if host.life is None and number not in operator.lost:
+            if host.incarnation is None and number not in operator.lost:
                 host.start()
 
     operator = Operator(world, Atlas(world, is_unsafe=False), start)
@@ -56,7 +56,9 @@ def test_operator_adds_replaces_swaps_and_removes_nodes_without_data_loss(seed: 
     assert {*world.hosts} == {4, 5, 6, 7, 8}
     assert {*world.hosts.left} == {1, 2, 3}
     left = world.hosts.left.values()
-    assert world.run(5 * S, until=lambda: all(host.life is None for host in left)), "they end"
+    assert world.run(5 * S, until=lambda: all(host.incarnation is None for host in left)), (
+        "they end"
+    )
     assert all(client.get(key).value == b"v" for key in KEYS)
     assert {*client.streams} == {*world.hosts}
     end_well(world, [("default", key) for key in KEYS])
@@ -101,7 +103,7 @@ def test_operator_restarts_a_lost_node_whose_removal_is_refused(seed: int) -> No
     world.run(S)
     operator = Operator(world, Atlas(world, is_unsafe=False), lambda: world.hosts[2].start())
     assert operator.begin("lose", {"node": 2, "is_replaced": False}, random.Random(seed))
-    assert world.run(20 * S, until=lambda: world.hosts[2].life is not None)
+    assert world.run(20 * S, until=lambda: world.hosts[2].incarnation is not None)
     assert not operator.lost
 
 

@@ -35,9 +35,11 @@ def filled(seed: int, keyspace: Keyspace = STRICT) -> Cluster:
 
 def weigh(cluster: Cluster, weight: float) -> None:
     """Change the weight of node `WEIGHED` through a running node."""
-    asked = next(number for number, host in cluster.hosts.items() if host.life is not None)
+    coordinator = next(
+        number for number, host in cluster.hosts.items() if host.incarnation is not None
+    )
     change = SetNode(f"n{WEIGHED}", weight=weight)
-    (outcome,) = _waited(cluster, cluster.change(asked, b"%d" % cluster.now_us, change))
+    (outcome,) = _waited(cluster, cluster.change(coordinator, b"%d" % cluster.now_us, change))
     assert outcome
 
 
@@ -48,8 +50,8 @@ def _waited(cluster: Cluster, outcomes: list) -> list:  # type: ignore[type-arg]
 
 def until(cluster: Cluster, holds: Callable[[], bool]) -> None:
     """Run until a condition holds."""
-    told = f"seed {cluster.seed}: {cluster.topology.transfers[:2]}, {cluster.topology.goals[:2]}"
-    assert cluster.run(LATEST_US, until=holds), told
+    message = f"seed {cluster.seed}: {cluster.topology.transfers[:2]}, {cluster.topology.goals[:2]}"
+    assert cluster.run(LATEST_US, until=holds), message
 
 
 def has_moved(cluster: Cluster) -> bool:
@@ -120,9 +122,9 @@ def test_node_that_lost_and_regained_a_partition_while_down_starts_a_new_term(
         assert client.put(key, b"new").outcome == OK
     weigh(cluster, 1.0)
     cluster.hosts[WEIGHED].start()
-    life = cluster.hosts[WEIGHED].life
-    assert life is not None
-    until(cluster, lambda: life.topology.epoch == cluster.topology.epoch)
+    incarnation = cluster.hosts[WEIGHED].incarnation
+    assert incarnation is not None
+    until(cluster, lambda: incarnation.topology.epoch == cluster.topology.epoch)
     regained = held & {*cluster.topology.partitions_of(WEIGHED)}
     assert all(cluster.topology.term(each, WEIGHED) > 1 for each in regained)
     check_well(cluster)

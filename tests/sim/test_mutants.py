@@ -153,11 +153,11 @@ def test_testing_page_lists_every_mutant_with_the_invariant_that_it_breaks() -> 
     rows = re.findall(
         r"^\| (\d[^|]+|[a-z]+-[^|]+) \| [^|]+ \| ?([^|]*?) ?\|$", PAGE.read_text(), re.MULTILINE
     )
-    told = {
+    reported = {
         name: broken.split(", ") for broken, names in rows for name in names.split("; ") if name
     }
-    assert set(told) == set(MUTANTS)
-    assert [bug.name for bug in MUTANTS.values() if bug.breaks not in told[bug.name]] == []
+    assert set(reported) == set(MUTANTS)
+    assert [bug.name for bug in MUTANTS.values() if bug.breaks not in reported[bug.name]] == []
 
 
 def test_recorded_seed_of_every_mutant_is_within_the_seed_limit() -> None:

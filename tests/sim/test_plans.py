@@ -26,18 +26,18 @@ def test_the_same_seed_gives_the_same_plan_and_another_one_does_not() -> None:
 
 
 def test_overriding_nodes_and_rate_keeps_the_duration_and_clients_of_a_plan() -> None:
-    drawn, asked = generate(7), generate(7, nodes=5, rate=3)
+    drawn, requested = generate(7), generate(7, nodes=5, rate=3)
 
-    begun = [item for item in asked.operations if item.at_us < asked.safety_us]
-    assert (asked.nodes, len(begun)) == (5, 3 * asked.safety_us // 1_000_000)
-    assert (asked.safety_us, asked.clients) == (drawn.safety_us, drawn.clients)
+    begun = [item for item in requested.operations if item.at_us < requested.safety_us]
+    assert (requested.nodes, len(begun)) == (5, 3 * requested.safety_us // 1_000_000)
+    assert (requested.safety_us, requested.clients) == (drawn.safety_us, drawn.clients)
 
 
 def test_is_usual_only_resets_the_settings_of_a_plan_to_defaults() -> None:
-    drawn, asked = generate(7), generate(7, is_usual=True)
+    drawn, requested = generate(7), generate(7, is_usual=True)
 
     assert drawn.limits
-    assert asked == replace(drawn, limits={}, knobs={})
+    assert requested == replace(drawn, limits={}, knobs={})
 
 
 def test_a_plan_of_another_format_is_refused() -> None:

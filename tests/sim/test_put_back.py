@@ -82,7 +82,7 @@ def test_session_keeps_reading_an_untracked_key_after_a_restore_from_backup(seed
     assert client.engine.session.lost == 0  # the missing write may belong to another key
 
 
-def only_stand_ins_have_it(seed: int) -> Client:
+def only_fallbacks_have_it(seed: int) -> Client:
     """Return a client whose last write survives only as hints on nodes that it cannot reach.
 
     The client reaches all replicas, but the only one that had the write has been wiped.
@@ -106,31 +106,31 @@ def only_stand_ins_have_it(seed: int) -> Client:
         cluster.cut(owner, other)
         client.cut(other)
     for node in away:
-        client.mend(node)
-        cluster.mend(node, owner)
+        client.reconnect(node)
+        cluster.reconnect(node, owner)
     cluster.hosts[owner].start()
     cluster.run(100_000)
-    life = cluster.hosts[owner].life
-    assert life is not None
+    incarnation = cluster.hosts[owner].incarnation
+    assert incarnation is not None
     partition = cluster.partition_of(NAME)
-    assert cluster.run(60_000_000, until=lambda: life.replica.proofs.is_proven(partition))
+    assert cluster.run(60_000_000, until=lambda: incarnation.replica.proofs.is_proven(partition))
     return client
 
 
 def test_session_does_not_give_up_a_write_that_unreachable_fallbacks_may_hold(seed: int) -> None:
-    client = only_stand_ins_have_it(seed)
+    client = only_fallbacks_have_it(seed)
     assert client.get(KEY).outcome == FAILED
     assert not client.lost_us
     client.cluster.heal()
     for node in client.cluster.hosts:
-        client.mend(node)
+        client.reconnect(node)
     assert client.get(KEY).value == b"2"
 
 
 def test_checker_detects_a_session_that_gives_up_a_write_still_held_as_a_hint(seed: int) -> None:
-    client = only_stand_ins_have_it(seed)
-    told = client.engine.on_hints
-    client.engine.on_hints = lambda now, *, has_hints: told(now, has_hints=False)  # type: ignore[method-assign]
+    client = only_fallbacks_have_it(seed)
+    reported = client.engine.on_hints
+    client.engine.on_hints = lambda now, *, has_hints: reported(now, has_hints=False)  # type: ignore[method-assign]
     with pytest.raises(Broken, match="gives up what node"):
         client.get(KEY)
 

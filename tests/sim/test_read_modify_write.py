@@ -143,8 +143,8 @@ def test_checker_detects_writes_lost_by_a_context_that_covers_hidden_siblings(se
     """Contexts once had this bug. Planting it again shows that the check is effective."""
 
     def too_large(op: object, decision: object, merged: object) -> object:
-        heard, _ = contexts(op, decision, merged)  # type: ignore[arg-type]
-        return heard, heard
+        received, _ = contexts(op, decision, merged)  # type: ignore[arg-type]
+        return received, received
 
     contexts = explain.contexts
     bug = Mutant("too large a context", "", lambda: [(explain, "contexts", too_large)])

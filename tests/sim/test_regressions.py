@@ -57,10 +57,10 @@ def test_regression_plan_is_short_commented_and_in_canonical_form(path: Path) ->
 
 
 def _any_report_is_taken_over() -> list[Place]:
-    def before(self: ExchangeResponder, peer: NodeNumber, ask: TakeOver) -> None:
-        view = self._holdings.shared(peer, ask.partition)
+    def before(self: ExchangeResponder, peer: NodeNumber, query: TakeOver) -> None:
+        view = self._holdings.shared(peer, query.partition)
         if view is not None:
-            self._holdings.take_over(view, ask.report)
+            self._holdings.take_over(view, query.report)
 
     return [(ExchangeResponder, "_take_over", before)]
 

@@ -101,7 +101,7 @@ def test_failed_operation_that_the_healthy_nodes_could_serve_is_a_violation(
     late = replace(quiet_plan().operations[0], at_us=12_000_000)
     plan = quiet_plan(operations=(late,), liveness_us=13_000_000, core=(1, 2, 3, 4))
     assert run(plan).violation is None
-    monkeypatch.setattr(Host, "hear", lambda self, event: None)
+    monkeypatch.setattr(Host, "submit", lambda self, event: None)
 
     violation = run(plan).violation
 
@@ -174,14 +174,14 @@ def test_uncaught_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> N
     [pytest.param(n, marks=() if n < _QUICK_PARTS else pytest.mark.slow) for n in range(_PARTS)],
 )
 def test_random_plans_break_no_invariant(part: int, request: pytest.FixtureRequest) -> None:
-    told, excuses = [], Counter[str]()
+    reported, excuses = [], Counter[str]()
     for plan in plans(part):
         verdict = run(plan)
         excuses += verdict.excuses
         if (violation := verdict.violation) is not None:
             how = f"python -m tests.sim --seed {plan.seed} --shrink"
-            told.append(f"{violation.message}\nmake it short with: {how}")
+            reported.append(f"{violation.message}\nmake it short with: {how}")
     # tests/conftest.py adds these up and prints them after the run.
     counts = {excuse.value: excuses[excuse] for excuse in Excuse}
     request.node.user_properties.append(("excuses", counts))
-    assert not told, "\n\n".join(told)
+    assert not reported, "\n\n".join(reported)

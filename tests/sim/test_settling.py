@@ -72,9 +72,9 @@ def is_settled(cluster: Cluster) -> bool:
 
 
 def settling_of(cluster: Cluster, node: NodeNumber) -> Settler:
-    life = cluster.hosts[node].life
-    assert life is not None
-    return life.background.settler
+    incarnation = cluster.hosts[node].incarnation
+    assert incarnation is not None
+    return incarnation.background.settler
 
 
 def is_prune(message: PeerMessage) -> bool:
@@ -104,9 +104,12 @@ def test_losing_sibling_moves_to_the_conflict_logs_and_reads_are_unchanged(seed:
     assert [answer(cluster, at=node) for node in owners] == [b"A"] * 3
     assert logged(cluster) == {node: [b"B"] for node in owners}
     for node in owners:
-        life = cluster.hosts[node].life
-        assert life is not None
-        assert (life.replica.conflicts.open, life.background.settler.in_flight) == (0, 0)
+        incarnation = cluster.hosts[node].incarnation
+        assert incarnation is not None
+        assert (incarnation.replica.conflicts.open, incarnation.background.settler.in_flight) == (
+            0,
+            0,
+        )
 
 
 def test_equal_values_with_different_expiry_are_a_conflict_and_one_is_logged(seed: int) -> None:
@@ -132,7 +135,7 @@ def test_conflicts_restored_from_a_backup_are_acknowledged_only_once_durable(see
     host = cluster.hosts[a]
     (entry,) = host.entries()
     older = entry._replace(time_ms=entry.time_ms - 1)
-    host.hear(ConflictsRestored([encode_entry(older)], 7))
+    host.submit(ConflictsRestored([encode_entry(older)], 7))
     assert cluster.run(A_WHILE_US, until=lambda: bool(host.restored))
     host.kill(keeps=False)
     host.start()
@@ -248,7 +251,7 @@ def test_prune_sent_before_the_replicas_changed_is_ignored(seed: int) -> None:
         cluster.topology, epoch=cluster.topology.epoch + 1, owner_numbers=tuple(rows)
     )
     state = held(cluster, c)
-    cluster.hosts[c].hear(TopologyChanged(newer))
+    cluster.hosts[c].submit(TopologyChanged(newer))
     release(cluster, a)
     cluster.run(10_000)
     assert values(held(cluster, b)) == [b"A"]
@@ -298,13 +301,13 @@ def conflicting_cluster(seed: int) -> Cluster:
 
 
 def kill(cluster: Cluster, node: NodeNumber) -> None:
-    if cluster.hosts[node].life is not None:
+    if cluster.hosts[node].incarnation is not None:
         cluster.hosts[node].kill()
 
 
 def start_all(cluster: Cluster) -> None:
     for host in cluster.hosts.values():
-        if host.life is None:
+        if host.incarnation is None:
             host.start()
 
 
@@ -341,17 +344,17 @@ def test_conflict_resolution_changes_no_read_result_in_random_histories(
     while histories < scaled(10, soak=1_500) or conflicts < scaled(1, soak=200):
         histories += 1
         cluster = conflicting_cluster(rng.getrandbits(32))
-        told = full_answer(cluster)
-        assert told is not None
+        reported = full_answer(cluster)
+        assert reported is not None
         for _ in range(12):
             disturb(cluster)
             now = full_answer(cluster)
-            assert now is None or now == told, f"seed {cluster.seed}: {told} became {now}"
+            assert now is None or now == reported, f"seed {cluster.seed}: {reported} became {now}"
         cluster.heal()
         start_all(cluster)
         end_well(cluster, [("default", KEY)])
         settle_all(cluster)
-        assert full_answer(cluster) == told, cluster.seed
+        assert full_answer(cluster) == reported, cluster.seed
         check_all_found(cluster)
         conflicts += any(logged(cluster).values())
 

@@ -29,11 +29,11 @@ def attempt(
     number: int,
     *nodes: int,
     kind: WriteKind = WriteKind.WRITE,
-    **stand_ins: int,
+    **fallbacks: int,
 ) -> None:
     """Record a write sent to replicas and fallbacks (`n4=2`: node 4 is a fallback for 2)."""
-    asked = dict.fromkeys(nodes, 0) | {int(k[1:]): v for k, v in stand_ins.items()}
-    for node, owner in asked.items():
+    requested = dict.fromkeys(nodes, 0) | {int(k[1:]): v for k, v in fallbacks.items()}
+    for node, owner in requested.items():
         message = ReplicaWrite(number, NAME, Encoded(b""), Instant(1), kind, 0, owner)
         slots.on_message(coordinator, node, message)
 
@@ -83,14 +83,14 @@ def test_requests_for_other_writes_and_handoffs_fill_no_slots() -> None:
     assert slots.filled(NAME, W1, OWNERS, (2, 4)) == 1
 
 
-def of_one_dot(*asked: tuple[int, int, int]) -> Slots:
+def of_one_dot(*requested: tuple[int, int, int]) -> Slots:
     """Record node 1 sending one dot, once for each (operation id, fallback, replica)."""
     slots = Slots()
     slots.on_put(1, put())
     written = encode(NAME, record(version("a1", key=NAME)))
-    for number, stand_in, owner in asked:
+    for number, fallback, owner in requested:
         message = ReplicaWrite(number, NAME, written, Instant(1), WriteKind.WRITE, 0, owner)
-        slots.on_message(1, stand_in, message)
+        slots.on_message(1, fallback, message)
     return slots
 
 

@@ -15,7 +15,7 @@ def test_event_log_lists_every_event_in_order(seed: int) -> None:
     world = World(seed)
     world.writes("a1")
     world.holds(world.owners[0], record(version("a2", ms=1, key=NAME)))
-    lines = world.cluster.stories.tell(NAME).splitlines()
+    lines = world.cluster.stories.describe(NAME).splitlines()
     assert [line.split()[2] for line in lines] == ["store", "store", "store", "end", "store"]
     assert "0001:1=b'a1'" in lines[0] and "0001:2=b'a2'" in lines[-1]
 
@@ -25,14 +25,14 @@ def test_event_log_shows_each_response_and_its_sender(seed: int) -> None:
     client = Client(world.cluster, 1)
     client.put(b"k", b"v", at=world.owners[0])
     client.get(b"k", at=world.owners[0], r=3)
-    lines = world.cluster.stories.tell(NAME).splitlines()
-    told = [line.split("s  ", 1)[1] for line in lines]
+    lines = world.cluster.stories.describe(NAME).splitlines()
+    reported = [line.split("s  ", 1)[1] for line in lines]
     a, b, c = world.owners
     for owner in (b, c):
-        assert any(line.startswith(f"reply {owner} {a} DONE") for line in told)
-    assert any(line.startswith(f"answer {a} ") and "ok, held by" in line for line in told)
-    assert any(line.startswith(f"answer {a} ") and "reads b'v'" in line for line in told)
-    assert told[-1] == "end of client 1: ok, b'v'"
+        assert any(line.startswith(f"reply {owner} {a} DONE") for line in reported)
+    assert any(line.startswith(f"answer {a} ") and "ok, held by" in line for line in reported)
+    assert any(line.startswith(f"answer {a} ") and "reads b'v'" in line for line in reported)
+    assert reported[-1] == "end of client 1: ok, b'v'"
 
 
 def test_event_log_includes_machine_events_of_the_replicas_of_its_key(seed: int) -> None:
@@ -45,7 +45,7 @@ def test_event_log_includes_machine_events_of_the_replicas_of_its_key(seed: int)
         cluster.hosts[node].start()
     cluster.cut(world.owners[0], other)
     world.writes("a1", at=world.owners[:1])
-    lines = cluster.stories.tell(NAME, world.owners).splitlines()
+    lines = cluster.stories.describe(NAME, world.owners).splitlines()
     assert [line.split()[2] for line in lines] == ["kill", "wipe", "start", "cut", "store", "end"]
 
 
@@ -53,4 +53,4 @@ def test_truncated_event_log_says_how_many_events_were_dropped(seed: int) -> Non
     world = World(seed)
     for _ in range(KEPT + 100):
         world.cluster.stories.note(NAME, 1, "event", ("again",))
-    assert world.cluster.stories.tell(NAME).startswith("100 earlier events are left out\n")
+    assert world.cluster.stories.describe(NAME).startswith("100 earlier events are left out\n")

@@ -73,8 +73,8 @@ def test_put_with_a_context_read_before_a_touch_replaces_the_touched_value() -> 
     read = ada.get(b"k")
     touch(bob, b"k", 90_000)
     ada.put(b"k", b"new", context=read, ttl_ms=60_000)
-    told = bob.get(b"k", explain=True)
-    assert (told.value, told.values) == (b"new", frozenset((b"new",)))
+    reported = bob.get(b"k", explain=True)
+    assert (reported.value, reported.values) == (b"new", frozenset((b"new",)))
 
 
 def test_checker_accepts_the_votes_of_a_touched_version_after_many_other_attempts() -> None:
@@ -128,8 +128,8 @@ def test_touch_across_a_network_partition_does_not_resurrect_a_deleted_value() -
     assert alone.outcome in (NOT_APPLIED, "uncertain")  # one replica is no quorum
     world.heal()
     for node in world.hosts:
-        ada.mend(node)
-        bob.mend(node)
+        ada.reconnect(node)
+        bob.reconnect(node)
     reader = end_well(world, [("default", b"k")])
     assert reader.get(b"k").value is None
 

@@ -52,10 +52,10 @@ def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
     for partition in map(Partition, range(topology.partitions)):
         roots = set()
         for number in topology.current_replicas(partition, 3):
-            life = cluster.host_at(NodeNumber(number)).life
-            assert life is not None
-            assert life.replica.proofs.is_proven(partition), (number, partition)
-            roots.add(life.replica.trees.root(partition, 1))
+            incarnation = cluster.host_at(NodeNumber(number)).incarnation
+            assert incarnation is not None
+            assert incarnation.replica.proofs.is_proven(partition), (number, partition)
+            roots.add(incarnation.replica.trees.root(partition, 1))
         assert len(roots) == 1, (partition, topology.current_replicas(partition, 3))
 
 

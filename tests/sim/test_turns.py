@@ -54,7 +54,7 @@ TOPOLOGY = Cluster(1, nodes=3).topology
 
 
 def check(
-    turn: Turn, *, items: int = 1, waiting: int = 0, fetched: int = 0, lives: int = 3
+    turn: Turn, *, items: int = 1, waiting: int = 0, fetched: int = 0, incarnations: int = 3
 ) -> None:
     check_turn(
         turn,
@@ -63,7 +63,7 @@ def check(
         fetched=fetched,
         limits=LIMITS,
         topology=TOPOLOGY,
-        lives=lives,
+        incarnations=incarnations,
     )
 
 
@@ -74,13 +74,13 @@ def test_items_of_counts_the_requests_and_scan_results_in_events() -> None:
 
 def test_each_losing_sibling_to_log_counts_as_one_input_item() -> None:
     dots = tuple(Dot(7, counter) for counter in range(1, 128))
-    ask = LogLosers(1, KEY, Fence(1, 7, b"digest"), 0, Dot(7, 128), dots, "votes")
+    query = LogLosers(1, KEY, Fence(1, 7, b"digest"), 0, Dot(7, 128), dots, "votes")
     logged = turn_of(entries=len(dots))
 
-    check(logged, items=items_of([BackgroundRequests(2, [ask])]))
+    check(logged, items=items_of([BackgroundRequests(2, [query])]))
 
     with pytest.raises(Broken, match="127 entries written"):
-        check(logged, items=items_of([BackgroundRequests(2, [ask._replace(losers=dots[:1])])]))
+        check(logged, items=items_of([BackgroundRequests(2, [query._replace(losers=dots[:1])])]))
 
 
 def test_each_restored_conflict_log_entry_counts_as_one_input_item() -> None:
@@ -97,9 +97,9 @@ def test_turn_may_reset_the_floors_of_all_partitions_and_incarnations() -> None:
     dropped = turn_of(
         entries=1, node_clock=21 * TOPOLOGY.partitions
     )  # plus the entries of their terms
-    check(dropped, lives=20)
+    check(dropped, incarnations=20)
     with pytest.raises(Broken, match="168 floors written in one turn, the bound is 160"):
-        check(dropped, lives=19)
+        check(dropped, incarnations=19)
 
 
 def test_turn_within_the_bounds_of_its_input_passes() -> None:

@@ -47,8 +47,8 @@ def test_votes_sent_in_one_turn_to_different_nodes_may_be_out_of_order(seed: int
     """One turn handles two rounds of one proposer, and a round of another in between."""
     cluster = cluster_of(seed)
     for number, proposer in enumerate((1, 2, 1), start=1):
-        ask = Ballot(BallotKind.PREPARE, 1, Round(number, proposer), 0)
-        cluster.inject(proposer, 3, ask)
+        query = Ballot(BallotKind.PREPARE, 1, Round(number, proposer), 0)
+        cluster.inject(proposer, 3, query)
     cluster.run(S)
     with pytest.raises(Broken, match=r"had promised Round\(number=3, proposer=1\)"):
         cluster.votes.on_ballot(3, promised(FIRST))
@@ -70,7 +70,7 @@ def test_checker_detects_a_wiped_acceptor_that_keeps_voting(
     cluster = cluster_of(seed)
     cluster.change(1, b"zero", CreateKeyspace("first", {}))
     cluster.run(2 * S)
-    monkeypatch.setattr(Acceptor, "reset", lambda self, life, batch: None)
+    monkeypatch.setattr(Acceptor, "reset", lambda self, incarnation, batch: None)
     for number in (3, 4, 5):
         cluster.hosts[number].kill()
     cluster.inject(1, 2, Ballot(BallotKind.PREPARE, cluster.topology.epoch, Round(1_000, 1), 0))
@@ -116,7 +116,7 @@ def test_pending_replica_may_serve_reads_only_after_reporting_proven_in_its_term
         transfers=(Transfer(0, read, TransferStage.HANDING_OVER, 10),),
     )
     votes = Votes(1)
-    votes.on_standing(4, MemberStatus(epoch, frozenset({0})))
+    votes.on_status(4, MemberStatus(epoch, frozenset({0})))
     if epoch == before.epoch:
         votes.on_topology(before, handed)
         return

@@ -38,19 +38,19 @@ def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
     seed: int, fault: str
 ) -> None:
     cluster = cluster_of(seed)
-    cluster.tells_digests = True
+    cluster.supports_digests = True
     cluster.add_strangers(1)
     client, chance = Client(cluster, 0), cluster.chance("load")
-    asked: list[Read | Write] = []
+    requested: list[Read | Write] = []
 
     def operate(for_us: int) -> None:
         end_us = cluster.now_us + for_us
         while cluster.now_us < end_us:
             key = b"%d" % chance.randrange(200)
             if chance.random() < 0.5:
-                asked.append(client.put(key, b"%d" % cluster.now_us, wait=False))
+                requested.append(client.put(key, b"%d" % cluster.now_us, wait=False))
             else:
-                asked.append(client.get(key, wait=False))
+                requested.append(client.get(key, wait=False))
             cluster.run(chance.randrange(80 * MS))
 
     operate(S)
@@ -64,6 +64,6 @@ def test_latency_stays_low_during_rebalancing_with_a_node_unreachable(
         end(cluster, victim)
         operate(2 * S)
     cluster.run(5 * S)
-    assert {each.outcome for each in asked} == {OK}
-    took_us = max((each.ended_us or 0) - each.began_us for each in asked)
+    assert {each.outcome for each in requested} == {OK}
+    took_us = max((each.ended_us or 0) - each.began_us for each in requested)
     assert took_us < LONGEST_US, f"seed {seed}: {took_us // MS} ms"

@@ -36,16 +36,16 @@ print(run(plan.only([*names[:60], *(name for name in names if name[0] == "f")]))
 """
 
 
-def standing(cluster: Cluster, here: NodeNumber, there: NodeNumber) -> PeerState:
+def peer_state(cluster: Cluster, here: NodeNumber, there: NodeNumber) -> PeerState:
     links = cluster.hosts[here].links
     assert links is not None
-    return links.standing(there)
+    return links.peer_state(there)
 
 
 def unproven(cluster: Cluster, node: NodeNumber) -> int:
-    life = cluster.hosts[node].life
-    assert life is not None
-    return len(life.replica.proofs.unproven)
+    incarnation = cluster.hosts[node].incarnation
+    assert incarnation is not None
+    return len(incarnation.replica.proofs.unproven)
 
 
 @pytest.mark.slow
@@ -67,16 +67,16 @@ def test_the_same_seed_gives_the_same_trace_in_any_process(seed: int) -> None:
 def test_paused_node_is_marked_down_and_resumes_as_the_same_incarnation(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, _ = cluster.owners(NAME)
-    life = cluster.hosts[a].life
+    incarnation = cluster.hosts[a].incarnation
     cluster.hosts[a].pause()
     cluster.run(3 * S)
-    assert standing(cluster, b, a) is PeerState.DOWN
+    assert peer_state(cluster, b, a) is PeerState.DOWN
     assert Client(cluster, 1).put(KEY, b"v", at=b).outcome == OK
     assert not holds(cluster, a, b"v")
     cluster.hosts[a].resume()
     cluster.run(3 * S)
-    assert cluster.hosts[a].life is life
-    assert standing(cluster, b, a) is PeerState.UP
+    assert cluster.hosts[a].incarnation is incarnation
+    assert peer_state(cluster, b, a) is PeerState.UP
 
 
 def test_node_closes_its_accepted_streams_after_a_long_pause(seed: int) -> None:
@@ -171,7 +171,7 @@ def test_failed_sync_stops_the_node_and_other_nodes_serve_the_write(seed: int) -
     cluster.hosts[a].disk.fails_next_sync = True
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
     cluster.run(100 * MS)
-    assert cluster.hosts[a].life is None
+    assert cluster.hosts[a].incarnation is None
     assert "StorageFenced" in cluster.hosts[a].why_ended
     cluster.hosts[a].start()
     cluster.run(S)
@@ -184,11 +184,11 @@ def test_node_that_finds_damage_restarts_rebuilds_and_catches_up(seed: int) -> N
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
     cluster.run(100 * MS)
     cluster.hosts[a].disk.unreadable(Family.RECORDS, NAME)
-    before = cluster.hosts[a].life
+    before = cluster.hosts[a].incarnation
     Client(cluster, 1).get(KEY, at=a)
     cluster.run(S)
-    assert cluster.hosts[a].life is not before
-    assert cluster.hosts[a].life is not None
+    assert cluster.hosts[a].incarnation is not before
+    assert cluster.hosts[a].incarnation is not None
     assert cluster.run(60 * S, until=lambda: unproven(cluster, a) == 0)
     assert holds(cluster, a, b"v")
 
@@ -201,10 +201,10 @@ def test_node_whose_first_sync_fails_does_not_start_but_can_be_started_again(see
         if damaged:
             cluster.hosts[1].disk.unreadable(Family.META, b"start")
         cluster.hosts[1].start()
-        assert cluster.hosts[1].life is None
+        assert cluster.hosts[1].incarnation is None
         assert "cannot begin" in cluster.hosts[1].why_ended
     cluster.hosts[1].start()
-    assert cluster.hosts[1].life is not None
+    assert cluster.hosts[1].incarnation is not None
 
 
 def test_node_held_down_does_not_restart_to_rebuild(seed: int) -> None:
@@ -213,10 +213,10 @@ def test_node_held_down_does_not_restart_to_rebuild(seed: int) -> None:
     assert Client(cluster, 0).put(KEY, b"v", at=a).outcome == OK
     cluster.hosts[a].disk.unreadable(Family.RECORDS, NAME)
     Client(cluster, 1).get(KEY, at=a)
-    assert cluster.hosts[a].life is None
+    assert cluster.hosts[a].incarnation is None
     cluster.hosts[a].down()
     cluster.run(10 * S)
-    assert cluster.hosts[a].life is None
+    assert cluster.hosts[a].incarnation is None
 
 
 def test_node_with_a_full_disk_catches_up_once_space_is_free(seed: int) -> None:
@@ -259,12 +259,12 @@ def test_node_detects_its_own_clock_jump_and_its_correction(seed: int) -> None:
     cluster.hosts[2].set_clock(120_000)
     cluster.run(S)
     for number, host in cluster.hosts.items():
-        assert host.life is not None
-        assert host.life.coordinator.clock_is_off == (number == 2)
+        assert host.incarnation is not None
+        assert host.incarnation.coordinator.clock_is_off == (number == 2)
     cluster.hosts[2].set_clock(0)
     cluster.run(S)
-    assert cluster.hosts[2].life is not None
-    assert not cluster.hosts[2].life.coordinator.clock_is_off
+    assert cluster.hosts[2].incarnation is not None
+    assert not cluster.hosts[2].incarnation.coordinator.clock_is_off
 
 
 # --- streams ------------------------------------------------------------------------------------
@@ -286,20 +286,20 @@ def test_clogged_link_delivers_its_frames_when_the_clog_ends(seed: int) -> None:
 
 def test_unclog_all_delivers_the_waiting_frames(seed: int) -> None:
     cluster = Cluster(seed)
-    heard: list[int] = []
+    received: list[int] = []
     cluster.network.clog(1, 2, 10 * S)
     cluster.network.clog(1, 2, 5 * S)
     for number in range(3):
-        cluster.network.carry((1, 2), [0], 0, (heard.append, number))
+        cluster.network.transmit((1, 2), [0], 0, (received.append, number))
     cluster.run(S)
-    assert heard == []
+    assert received == []
 
     cluster.network.unclog_all()
 
-    assert sorted(heard) == [0, 1, 2]
-    cluster.network.carry((1, 2), [0], 0, (heard.append, 3))
+    assert sorted(received) == [0, 1, 2]
+    cluster.network.transmit((1, 2), [0], 0, (received.append, 3))
     cluster.run(10 * MS)
-    assert heard[-1] == 3
+    assert received[-1] == 3
 
 
 def test_repeated_connection_resets_do_not_raise_the_redial_rate(
@@ -331,11 +331,11 @@ def test_frames_keep_their_order_when_reordering_is_off(seed: int) -> None:
         link = cluster.network.link(1, 2)
         link.reorders = reorders
         lanes = [0]
-        heard: list[int] = []
+        received: list[int] = []
         for number in range(50):
-            cluster.network.carry((1, 2), lanes, 0, (heard.append, number))
+            cluster.network.transmit((1, 2), lanes, 0, (received.append, number))
         cluster.run(S)
-        return heard
+        return received
 
     assert arrivals(0.0) == list(range(50))
     assert arrivals(1.0) != list(range(50))
@@ -356,7 +356,7 @@ def test_late_hello_leaves_no_half_open_stream(
     here.dial(2)
     cluster.run(S)
     assert here._diallers[2].stream is there.accepted[1].stream
-    assert standing(cluster, 1, 2) is PeerState.UP
+    assert peer_state(cluster, 1, 2) is PeerState.UP
 
 
 def test_large_values_go_on_the_bulk_stream_and_arrive(seed: int) -> None:
@@ -384,12 +384,12 @@ def test_newer_topology_spreads_to_all_nodes_in_frames_without_failing_puts(seed
 
 def test_copy_of_a_running_node_exits(seed: int) -> None:
     cluster = cluster_of(seed)
-    first = cluster.hosts[3].life
+    first = cluster.hosts[3].incarnation
     ghost = cluster.copy_identity(3)
     cluster.run(5 * S)
-    assert ghost.life is None
+    assert ghost.incarnation is None
     assert "n3 is alive" in ghost.why_ended
-    assert cluster.hosts[3].life is first
+    assert cluster.hosts[3].incarnation is first
 
 
 def test_original_node_exits_if_its_copy_started_while_it_was_down(seed: int) -> None:
@@ -400,9 +400,9 @@ def test_original_node_exits_if_its_copy_started_while_it_was_down(seed: int) ->
     cluster.run(S)
     ghost = cluster.copy_identity(3)
     cluster.run(5 * S)
-    assert ghost.life is not None  # indistinguishable from a move to another machine
+    assert ghost.incarnation is not None  # indistinguishable from a move to another machine
     cluster.hosts[3].start()
     cluster.run(5 * S)
-    assert cluster.hosts[3].life is None
+    assert cluster.hosts[3].incarnation is None
     assert "last ran at machine" in cluster.hosts[3].why_ended
-    assert ghost.life is not None
+    assert ghost.incarnation is not None

@@ -97,12 +97,12 @@ def test_short_ttl_does_not_expire_early_when_another_node_has_a_fast_clock(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("patience_s", [28, 200])
+@pytest.mark.parametrize("timeout_s", [28, 200])
 @pytest.mark.parametrize(
     ("clock_ms", "lag_ms"), [(40_000, 0), (0, 40_000)], ids=["a node ahead", "a client behind"]
 )
 def test_put_after_a_delete_with_a_future_timestamp_is_not_lost(
-    seed: int, clock_ms: int, lag_ms: int, patience_s: int
+    seed: int, clock_ms: int, lag_ms: int, timeout_s: int
 ) -> None:
     """One replica gets the put only by anti-entropy, and may remember the newer-looking delete."""
     cluster = cluster_of(seed)
@@ -113,7 +113,7 @@ def test_put_after_a_delete_with_a_future_timestamp_is_not_lost(
     other = Client(cluster, 2, lag_ms=-clock_ms)  # this client follows the clock of node a
     assert other.put(KEY, b"old", at=a).outcome == OK
     assert other.delete(KEY, at=a).outcome == OK
-    cluster.run(patience_s * S, until=lambda: not any(held(cluster, o).versions for o in (a, b, c)))
+    cluster.run(timeout_s * S, until=lambda: not any(held(cluster, o).versions for o in (a, b, c)))
     cluster.isolate(a)
     cluster.run(2 * S)
     assert late.put(KEY, b"new", at=b).outcome == OK

@@ -41,7 +41,7 @@ class _Touching(Call):
         touch.outcome = found if error is None else error.outcome
         touch.ended_us = client.cluster.now_us
         touch.ended_ms = client.cluster.wall_ms + client.cluster.watch.lead_ms
-        client.cluster.tell("ended", client.number, touch.outcome, touch.expires_ms)
+        client.cluster.trace("ended", client.number, touch.outcome, touch.expires_ms)
 
 
 def touch(

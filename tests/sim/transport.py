@@ -138,7 +138,7 @@ class CheckedLinks(Links):
 
     _transport: Transport
 
-    def standing(self, peer: NodeNumber) -> PeerState:
+    def peer_state(self, peer: NodeNumber) -> PeerState:
         """Return a peer's state according to the failure detector."""
         return self.detector.state(peer)
 
@@ -225,7 +225,7 @@ class Transport:
         stream = Stream(self._identity.number, number, self, there, way)
         dialler.stream = dialler.peer.link.stream = stream
         dialler.dialled_us = self._now
-        self._carry(stream, 0, there.on_hello, stream, dialler.peer.hello())
+        self._transmit(stream, 0, there.on_hello, stream, dialler.peer.hello())
 
     def reset(self, number: NodeNumber) -> None:
         """Break the outgoing connection and reopen it."""
@@ -286,14 +286,14 @@ class Transport:
         else:
             reply.hello.CopyFrom(self._identity.hello(frame.hello.node))
             self._identity.on_hello(frame.hello, is_answer=False)
-            self._check_lost_life(frame.hello)
+            self._check_lost_incarnation(frame.hello)
             self._identity.on_linked(frame)
             earlier = self.accepted.get(member.number)
             if earlier is not None and earlier.stream is not stream:
                 self._hang_up(earlier.stream, earlier.stream.dialled_by)
             self.accepted[member.number] = Accepted(stream, frame.hello.incarnation, self._now)
         there = stream.dialled_by
-        self._carry(stream, 1, there.on_welcome, stream, reply.SerializeToString())
+        self._transmit(stream, 1, there.on_welcome, stream, reply.SerializeToString())
 
     def on_welcome(self, stream: Stream, data: bytes) -> None:
         """Handle the reply to this node's hello."""
@@ -309,22 +309,22 @@ class Transport:
             if peer.link.stream is stream:
                 self.lose(peer.number)
             return
-        self._check_lost_life(frame.hello)
+        self._check_lost_incarnation(frame.hello)
         if peer.link.stream is stream:  # The hello's topology may have removed the peer.
             for link in (peer.link, peer.bulk):
                 link.on_opened(SendQueue(stream, link))
 
-    def _check_lost_life(self, hello: peer_pb2.Hello) -> None:
+    def _check_lost_incarnation(self, hello: peer_pb2.Hello) -> None:
         """Check 5-lost-life-is-doubted, after the node has processed a peer's hello.
 
         If the peer knows an incarnation of this node that never wrote to this disk, the node may
         lack acknowledged writes, and all its partitions must become unproven.
         """
-        identity, life, disk = self._identity, self.host.life, self.host.disk
-        is_news = hello.known_incarnation not in (0, *disk.lives)
-        if is_news and life is not None:
-            disk.lives += (hello.known_incarnation,)
-            proofs = life.replica.proofs
+        identity, incarnation, disk = self._identity, self.host.incarnation, self.host.disk
+        is_news = hello.known_incarnation not in (0, *disk.incarnations)
+        if is_news and incarnation is not None:
+            disk.incarnations += (hello.known_incarnation,)
+            proofs = incarnation.replica.proofs
             if any(proofs.is_proven(partition) for partition in proofs.owned()):
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
@@ -377,7 +377,7 @@ class Transport:
         """Encode a link's requests, and send them on its stream."""
         for message in messages:
             if type(message) is MemberStatus:
-                self._world.votes.on_standing(self._identity.number, message)
+                self._world.votes.on_status(self._identity.number, message)
         for batch in batches(messages, self._world.limits):
             if unheld := self._unheld(stream.way.there, batch.messages):
                 self.send_frame(stream, 2 * link.is_bulk, link.encode(unheld))
@@ -391,15 +391,15 @@ class Transport:
         ]
         if not any(sent):
             return
-        votes, number, life = self._world.votes, self._identity.number, self.host.life
+        votes, number, incarnation = self._world.votes, self._identity.number, self.host.incarnation
         votes.on_ballots(number, sent)
-        own = life.rebalancer.view.statuses.get(number) if life is not None else None
+        own = incarnation.rebalancer.view.statuses.get(number) if incarnation is not None else None
         is_proposing = any(
             ballot.kind is BallotKind.PREPARE for ballots in sent for ballot in ballots
         )
         if is_proposing and own is not None:
             # it proposes by its own status, even if no peer has that yet
-            votes.on_standing(number, own)
+            votes.on_status(number, own)
 
     def unanswered(self) -> int:
         """Return the number of unanswered requests on links that have never lost a frame."""
@@ -446,12 +446,14 @@ class Transport:
         handler = (
             stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
         )
-        self._carry(stream, lane, handler, stream, data)
+        self._transmit(stream, lane, handler, stream, data)
 
-    def _carry(self, stream: Stream, lane: int, handler: Any, *args: object) -> None:
+    def _transmit(self, stream: Stream, lane: int, handler: Any, *args: object) -> None:
         there = stream.dialled_by if lane & 1 else stream.accepted_by
         slots = self.host.slot, there.host.slot
-        self._network.carry(slots, stream.latest_us, lane, (there.host.take, there, handler, *args))
+        self._network.transmit(
+            slots, stream.latest_us, lane, (there.host.take, there, handler, *args)
+        )
 
     def on_request_frame(self, stream: Stream, data: bytes) -> None:
         """Handle a frame of requests on an accepted stream."""
@@ -483,7 +485,7 @@ class Transport:
                 if box:
                     self._world.note_messages(number, self._identity.number, box)
             if requests.writes or requests.reads or requests.forwards:
-                self.host.hear(requests)
+                self.host.submit(requests)
         if background is not None:
             self.reply(number, list(self._identity.reject_stale(frame, background)))
             if background.requests:
@@ -491,14 +493,14 @@ class Transport:
         if failures:
             self.reply(number, list(failures))
         for letter in codec.control_events(number, frame):
-            self.host.hear(letter)
+            self.host.submit(letter)
 
     def _take_background(self, number: NodeNumber, background: BackgroundRequests) -> None:
         self._world.note_messages(number, self._identity.number, background.requests)
         for request in background.requests:
             if type(request) is LogLosers:
                 self._world.on_settling(request.key)
-        self.host.hear(background)
+        self.host.submit(background)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
         """Pass a frame on a dialled stream to the real link."""
@@ -572,7 +574,7 @@ class Transport:
         frame.heartbeat.echo = number
         stream = accepted.stream
         data = frame.SerializeToString()
-        self._carry(stream, 1, stream.dialled_by.on_echo_frame, stream, data)
+        self._transmit(stream, 1, stream.dialled_by.on_echo_frame, stream, data)
 
     def on_echo_frame(self, stream: Stream, data: bytes) -> None:
         """Handle an encoded heartbeat reply, after which the stream may use the shortcut."""
@@ -598,5 +600,5 @@ class Transport:
         """Record changes of peer state in the trace and for the checker."""
         world, here = self._world, self._identity.number
         for change in changes:
-            world.tell("peer", here, change)
+            world.trace("peer", here, change)
             world.changes.append((world.now_us, here, change))

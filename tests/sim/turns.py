@@ -66,7 +66,9 @@ def items_of(events: Iterable[Event], node: Node | None = None) -> int:
             case BackgroundRequests():
                 count += len(event.requests)
                 # Each losing sibling becomes a log entry, and a record may hold many.
-                count += sum(len(ask.losers) for ask in event.requests if type(ask) is LogLosers)
+                count += sum(
+                    len(query.losers) for query in event.requests if type(query) is LogLosers
+                )
             case BackgroundResponses():
                 count += len(event.responses)
                 count += sum(
@@ -89,14 +91,14 @@ def items_of(events: Iterable[Event], node: Node | None = None) -> int:
 
 def vouched_for(events: Iterable[Event], out: Outbox) -> list[StorageKey]:
     """Return the keys for which a turn sent digests to clients."""
-    asked = {
+    requested = {
         (event.session, each.id): each.key
         for event in events
         if isinstance(event, ClientOps)
         for each in (*event.gets, *event.digests)
     }
     return [
-        asked[session, result.id]
+        requested[session, result.id]
         for box in (out.clients, out.held_clients)
         for session, results in box.items()
         for result in results
@@ -112,7 +114,7 @@ def check_turn(
     fetched: int,
     limits: Limits,
     topology: Topology,
-    lives: int,
+    incarnations: int,
 ) -> None:
     """Check that a turn's work is within bounds, raising `Broken` if not.
 
@@ -123,7 +125,7 @@ def check_turn(
         fetched: The number of keys that it fetched.
         limits: The node's limits.
         topology: The node's topology.
-        lives: The number of incarnations started so far, over all nodes.
+        incarnations: The number of incarnations started so far, over all nodes.
     """
     nodes, out = len(topology.members), turn.out
     work = items + waiting + 2
@@ -138,7 +140,7 @@ def check_turn(
         node_clock = sum(family is Family.FLOORS for family, _, _ in turn.batch.changes)
         entries = len(turn.batch.changes) - node_clock
         _hold("entries written", entries, _ENTRIES * (work + topology.partitions))
-        _hold("floors written", node_clock, (1 + lives) * topology.partitions)
+        _hold("floors written", node_clock, (1 + incarnations) * topology.partitions)
     if fetched:
         _hold("keys fetched", fetched, 2 * items * nodes + _SLICE_MAX)
     if out.scans:
@@ -147,22 +149,28 @@ def check_turn(
         _hold("entries of a slice", scan.limit, _SLICE_MAX)
 
 
-def check_queues(life: Node, *, nodes: int, seed: int) -> None:
+def check_queues(incarnation: Node, *, nodes: int, seed: int) -> None:
     """Check a node's queues between turns, raising `Broken` if one exceeds its limit."""
-    limits, upkeep = life.limits, life.background
-    in_hints = sum([ledger.bytes for ledger in life.hints.ledgers.values()])
+    limits, upkeep = incarnation.limits, incarnation.background
+    in_hints = sum([ledger.bytes for ledger in incarnation.hints.ledgers.values()])
     for what, size, bound in (
-        ("operations", life.coordinator.in_flight, limits.operations_in_flight),
+        ("operations", incarnation.coordinator.in_flight, limits.operations_in_flight),
         ("bytes of hints", in_hints, limits.hint_bytes),
-        ("hints under way", life.handoff.in_flight, limits.hint_window * nodes),
+        ("hints under way", incarnation.handoff.in_flight, limits.hint_window * nodes),
         ("keys that are mended", len(upkeep.schedule.repairer._jobs), limits.exchange_window),
         ("conflicts that are settled", upkeep.settler.in_flight, limits.settle_window),
         ("conflicts watched", len(upkeep.settler._agreed), SETTLING_KEYS_MAX),
-        ("own writes", len(life.fallback._last_own), OWN_WRITES_MAX),
-        ("bytes of the conflict log", life.replica.conflicts.bytes, limits.conflict_log_bytes),
+        ("own writes", len(incarnation.fallback._last_own), OWN_WRITES_MAX),
+        (
+            "bytes of the conflict log",
+            incarnation.replica.conflicts.bytes,
+            limits.conflict_log_bytes,
+        ),
     ):
         if size > bound:
-            text = f"node {life.replica.number} holds {size:,} {what}, the bound is {bound:,}"
+            text = (
+                f"node {incarnation.replica.number} holds {size:,} {what}, the bound is {bound:,}"
+            )
             raise Broken("9-within-bounds", f"seed {seed}: {text}")
 
 

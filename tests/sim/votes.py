@@ -38,9 +38,9 @@ class Votes:
         self._proven: dict[tuple[Partition, NodeNumber], int] = {}
         """The latest epoch in which each node reported being proven in each partition."""
 
-    def on_ballots(self, node: NodeNumber, told: Iterable[Iterable[Ballot]]) -> None:
+    def on_ballots(self, node: NodeNumber, reported: Iterable[Iterable[Ballot]]) -> None:
         """Check the ballots that a member sends to several nodes at once, each list in order."""
-        votes = ([ballot for ballot in ballots if _is_vote(ballot)] for ballots in told)
+        votes = ([ballot for ballot in ballots if _is_vote(ballot)] for ballots in reported)
         for ballot in merge(*votes, key=lambda vote: (vote.epoch, vote.round)):
             self.on_ballot(node, ballot)
 
@@ -57,10 +57,10 @@ class Votes:
         elif ballot.accepted < accepted:
             self._fail(node, f"tells of {ballot.accepted}, and had accepted {accepted}")
 
-    def on_standing(self, node: NodeNumber, standing: MemberStatus) -> None:
+    def on_status(self, node: NodeNumber, status: MemberStatus) -> None:
         """Record a status that a member reports to a peer or bases a proposal on."""
-        for partition in map(Partition, standing.proven):
-            self._proven[partition, node] = standing.epoch
+        for partition in map(Partition, status.proven):
+            self._proven[partition, node] = status.epoch
 
     def on_topology(self, before: Topology, now: Topology) -> None:
         """Check a topology that is applied for the first time against its predecessor."""
@@ -77,12 +77,12 @@ class Votes:
                 term = before.term(partition, node)
                 is_same = now.term(partition, node) == term
                 if is_same and self._proven.get((partition, node), 0) < term:
-                    told = f"epoch {now.epoch} reads partition {partition} at node {node}"
-                    text = f"{told}, which is not proven in its term, {term}"
+                    message = f"epoch {now.epoch} reads partition {partition} at node {node}"
+                    text = f"{message}, which is not proven in its term, {term}"
                     raise Broken("10-proven-before-read", f"seed {self._seed}: {text}")
 
-    def _fail(self, node: NodeNumber, told: str) -> None:
-        raise Broken("10-a-vote-is-remembered", f"seed {self._seed}: node {node} {told}")
+    def _fail(self, node: NodeNumber, message: str) -> None:
+        raise Broken("10-a-vote-is-remembered", f"seed {self._seed}: node {node} {message}")
 
 
 def _is_vote(ballot: Ballot) -> bool:

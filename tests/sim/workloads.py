@@ -89,8 +89,8 @@ class Workloads:
             if element.encode() not in elements
             and not self._world.watch.may_be_lost(write, granted)
         ]
-        told = f"acknowledged elements {missing} are not in {sorted(elements)}"
-        return Finding("1-set-is-complete", told) if missing else None
+        message = f"acknowledged elements {missing} are not in {sorted(elements)}"
+        return Finding("1-set-is-complete", message) if missing else None
 
     # ---- kinds -----------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class Workloads:
     def _list(self, item: Operation) -> None:
         chance = random.Random(f"{self._world.seed} what {item.id} asks for")
         collection, is_in_one, _ = item.key.partition("/")
-        asked = kv_pb2.ListRequest(
+        request = kv_pb2.ListRequest(
             keyspace=item.keyspace,
             collection=collection.encode() if is_in_one else b"",
             reverse=bool(is_in_one) and chance.random() < 0.5,
@@ -165,7 +165,7 @@ class Workloads:
             what=chance.choice((kv_pb2.LIST_KEYS, kv_pb2.LIST_ITEMS, kv_pb2.LIST_ITEMS)),
             r=item.r,
         )
-        listing = Listing(self._world, item.id, asked, for_us=1_000 * item.timeout_ms)
+        listing = Listing(self._world, item.id, request, for_us=1_000 * item.timeout_ms)
         self.calls.append((item, listing))
 
     # ---- calls -----------------------------------------------------------------------------

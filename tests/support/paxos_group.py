@@ -116,7 +116,7 @@ class PaxosGroup:
         for member in self.members.values():
             voter.load(member.rows.get(VOTER, bytes(8)), None)
             listed = newest.by_number(member.number)
-            if listed is None or listed.voter != voter.life:
+            if listed is None or listed.voter != voter.store_id:
                 return False
         return True
 

@@ -66,7 +66,7 @@ def _stored(folder: Path, keyspace: str, name: bytes) -> tuple[StorageKey, bytes
     try:
         if (generation := _generation(store, keyspace)) is None:
             return encode_key(keyspace, name), None
-        key = encode_key(keyspace, name, life=generation)
+        key = encode_key(keyspace, name, generation=generation)
         (found,) = store.multi_get(Family.RECORDS, [key])
     finally:
         store.close()
@@ -83,7 +83,7 @@ def _generation(store: Reader, name: str) -> int | None:
     if not isinstance(found, bytes):
         return 0
     keyspace = decode_topology(kv_pb2.Topology.FromString(found)).keyspace(name)
-    return None if keyspace is None else keyspace.life
+    return None if keyspace is None else keyspace.generation
 
 
 def _show(record: Record, names: dict[int, str]) -> None:

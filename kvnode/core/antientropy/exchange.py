@@ -210,7 +210,7 @@ def exchange(
     tally: ExchangeStats,
     *,
     rechecks: bool,
-    is_in_doubt: bool = False,
+    is_unproven: bool = False,
 ) -> Conversation:
     """Compare a partition with a peer and repair the keys that differ.
 
@@ -221,7 +221,7 @@ def exchange(
         rechecks: Recheck a key after a pause before repairing it. This is unnecessary for an
             unproven node, whose missing keys are really lost, and for a former owner, which
             receives no writes. A topology change cannot wait for hot keys to stop changing either.
-        is_in_doubt: This node is unproven (it may be missing acknowledged writes) and may lack most
+        is_unproven: This node is unproven (it may be missing acknowledged writes) and may lack most
             of the records.
 
     Returns:
@@ -229,10 +229,10 @@ def exchange(
     """
     is_complete = True
     spots: list[_Spot] = []
-    is_empty = is_in_doubt and not trees.root(view.partition, view.least_n)
+    is_empty = is_unproven and not trees.root(view.partition, view.least_n)
     everything = trees.leaf_bounds(view.partition, 0, LEAVES - 1)
     ranges = [everything] if is_empty else (yield from _ranges(trees, view))
-    if is_empty or (is_in_doubt and ranges and (yield from _is_lacking(ranges))):
+    if is_empty or (is_unproven and ranges and (yield from _is_lacking(ranges))):
         yield from _copy(ranges)
         if tally.copied:
             tally.has_copied_all = True
@@ -242,7 +242,7 @@ def exchange(
     while cursor.next is not None:
         at, end = cursor.next
         ours, theirs = yield FetchKeys(at, end, PAGE)
-        missing = _missing_collection(ours, theirs) if is_in_doubt else None
+        missing = _missing_collection(ours, theirs) if is_unproven else None
         if missing is not None and missing != streamed:
             # An earlier stream of records was interrupted inside this collection, so stream the
             # rest. The same page of keys is compared afterwards.

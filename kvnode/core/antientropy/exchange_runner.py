@@ -159,8 +159,9 @@ class ExchangeRunner:
         # The comparison stays valid if the partition has caught up (become proven) meanwhile. If
         # the partition has lost data (become unproven) again, the node clock and records compared
         # so far are stale.
-        same_doubt = begun.doubt == proofs.doubt_of(partition) or proofs.is_proven(partition)
-        return same_doubt and self._holdings.compared(begun.peer, partition) == begun.view
+        generation = proofs.unproven_generation(partition)
+        is_same_generation = begun.unproven_generation == generation or proofs.is_proven(partition)
+        return is_same_generation and self._holdings.compared(begun.peer, partition) == begun.view
 
     # ---- events --------------------------------------------------------------------------
 
@@ -286,7 +287,7 @@ class ExchangeRunner:
         tally, trees = ExchangeStats(), self._holdings.trees
         rechecks = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         conversation = exchange(
-            trees, begun.view, tally, rechecks=rechecks, is_in_doubt=begun.may_copy
+            trees, begun.view, tally, rechecks=rechecks, is_unproven=begun.may_copy
         )
         run = _Run(begun, conversation, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run

@@ -141,7 +141,7 @@ class ExchangeStart(NamedTuple):
     """This node's encoded node clock (its summary of the writes it has seen) when the comparison
     began.
     """
-    doubt: int
+    unproven_generation: int
     peer_floors: PeerClocks
     """The node clock (summary of seen writes) that the peer reported for the partition."""
     drops: int = 0
@@ -169,7 +169,7 @@ class ExchangeStart(NamedTuple):
         """Whether this comparison is urgent, because this node needs it to catch up on the
         partition, or a change of a keyspace's n, r or w waits for it.
         """
-        return bool(self.doubt or self.since)
+        return bool(self.unproven_generation or self.since)
 
 
 OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]

@@ -325,7 +325,7 @@ class ExchangeSchedule(Service):
             if view is None or view.guest == number:
                 continue
             report = holdings.node_clock.report(partition)
-            doubt = holdings.proofs.doubt_of(partition)
+            unproven_generation = holdings.proofs.unproven_generation(partition)
             nothing = PeerClocks(b"", is_proven=False)
             drops = holdings.node_clock.drops_of(partition)
             root = self.former.root(partition) if view.guest else 0
@@ -333,7 +333,7 @@ class ExchangeSchedule(Service):
             is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
             since = comparisons.since if is_awaited else 0
             begun = ExchangeStart(
-                number, view, report, doubt, nothing, drops, root=root, since=since
+                number, view, report, unproven_generation, nothing, drops, root=root, since=since
             )
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
@@ -378,7 +378,7 @@ class ExchangeSchedule(Service):
                 self._on_peer_clocks(begun.peer, begun.view, begun.peer_floors)
                 # If only the peer is still catching up (unproven), leave the exchange to the peer,
                 # which can then request a stream of whole records.
-                is_left_to_it = not answer.is_proven and not begun.doubt
+                is_left_to_it = not answer.is_proven and not begun.unproven_generation
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
                 self._exchange(begun)
@@ -434,7 +434,7 @@ class ExchangeSchedule(Service):
             self._sources.on_tried(partition)
         if is_complete:
             self._complete(begun)
-        if tally.copied or (begun.doubt and is_complete):
+        if tally.copied or (begun.unproven_generation and is_complete):
             soon = Instant(now + _SOON_US)
             for peer in self._peers.values():
                 peer.next_at = min(peer.next_at, soon)
@@ -463,7 +463,10 @@ class ExchangeSchedule(Service):
             view.partition, begun.peer, since=begun.since, is_peer_proven=theirs.is_proven
         )
         if holdings.proofs.on_complete(
-            view.partition, begun.peer, doubt=begun.doubt, is_peer_proven=theirs.is_proven
+            view.partition,
+            begun.peer,
+            unproven_generation=begun.unproven_generation,
+            is_peer_proven=theirs.is_proven,
         ):
             self.on_proven(view.partition)
 

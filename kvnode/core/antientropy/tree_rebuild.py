@@ -69,7 +69,7 @@ class TreeRebuild:
         self.is_waiting = True
         return self._cursor, self._end
 
-    def on_doubt(self, partition: Partition) -> None:
+    def on_unproven(self, partition: Partition) -> None:
         """Restart the rebuild if it is for this partition, because the records hashed so far may be
         wrong.
         """

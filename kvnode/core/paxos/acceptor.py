@@ -30,7 +30,7 @@ u64. An absent key means id 0.
 A member may vote only while the topology lists this id for that member.
 """
 _HEAD = struct.Struct("<QQQQQ")
-_LIFE = struct.Struct("<Q")
+_STORE_ID = struct.Struct("<Q")
 _MEETING_US = 2_000_000
 """After startup, a member delays voting until it has connected to all other members, but for at
 most this many microseconds.
@@ -47,12 +47,12 @@ class Acceptor:
         "_promised",
         "_topology",
         "is_meeting",
-        "life",
+        "store_id",
     )
 
     def __init__(self) -> None:
         """Create an acceptor that has never promised or accepted anything."""
-        self.life = 0
+        self.store_id = 0
         """The id of this member's data directory (its store id). The member may vote only while the
         topology lists this id for it.
         """
@@ -73,12 +73,12 @@ class Acceptor:
             self._meets_until = now + _MEETING_US
         self.is_meeting = now < self._meets_until
 
-    def load(self, life: bytes | None, ballot: bytes | None) -> None:
-        """Load the stored values of the keys `VOTER` (`life`) and `BALLOT` (`ballot`) at
+    def load(self, store_id: bytes | None, ballot: bytes | None) -> None:
+        """Load the stored values of the keys `VOTER` (`store_id`) and `BALLOT` (`ballot`) at
         startup.
         """
-        if life is not None:
-            (self.life,) = _LIFE.unpack(life)
+        if store_id is not None:
+            (self.store_id,) = _STORE_ID.unpack(store_id)
         if ballot is not None:
             self._epoch, *rounds = _HEAD.unpack_from(ballot)
             self._promised, self._accepted = Round(*rounds[:2]), Round(*rounds[2:])
@@ -90,15 +90,15 @@ class Acceptor:
         """
         return self._topology if self._epoch == epoch else b""
 
-    def reset(self, life: int, batch: WriteBatch) -> None:
+    def reset(self, store_id: int, batch: WriteBatch) -> None:
         """Adopt a new store id (the identity of the data directory), because Paxos promises may be
         lost.
 
         The member does not vote until the topology lists the new id for it.
         """
-        self.life = life
+        self.store_id = store_id
         self._epoch = 0
-        batch.put(Family.META, VOTER, _LIFE.pack(life))
+        batch.put(Family.META, VOTER, _STORE_ID.pack(store_id))
         batch.delete(Family.META, BALLOT)
 
     def on_ballot(
@@ -113,7 +113,7 @@ class Acceptor:
             batch: The write batch of this turn.
         """
         member = topology.by_number(number)
-        if member is None or member.voter != self.life or ballot.epoch != topology.epoch:
+        if member is None or member.voter != self.store_id or ballot.epoch != topology.epoch:
             # Ignore the ballot. If the sender's topology is older, the sender receives the newer
             # one with the next message from this node.
             return None
@@ -121,7 +121,7 @@ class Acceptor:
             self._epoch, self._topology = topology.epoch, b""
             self._promised = self._accepted = NO_ROUND
         if ballot.round < self._promised:
-            return Ballot(BallotKind.DECLINED, ballot.epoch, self._promised, self.life)
+            return Ballot(BallotKind.DECLINED, ballot.epoch, self._promised, self.store_id)
         self._promised = ballot.round
         kind = BallotKind.PROMISED
         if ballot.kind is BallotKind.ACCEPT:
@@ -130,5 +130,7 @@ class Acceptor:
         head = _HEAD.pack(self._epoch, *self._promised, *self._accepted)
         batch.put(Family.META, BALLOT, head + self._topology)
         if kind is BallotKind.ACCEPTED:
-            return Ballot(kind, ballot.epoch, ballot.round, self.life)
-        return Ballot(kind, ballot.epoch, ballot.round, self.life, self._accepted, self._topology)
+            return Ballot(kind, ballot.epoch, ballot.round, self.store_id)
+        return Ballot(
+            kind, ballot.epoch, ballot.round, self.store_id, self._accepted, self._topology
+        )

@@ -74,9 +74,24 @@ class Proposer:
     """Proposes topology changes, and passes other members' ballots to this member's acceptor."""
 
     __slots__ = (
-        "_actor", "_again_at", "_attempt", "_backoff", "_decided", "_encode", "_lives",
-        "_naming_at", "_near", "_now", "_number", "_overtaken", "_peer_levels", "_proposals",
-        "_round", "_topology", "recovery", "voter",
+        "_actor",
+        "_again_at",
+        "_attempt",
+        "_backoff",
+        "_decided",
+        "_encode",
+        "_naming_at",
+        "_near",
+        "_now",
+        "_number",
+        "_overtaken",
+        "_peer_levels",
+        "_proposals",
+        "_round",
+        "_store_ids",
+        "_topology",
+        "recovery",
+        "voter",
     )  # fmt: skip
 
     def __init__(
@@ -120,7 +135,7 @@ class Proposer:
         self._peer_levels = peer_levels
         self._near: dict[NodeNumber, None] = {}
         """The reachable members."""
-        self._lives: dict[NodeNumber, int] = {}
+        self._store_ids: dict[NodeNumber, int] = {}
         """The store id (data directory identity) that each member last reported."""
         self._naming_at: Instant | None = None
         self._now = Instant(0)
@@ -152,7 +167,7 @@ class Proposer:
         """
         if is_recovery(changes):
             check_names(changes, self._topology, self._number, self._near)
-            check_recovery(self._topology, lost_in(changes), self._known_lives)
+            check_recovery(self._topology, lost_in(changes), self._known_store_ids)
 
     def take_decided(self) -> bytes | None:
         """Return the encoded topology that was decided since the last call, if any."""
@@ -160,17 +175,17 @@ class Proposer:
         self.recovery.decided = None
         return decided
 
-    def on_life(self, node: NodeNumber, life: int) -> None:
+    def on_store_id(self, node: NodeNumber, store_id: int) -> None:
         """Record the store id (data directory identity) that a member has reported."""
-        self._lives[node] = life
+        self._store_ids[node] = store_id
 
-    def reset(self, life: int, batch: WriteBatch) -> None:
+    def reset(self, store_id: int, batch: WriteBatch) -> None:
         """Adopt a new store id (data directory identity), because Paxos promises may have been
         lost.
 
         Also schedule a proposal that registers the new id, so that this member can vote again.
         """
-        self.voter.reset(life, batch)
+        self.voter.reset(store_id, batch)
         self._plan_naming()
 
     def on_up(self, node: NodeNumber) -> None:
@@ -186,7 +201,9 @@ class Proposer:
         self._topology = topology
         self.recovery.follow(topology)
         members = {member.number for member in topology.members}
-        self._lives = {node: life for node, life in self._lives.items() if node in members}
+        self._store_ids = {
+            node: store_id for node, store_id in self._store_ids.items() if node in members
+        }
         self._attempt = None
         self._backoff.on_decided()
         self._overtaken = 0
@@ -260,7 +277,9 @@ class Proposer:
         self._again_at = Instant(self._now + self._backoff.us)
         self._round += 1
         self._attempt = attempt = _Attempt(Round(self._round, self._actor))
-        self._request(Ballot(BallotKind.PREPARE, self._epoch, attempt.round, self.voter.life), out)
+        self._request(
+            Ballot(BallotKind.PREPARE, self._epoch, attempt.round, self.voter.store_id), out
+        )
 
     def _known(self, proposal: Proposal) -> ProposalOutcome | None:
         topology = self._topology
@@ -349,7 +368,7 @@ class Proposer:
             proposal.is_proposed = True
             attempt.topology = self._encode(self._wanted(proposal))
         self._again_at = Instant(self._now + self._backoff.us)
-        accept = Ballot(BallotKind.ACCEPT, self._epoch, attempt.round, self.voter.life)
+        accept = Ballot(BallotKind.ACCEPT, self._epoch, attempt.round, self.voter.store_id)
         self._request(accept._replace(topology=attempt.topology), out)
 
     def _request(self, ballot: Ballot, out: Outbox) -> None:
@@ -376,7 +395,7 @@ class Proposer:
             text = (
                 f"no majority: {reached} of {len(voters)} members are reachable, {need} are needed"
             )
-        elif can_decide(self._topology, (), self._known_lives):
+        elif can_decide(self._topology, (), self._known_store_ids):
             text = "the members did not reach agreement in time"
         else:
             text = (
@@ -392,8 +411,8 @@ class Proposer:
         return self._topology.epoch
 
     @property
-    def _known_lives(self) -> dict[NodeNumber, int]:
-        return self._lives | {self._number: self.voter.life}
+    def _known_store_ids(self) -> dict[NodeNumber, int]:
+        return self._store_ids | {self._number: self.voter.store_id}
 
     @property
     def _voters(self) -> Sequence[Member]:
@@ -434,7 +453,7 @@ class Proposer:
         topology lists a different id for it.
         """
         member = self._topology.by_number(self._number)
-        is_named = member is None or member.voter == self.voter.life
+        is_named = member is None or member.voter == self.voter.store_id
         self._naming_at = None if is_named else Instant(self._now + _AGAIN_US)
 
     def _name_voter(self) -> None:
@@ -442,5 +461,5 @@ class Proposer:
             self._naming_at = Instant(self._now + _AGAIN_US)
             return
         self._naming_at = ends_at = Instant(self._now + _NAMING_US)
-        change = NameVoter(self._number, self.voter.life)
+        change = NameVoter(self._number, self.voter.store_id)
         self.submit(Proposal(_NAMING_ID.pack(*change), (change,), ends_at, lambda _: None))

@@ -101,7 +101,7 @@ class QuorumRecovery:
         if self._generation != generation:
             self._generation, self._value = generation, b""
             self._promised = self._accepted = NO_ROUND
-        ballot = ballot._replace(voter=self._voter.life)
+        ballot = ballot._replace(voter=self._voter.store_id)
         if ballot.round < self._promised:
             return ballot._replace(kind=BallotKind.DECLINED, round=self._promised, topology=b"")
         self._promised, kind = ballot.round, BallotKind.PROMISED
@@ -218,16 +218,16 @@ class QuorumRecovery:
             return latest.topology
         known = (self._decode(each.base) for each in answers.values())
         base = max(known, key=lambda each: each.epoch)
-        lives = {number: each.voter for number, each in answers.items()}
+        store_ids = {number: each.voter for number, each in answers.items()}
         # Check against this node's current topology, which is as new as any member's, because
         # topologies spread with every message. A later topology that was accepted but not decided
         # might give members their votes back. It can be ignored, because deciding it would need
         # those very votes.
-        check_recovery(topology, lost_in(proposal.changes), lives)
+        check_recovery(topology, lost_in(proposal.changes), store_ids)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
         lost = tuple(name for name in lost_in(proposal.changes) if base.member(name) is not None)
-        named = (NameVoter(*life) for life in lives.items())
+        named = (NameVoter(*entry) for entry in store_ids.items())
         return self._encode(changed(base, (Recover(lost), *named), proposal.id, epoch=epoch))
 
     def _request(self, ballot: Ballot, topology: Topology, out: Outbox) -> None:

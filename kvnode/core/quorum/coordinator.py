@@ -300,7 +300,7 @@ class Coordinator:
             return
         # Sample the latency only while the read has sent just its first r requests. A later request
         # was sent after `started_us`, so its latency would be overstated.
-        if len(op.asked) <= op.request.r:
+        if len(op.contacted) <= op.request.r:
             self._hedging.note(node, self._ops.now - op.started_us)
         op.on_reply(node, reply, self._ops.now, self)
 
@@ -374,7 +374,7 @@ class Coordinator:
 
     # ---- ReadEffects ----------------------------------------------------------------------
 
-    def ask(self, op: ReadOp, node: NodeNumber) -> None:
+    def request_read(self, op: ReadOp, node: NodeNumber) -> None:
         """Request a node's record of the key.
 
         If that node is this one and the record is already fetched, `end` serves the request without

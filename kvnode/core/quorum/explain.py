@@ -60,12 +60,12 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
 def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -> GetResult:
     """Return the client's result for a finished read, with signed contexts."""
     winner = decision.winner
-    heard, shown = contexts(op, decision, merged)
+    received, shown = contexts(op, decision, merged)
     context = _sign(cluster_key, op, shown)
     has_story = len(merged.versions) > 1 or op.repair_failed or op.request.explain
     detail = describe(op, decision, merged) if has_story else None
-    if detail is not None and shown is not heard:
-        detail = detail._replace(merged=_sign(cluster_key, op, heard))
+    if detail is not None and shown is not received:
+        detail = detail._replace(merged=_sign(cluster_key, op, received))
     return GetResult(
         op.request.id,
         None if winner is None or winner.is_absence(op.expiry_time_ms) else winner.value,
@@ -83,19 +83,19 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
 
     The two contexts are the same object if no losing sibling is hidden from the client.
     """
-    heard = merged.context
+    received = merged.context
     if len(merged.versions) < 2 and op.replies.reaped is NOTHING_SEEN:
-        return heard, heard  # The usual case: the key has no siblings.
+        return received, received  # The usual case: the key has no siblings.
     alive = [version.dot for version in merged.versions]
     if op.replies.reaped is not NOTHING_SEEN:
-        heard = trim_context(join(heard, op.replies.reaped), alive)
+        received = trim_context(join(received, op.replies.reaped), alive)
     if len(alive) < 2 or op.request.keyspace.resolve is Resolve.SIBLINGS:
-        return heard, heard
+        return received, received
     hidden = losers_to(decision.winner, merged, op.expiry_time_ms)
     if not hidden:
-        return heard, heard
+        return received, received
     shown = [dot for dot in alive if dot not in hidden]
-    return heard, trim_context(without_hidden(heard, hidden, shown=shown), shown)
+    return received, trim_context(without_hidden(received, hidden, shown=shown), shown)
 
 
 def sibling_reports(
@@ -129,7 +129,7 @@ def _sibling(version: Version, now_ms: int, *, won: bool) -> SiblingReport:
 
 def _reported_nodes(op: ReadOp) -> list[NodeNumber]:
     """Return the owners, followed by the fallback nodes that were asked."""
-    return [*op.owners, *(node for node in op.asked if node not in op.owners)]
+    return [*op.owners, *(node for node in op.contacted if node not in op.owners)]
 
 
 def _report(op: ReadOp, node: NodeNumber, votes: dict[int, Dot]) -> ReplicaReport:
@@ -137,7 +137,7 @@ def _report(op: ReadOp, node: NodeNumber, votes: dict[int, Dot]) -> ReplicaRepor
     reply = replies.answered.get(node)
     vote = name_dot(votes[node]) if node in votes else ""
     if reply is None:
-        answer = replies.failed.get(node, "not asked" if node not in op.asked else "pending")
+        answer = replies.failed.get(node, "not asked" if node not in op.contacted else "pending")
         checksum = "failed" if answer.startswith(UNREADABLE) else "unknown"
         latency = replies.at.get(node, 0)
         return ReplicaReport(node, answer, latency, (), vote, True, is_owner, checksum)

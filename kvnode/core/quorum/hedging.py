@@ -23,7 +23,7 @@ _USUAL = 0.97
 _STEP = 1 / 16
 """How far one response moves an owner's latency estimate, as a fraction of that estimate."""
 _STEP_LEAST_US = 50.0
-_PATIENCE_LEAST_US = 5_000
+_DELAY_LEAST_US = 5_000
 """The shortest wait in microseconds before a hedged request. Even a healthy owner can take this
 long on a busy machine.
 """
@@ -81,4 +81,4 @@ class Hedging:
         most, known = self._delay_max_us, self._usual_us
         usual = sorted([known.get(owner, most) for owner in owners])
         middle = usual[(len(usual) - 1) // 2]
-        return int(min(max(middle, _PATIENCE_LEAST_US), most))
+        return int(min(max(middle, _DELAY_LEAST_US), most))

@@ -262,7 +262,7 @@ class Operations:
         """
         old = request.keyspace
         now = self._replica.topology.keyspace(old.name)
-        if now is old or now is None or (now.life, now.since) == (old.life, old.since):
+        if now is old or now is None or (now.generation, now.since) == (old.generation, old.since):
             return request
         if isinstance(request, ClientWrite):
             return request._replace(keyspace=now, w=now.w_for(request.w, old))

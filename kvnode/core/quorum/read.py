@@ -87,7 +87,7 @@ class ReadOp:
         "_reachable",
         "_repairing",
         "_waits_for_all",
-        "asked",
+        "contacted",
         "epoch",
         "expiry_time_ms",
         "holders",
@@ -140,7 +140,7 @@ class ReadOp:
         self.replies = ReadReplies(request.key, owners, own=own, holders=holders)
         self.repaired: list[NodeNumber] = []
         self.repair_failed = False
-        self.asked: list[NodeNumber] = []
+        self.contacted: list[NodeNumber] = []
         self._late: set[NodeNumber] = set()
         """The nodes that were sent a request but are suspected of being down. They may still
         respond.
@@ -173,18 +173,18 @@ class ReadOp:
             text = f"read quorum not met: {count} required replicas are reachable"
             self._fail_with(fx, ErrorCode.UNAVAILABLE, text, self.started_us)
             return
-        self._ask(fx, len(self._reachable) if self._waits_for_all else self.request.r)
+        self._request_more(fx, len(self._reachable) if self._waits_for_all else self.request.r)
         widen_us = 1_000 * self._limits.widen_after_ms
         hedge_delay_us = widen_us if self._waits_for_all else fx.hedge_delay_us(self)
         self._wait_until(self.started_us + hedge_delay_us, self.started_us, fx)
         if self._late and not self._waits_for_all:
-            self._ask_replacements(self.started_us, fx)
+            self._request_replacements(self.started_us, fx)
 
     def on_reply(
         self, node: NodeNumber, reply: ReplicaReadReply, now: Instant, fx: Effects
     ) -> None:
         """Record a node's response, and then finish the read or query more nodes if that is due."""
-        is_ours = node in self.owners or node in self.asked
+        is_ours = node in self.owners or node in self.contacted
         if self.phase is Phase.DONE or node in self.replies.answered or not is_ours:
             return
         self.replies.add(node, reply, now - self.started_us)
@@ -202,7 +202,7 @@ class ReadOp:
 
     def on_suspect(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
         """Ask another node immediately in place of one that is now suspected."""
-        if node in self.asked and not self.replies.has(node):
+        if node in self.contacted and not self.replies.has(node):
             self._late.add(node)
             if self.phase is Phase.WAITING and not self._waits_for_all:
                 self._evaluate(now, fx)
@@ -251,7 +251,7 @@ class ReadOp:
         """Return whether this read is waiting for the node or may still ask it."""
         if node in self._repairing:
             return True
-        return (node in self.owners or node in self.asked) and node not in self.replies.answered
+        return (node in self.owners or node in self.contacted) and node not in self.replies.answered
 
     def _evaluate(self, now: Instant, fx: Effects) -> None:
         match self.phase:
@@ -261,7 +261,7 @@ class ReadOp:
                 if self.replies.usable >= self.request.r:
                     self._on_quorum(now, fx)
                 else:
-                    self._ask_replacements(now, fx)
+                    self._request_replacements(now, fx)
             case Phase.VOTING:
                 if not self.outstanding():
                     self._decide(now, fx)
@@ -278,13 +278,13 @@ class ReadOp:
         """
         self.replies.merge(in_full=self.request.explain)
         if self.replies.usable < self.request.r:
-            self._ask_replacements(now, fx)
+            self._request_replacements(now, fx)
             return
         if self.replies.lacks_payload():
-            self._ask_for_payloads(fx)
+            self._request_payloads(fx)
             return
         if not self.replies.covers_session(self.request):
-            self._ask_for_session(now, fx)
+            self._request_for_session(now, fx)
             return
         self.expiry_time_ms = fx.wall_ms()
         majority = self.request.keyspace.resolve is Resolve.MAJORITY
@@ -295,11 +295,11 @@ class ReadOp:
         else:
             self._decide(now, fx)
 
-    def _ask_for_payloads(self, fx: Effects) -> None:
+    def _request_payloads(self, fx: Effects) -> None:
         """Request the whole record from the owners that sent only its metadata."""
         self.needs_payloads = True
         for node in self.replies.forget_metadata_only():
-            fx.ask(self, node)
+            fx.request_read(self, node)
 
     def _vote(self, now: Instant, fx: Effects) -> None:
         """Query all n owners before choosing between concurrent versions, or between differing
@@ -307,7 +307,7 @@ class ReadOp:
         """
         self.phase = Phase.VOTING
         self.needs_payloads = True
-        self._ask_owners(fx)
+        self._request_from_owners(fx)
         if self.outstanding():
             self._wait_until(now + self._limits.conflict_wait_ms * 1_000, now, fx)
         else:
@@ -345,9 +345,9 @@ class ReadOp:
         self.phase = Phase.DONE
         fx.finish(self, self._decision, self.replies.merged)
 
-    def _ask_for_session(self, now: Instant, fx: Effects) -> None:
+    def _request_for_session(self, now: Instant, fx: Effects) -> None:
         self._add_all_candidates(fx)
-        self._ask(fx, len(self._reachable))
+        self._request_more(fx, len(self._reachable))
         if self._expected_responses() or (self.outstanding() and self._wait_for_late(now, fx)):
             return
         if not self._retry_with_node_clocks(fx):
@@ -363,8 +363,8 @@ class ReadOp:
         if (stricter := with_node_clock_check(self.request)) is None:
             return False
         self.request, self.replies = stricter, self.replies.for_retry(self.request.seen)
-        self.asked.clear()
-        return self._ask(fx, len(self._reachable)) > 0
+        self.contacted.clear()
+        return self._request_more(fx, len(self._reachable)) > 0
 
     def _give_up(self, now: Instant, fx: Effects) -> None:
         if self.replies.usable < self.request.r:
@@ -372,7 +372,7 @@ class ReadOp:
             return
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
-    def _ask_replacements(self, now: Instant, fx: Effects) -> None:
+    def _request_replacements(self, now: Instant, fx: Effects) -> None:
         """Query other nodes in place of those that failed or are suspected, or fail the read if a
         quorum is no longer possible.
 
@@ -381,10 +381,10 @@ class ReadOp:
         """
         missing = self.request.r - self.replies.usable - self._expected_responses()
         if missing > 0:
-            missing -= self._ask(fx, missing)
+            missing -= self._request_more(fx, missing)
         if missing > 0:
             self._add_fallbacks(fx)
-            missing -= self._ask(fx, missing)
+            missing -= self._request_more(fx, missing)
         if missing <= 0:
             return
         may_do = self.request.r <= self.replies.usable + len(self.outstanding())
@@ -413,7 +413,7 @@ class ReadOp:
         fresh = [n for n in self._fresh() if n in self.owners and not fx.is_suspect(n)]
         more = len(fresh)
         if fresh and fx.pay_for_one_more():
-            more -= self._ask_one(fresh[0], fx)
+            more -= self._request_from(fresh[0], fx)
         widen_us = 1_000 * self._limits.widen_after_ms
         self._wait_until(now + widen_us if more else self.request.deadline_us, now, fx)
 
@@ -431,14 +431,14 @@ class ReadOp:
 
     def _fail_with(self, fx: Effects, code: ErrorCode, text: str, now: Instant) -> None:
         self.phase = Phase.DONE
-        replies = self.replies.reports((*self.owners, *self.asked), now - self.started_us)
+        replies = self.replies.reports((*self.owners, *self.contacted), now - self.started_us)
         fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))
 
     # ---- choosing the nodes to ask -------------------------------------------------------
 
     def outstanding(self) -> list[NodeNumber]:
         """Return the nodes that were asked and have neither responded nor failed."""
-        return [node for node in self.asked if not self.replies.has(node)]
+        return [node for node in self.contacted if not self.replies.has(node)]
 
     def _expected_responses(self) -> int:
         """Return the number of outstanding requests to nodes that are not suspected."""
@@ -457,32 +457,32 @@ class ReadOp:
             self._reachable += [n for n in fx.others(self) if n not in self._reachable]
         self._add_fallbacks(fx)
 
-    def _ask_owners(self, fx: Effects) -> None:
+    def _request_from_owners(self, fx: Effects) -> None:
         """Ask all owners that have not been asked."""
         for node in self._fresh():
             if node in self.owners:
-                self._ask_one(node, fx)
+                self._request_from(node, fx)
 
-    def _ask(self, fx: Effects, count: int) -> int:
+    def _request_more(self, fx: Effects, count: int) -> int:
         """Query more nodes, owners first, until `count` unsuspected ones have been queried.
 
         Returns the number of unsuspected nodes that were queried.
         """
         unsuspected = 0
         for node in self._fresh():
-            unsuspected += unsuspected < count and self._ask_one(node, fx)
+            unsuspected += unsuspected < count and self._request_from(node, fx)
         return unsuspected
 
-    def _ask_one(self, node: NodeNumber, fx: Effects) -> bool:
+    def _request_from(self, node: NodeNumber, fx: Effects) -> bool:
         """Request a node's record. Return False if the node is suspected, and so unlikely to
         respond.
         """
-        self.asked.append(node)
+        self.contacted.append(node)
         if is_late := fx.is_suspect(node):
             self._late.add(node)
-        fx.ask(self, node)
+        fx.request_read(self, node)
         return not is_late
 
     def _fresh(self) -> list[NodeNumber]:
         failed = self.replies.failed
-        return [n for n in self._reachable if n not in self.asked and n not in failed]
+        return [n for n in self._reachable if n not in self.contacted and n not in failed]

@@ -19,7 +19,7 @@ Read = TypeVar("Read", contravariant=True)
 class ReadEffects(Protocol[Read]):
     """The actions and queries that a coordinator provides to a read."""
 
-    def ask(self, op: Read, node: NodeNumber) -> None:
+    def request_read(self, op: Read, node: NodeNumber) -> None:
         """Request a node's record."""
 
     def repair(self, op: Read, node: NodeNumber, record: Encoded) -> None:

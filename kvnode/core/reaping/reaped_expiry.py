@@ -143,7 +143,7 @@ class ReapedExpiry:
             # the member last answered with "no hints". `reaped.asked`, the latest request number at
             # the purge, then lies in this range. For a purge before this process started, it lies
             # outside the range.
-            kept.get(node, 0) > changed and not kept[node] <= reaped.asked <= last
+            kept.get(node, 0) > changed and not kept[node] <= reaped.request_id <= last
             for node in self._others()
         )
 

@@ -124,7 +124,7 @@ class Rebalancer(Service):
     def on_status(self, sender: NodeNumber, status: MemberStatus) -> None:
         """Record a member's status report."""
         self._statuses[sender] = status
-        self._proposer.on_life(sender, status.voter)
+        self._proposer.on_store_id(sender, status.voter)
 
     def on_time(self, tick: Tick) -> None:
         """Send a status report if one is due, and propose the next rebalancing step if this member
@@ -155,7 +155,7 @@ class Rebalancer(Service):
             proven,
             *self.disk_usage(),
             keeps=self._keeps(),
-            voter=self._proposer.voter.life,
+            voter=self._proposer.voter.store_id,
         )
         self._statuses[self._number] = status
         news = status._replace(**_NO_USAGE)

@@ -32,7 +32,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import TREE_RING, TREE_STEP
-from kvnode.core.keys import LIFE_MARK, Partition, StorageKey, keyspace_of
+from kvnode.core.keys import GENERATION_MARK, Partition, StorageKey, keyspace_of
 from kvnode.core.replica.chunk_digests import ChunkDigests
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.leaves import LEAF_BITS, Observer, no_leaves, pack, unpack, xor_of
@@ -327,7 +327,7 @@ class HashTrees:
         self._unwritten.append((_mark(partition), b""))
         self.sums.forget(*self.leaf_bounds(partition, 0, LEAVES - 1))
         if self.observer is not None:
-            self.observer.on_doubt(partition)
+            self.observer.on_unproven(partition)
         for tree in self._of(partition):
             del self._leaves[tree], self._roots[tree]
             self._due.pop(tree, None)
@@ -361,7 +361,7 @@ class HashTrees:
         """Return the replication factor of the key's keyspace, or `_N_MAX` if that is unknown."""
         # Fast path: all keyspaces have the same n, and this key's keyspace has existed since the
         # cluster was created, so this node must know the keyspace.
-        if self._only_n and LIFE_MARK not in key:
+        if self._only_n and GENERATION_MARK not in key:
             return self._only_n
         return self._n_of.get(keyspace_of(key), _N_MAX)
 

@@ -37,7 +37,7 @@ class Observer(Protocol):
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
         """Handle a change of a record's hash (fingerprint). A hash of 0 means an absent record."""
 
-    def on_doubt(self, partition: Partition) -> None:
+    def on_unproven(self, partition: Partition) -> None:
         """Handle a partition's hash trees being invalidated during their rebuild.
 
         The records that the rebuild has read so far may be outdated.

@@ -40,19 +40,19 @@ class UnprovenPartitions:
 
     __slots__ = (
         "_compared",
-        "_doubts",
         "_generation",
         "_is_changed",
         "_is_missed",
         "_number",
         "_topology",
+        "_unproven",
         "comparisons",
     )  # fmt: skip
 
     def __init__(self, number: NodeNumber, topology: Topology) -> None:
         self._number = number
         self._topology = topology
-        self._doubts: dict[Partition, int] = {}
+        self._unproven: dict[Partition, int] = {}
         """For each partition that is catching up (unproven), a generation number. It changes
         whenever the partition is marked unproven again.
         """
@@ -71,18 +71,18 @@ class UnprovenPartitions:
         """The partitions in which this node may lack acknowledged writes (is unproven), in
         order.
         """
-        return tuple(sorted(self._doubts))
+        return tuple(sorted(self._unproven))
 
     @property
     def is_whole(self) -> bool:
         """Whether this node has caught up (is proven) in all its partitions."""
-        return not self._doubts
+        return not self._unproven
 
     def is_proven(self, partition: Partition) -> bool:
         """Return whether this node has caught up with all acknowledged writes in the partition, so
         that its responses count towards the read quorum.
         """
-        return partition not in self._doubts
+        return partition not in self._unproven
 
     @property
     def is_missed(self) -> bool:
@@ -92,29 +92,29 @@ class UnprovenPartitions:
         """
         if self._is_missed is None:
             owners = self._topology.owner_numbers
-            self._is_missed = any(self._number in owners[each] for each in self._doubts)
+            self._is_missed = any(self._number in owners[each] for each in self._unproven)
         return self._is_missed
 
     def has_all(self, partition: Partition) -> bool:
         """Return whether this node has caught up on a partition, and has also completed the
         anti-entropy comparisons required by a pending change of a keyspace's n, r or w.
         """
-        return partition not in self._doubts and self.comparisons.is_done(partition)
+        return partition not in self._unproven and self.comparisons.is_done(partition)
 
     def may_lack_most(self, partition: Partition) -> bool:
         """Return whether this node may lack most of a partition, so that streaming is
         worthwhile.
         """
-        return partition in self._doubts or self.comparisons.is_pending_replica(partition)
+        return partition in self._unproven or self.comparisons.is_pending_replica(partition)
 
-    def doubt_of(self, partition: Partition) -> int:
+    def unproven_generation(self, partition: Partition) -> int:
         """Return the generation number of a partition that is catching up (unproven), or else 0.
 
         An anti-entropy comparison records this number at its start and passes it to `on_complete`.
         If the number has changed by then, the partition may have lost writes again, and the
         comparison does not count.
         """
-        return self._doubts.get(partition, 0)
+        return self._unproven.get(partition, 0)
 
     def owned(self) -> list[Partition]:
         """Return all partitions that this node owns."""
@@ -128,7 +128,7 @@ class UnprovenPartitions:
         self._is_missed = None
         self._generation += 1
         for partition in partitions:
-            self._doubts[partition] = self._generation
+            self._unproven[partition] = self._generation
             self._compared.pop(partition, None)
         self._is_changed = True
         self._prove()
@@ -154,20 +154,25 @@ class UnprovenPartitions:
         self.comparisons.follow(topology)
         self._is_missed = None
         owned = frozenset(self.owned())
-        for partition in [each for each in self._doubts if each not in owned]:
-            del self._doubts[partition]
+        for partition in [each for each in self._unproven if each not in owned]:
+            del self._unproven[partition]
             self._is_changed = True
         self._prove()
 
     def on_complete(
-        self, partition: Partition, peer: NodeNumber, *, doubt: int, is_peer_proven: bool
+        self,
+        partition: Partition,
+        peer: NodeNumber,
+        *,
+        unproven_generation: int,
+        is_peer_proven: bool,
     ) -> bool:
         """Record a completed anti-entropy comparison of a partition with a peer.
 
-        `doubt` is the value of `doubt_of` when the comparison began. Returns True if this
-        comparison was the last one that this node needed to catch up on the partition.
+        `unproven_generation` is the result of that method when the comparison began. Returns True
+        if this comparison was the last one that this node needed to catch up on the partition.
         """
-        if not doubt or self._doubts.get(partition) != doubt:
+        if not unproven_generation or self._unproven.get(partition) != unproven_generation:
             return False
         self._compared.setdefault(partition, {})[peer] = is_peer_proven
         return self._prove_one(partition)
@@ -176,7 +181,7 @@ class UnprovenPartitions:
         """Return the replicas with which this node has not yet completed an anti-entropy comparison
         of a partition that is catching up. The result is empty if the partition has caught up.
         """
-        if partition not in self._doubts:
+        if partition not in self._unproven:
             return ()
         compared = self._compared.get(partition, {})
         others = self._topology.holders(partition, self._topology.replicas)
@@ -197,17 +202,17 @@ class UnprovenPartitions:
         if not self._is_changed:
             return
         self._is_changed = False
-        if self._doubts:
+        if self._unproven:
             batch.put(Family.META, UNPROVEN, self._encode())
         else:
             batch.delete(Family.META, UNPROVEN)
 
     def _encode(self) -> bytes:
-        bits = sum(1 << partition for partition in self._doubts)
+        bits = sum(1 << partition for partition in self._unproven)
         return bits.to_bytes((self._topology.partitions + 7) // 8, "little")
 
     def _prove(self) -> None:
-        for partition in [*self._doubts]:
+        for partition in [*self._unproven]:
             self._prove_one(partition)
 
     def _prove_one(self, partition: Partition) -> bool:
@@ -215,13 +220,13 @@ class UnprovenPartitions:
         for keyspace in self._topology.keyspaces:
             if not has_compared_enough(self._topology, self._number, partition, keyspace, compared):
                 return False
-        del self._doubts[partition]
+        del self._unproven[partition]
         self._compared.pop(partition, None)
         self._is_changed = True
         self._is_missed = None
         return True
 
 
-def note_doubt(batch: WriteBatch) -> None:
+def mark_all_unproven(batch: WriteBatch) -> None:
     """Add a write to the batch that marks all partitions as possibly lacking writes (unproven)."""
     batch.put(Family.META, UNPROVEN, b"")

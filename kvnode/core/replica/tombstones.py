@@ -58,7 +58,7 @@ class ReapedRecord(NamedTuple):
     """The timestamp of the record's newest write without a context, or 0 if it had none. Such a
     write supersedes all versions with older timestamps.
     """
-    asked: int
+    request_id: int
     """This node's latest background request number (kvnode.core.request_ids) when the record was
     purged. The entry is kept until every member has reported, in response to a later request, that
     it holds no hints for this node.
@@ -70,7 +70,7 @@ class ReapedRecord(NamedTuple):
 
     @classmethod
     def of(
-        cls, versions: Sequence[Version], asked: int = 0, *, before: ReapedRecord | None = None
+        cls, versions: Sequence[Version], request_id: int = 0, *, before: ReapedRecord | None = None
     ) -> ReapedRecord:
         """Collect the timestamp and write ids to keep when a record with these versions is purged.
 
@@ -83,7 +83,7 @@ class ReapedRecord(NamedTuple):
             stamps.append(before.stamp)
             older.append(before.names)
         names = encode_replaced(_NOBODY, writes, older)
-        return cls(max(stamps, default=Timestamp(0)), asked, names)
+        return cls(max(stamps, default=Timestamp(0)), request_id, names)
 
     def outranks(self, version: Version) -> bool:
         """Return whether the purged (reaped) record would have superseded this version."""
@@ -262,13 +262,13 @@ def due_of(value: bytes) -> int:
     return due
 
 
-def memory_of(record: Record, asked: int, before: ReapedRecord | None = None) -> bytes:
+def memory_of(record: Record, request_id: int, before: ReapedRecord | None = None) -> bytes:
     """Encode the timestamp and write ids to keep for a record that is being purged.
 
     `before` is the entry from an earlier purge of the same key, if any. It is merged in.
     """
-    reaped = ReapedRecord.of(record.versions, asked, before=before)
-    return _REAPED.pack(0, reaped.stamp, asked) + reaped.names
+    reaped = ReapedRecord.of(record.versions, request_id, before=before)
+    return _REAPED.pack(0, reaped.stamp, request_id) + reaped.names
 
 
 def reaped_of(value: bytes | None) -> ReapedRecord | None:
@@ -278,5 +278,5 @@ def reaped_of(value: bytes | None) -> ReapedRecord | None:
     """
     if value is None or len(value) < _REAPED.size:
         return None
-    _, stamp, asked = _REAPED.unpack_from(value)
-    return ReapedRecord(Timestamp(stamp), asked, value[_REAPED.size :])
+    _, stamp, request_id = _REAPED.unpack_from(value)
+    return ReapedRecord(Timestamp(stamp), request_id, value[_REAPED.size :])

@@ -173,7 +173,7 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
     n = settings.get("n", min(3, nodes))
     _check_replication_factor(name, n, nodes)
     numbers = {"n": n, "r": n // 2 + 1, "w": n // 2 + 1}
-    keyspace = _new_keyspace(name, numbers | dict(settings) | {"life": epoch})
+    keyspace = _new_keyspace(name, numbers | dict(settings) | {"generation": epoch})
     return with_keyspaces(topology, (*topology.keyspaces, keyspace))
 
 

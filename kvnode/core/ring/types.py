@@ -128,7 +128,7 @@ class Keyspace:
     resolve: Resolve = Resolve.MAJORITY
     ttl_s: int | None = None
     durability: Durability = Durability.FSYNC
-    life: int = 0
+    generation: int = 0
     """The keyspace's generation: the epoch that created it, or 0 if it is as old as the cluster.
     Storage keys include it, so a later keyspace of the same name never reads this one's data.
     """
@@ -174,7 +174,7 @@ class Keyspace:
     @property
     def stored(self) -> str:
         """The keyspace's name in storage keys, which includes its generation (kvnode.core.keys)."""
-        return stored_name(self.name, self.life)
+        return stored_name(self.name, self.generation)
 
     def __post_init__(self) -> None:
         assert 1 <= self.r <= self.n, self

@@ -67,7 +67,7 @@ PLAIN: Final = (
 UNKNOWN: Final = "authentication failed: a certificate, or a name and a password, is required"
 STARTING: Final = "the node is starting and does not know the current users yet: try again"
 _LOG_REPEAT_S = 60.0
-_TOLD_MAX = 256
+_LOGGED_MAX = 256
 _LOGGED_CHARS_MAX = 300
 """The length limit for a logged denial reason, which may quote text chosen by the caller."""
 PASSWORD_CHARS_MAX = 1_024
@@ -297,7 +297,7 @@ class Gate:
         now, why = monotonic(), why[:_LOGGED_CHARS_MAX]
         if now - self._logged.get((who, why), -_LOG_REPEAT_S) < _LOG_REPEAT_S:
             return
-        if len(self._logged) >= _TOLD_MAX:
+        if len(self._logged) >= _LOGGED_MAX:
             self._logged.clear()
         self._logged[who, why] = now
         log.warning("%s from=%s why=%s", what, who, why)

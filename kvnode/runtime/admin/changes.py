@@ -99,13 +99,13 @@ class ChangeCalls:
             text = f"a change needs an id of {_ID_BYTES} bytes"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         changes = await self._read(request, context)
-        outcome = await self._carry_out(request, changes, context)
+        outcome = await self._execute(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
         if outcome.result is not ProposalResult.MADE:
             await context.abort(_CODES[outcome.result], outcome.why)
         return kv_pb2.ChangeTopologyResponse(epoch=outcome.epoch).SerializeToString()
 
-    async def _carry_out(
+    async def _execute(
         self, request: kv_pb2.ChangeTopologyRequest, changes: tuple[Change, ...], context: Context
     ) -> ProposalOutcome:
         left_s = context.time_remaining()

@@ -68,14 +68,14 @@ class RepairCalls:
     def convergence(self) -> kv_pb2.Convergence:
         """Return this node's pending background work and Merkle roots. Costs O(partitions)."""
         background, topology = self._node.background, self._node.topology
-        standing = background.convergence()
+        convergence = background.convergence()
         answer = kv_pb2.Convergence(
             node=self._id,
             epoch=topology.epoch,
             hints=[each for each in self._hints.hints().ledgers if each.pending],
-            unproven=standing.unproven,
-            unknown=standing.unknown,
-            exchanges=standing.in_flight,
+            unproven=convergence.unproven,
+            unknown=convergence.unknown,
+            exchanges=convergence.in_flight,
         )
         trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):

@@ -142,7 +142,7 @@ def _empty_response(
 
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
     """Return the cursor from which a scan continues at `place`."""
-    position = _GENERATION.pack(request.keyspace.life) + _within(request.span, place)
+    position = _GENERATION.pack(request.keyspace.generation) + _within(request.span, place)
     if validator.peer_levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, validator.topology.members):
         return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
     least = _GENERATION.size + TOKEN_BYTES + len(request.span.head)
@@ -238,7 +238,7 @@ def _after_cursor(
     place = position[_GENERATION.size :]
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
         raise InvalidOperation(NO_CURSOR)
-    if _GENERATION.unpack_from(position)[0] != keyspace.life:
+    if _GENERATION.unpack_from(position)[0] != keyspace.generation:
         text = f"keyspace {keyspace.name!r} was dropped since this scan began; restart the scan"
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):

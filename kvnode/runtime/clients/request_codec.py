@@ -215,7 +215,7 @@ def encode_forwards(
         columns.collection.extend(collections)
     # A counter writer's total is valid in only one generation of its keyspace.
     if any(type(write.operation) is Increment for write in writes):
-        columns.generation.extend([write.keyspace.life + 1 for write in writes])
+        columns.generation.extend([write.keyspace.generation + 1 for write in writes])
 
 
 def encode_failure(failure: Failure, validator: Validator) -> kv_pb2.Failure:

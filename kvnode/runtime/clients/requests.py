@@ -50,7 +50,7 @@ class Write(NamedTuple):
     Increments ignore both.
     """
     generation: int = 0
-    """If set, the write fails unless this is `Keyspace.life` + 1."""
+    """If set, the write fails unless this is `Keyspace.generation` + 1."""
 
 
 class WriteResult(NamedTuple):

@@ -141,7 +141,7 @@ class Validator:
         Raises:
             InvalidOperation: A field is invalid.
         """
-        if generation and generation != keyspace.life + 1:
+        if generation and generation != keyspace.generation + 1:
             raise InvalidOperation(
                 f"keyspace {keyspace.name!r} was dropped and created again since this write began",
                 ErrorCode.UNKNOWN_KEYSPACE,
@@ -214,7 +214,7 @@ class Validator:
             name, generation = split_stored(dropped.stored)
             if name == keyspace.name:
                 with suppress(ForgedContext):
-                    old_key = encode_key(name, *parts, life=generation)
+                    old_key = encode_key(name, *parts, generation=generation)
                     open_context(self._cluster_key, old_key, context)
                     return True
         return False
@@ -229,13 +229,13 @@ def storage_key(keyspace: Keyspace, key: bytes, collection: bytes) -> StorageKey
     if not 1 <= len(key) <= KEY_BYTES_MAX:
         raise InvalidOperation(f"key must be 1 to {KEY_BYTES_MAX:,} bytes, got {len(key):,}")
     if not collection:
-        return encode_key(keyspace.name, key, life=keyspace.life)
+        return encode_key(keyspace.name, key, generation=keyspace.generation)
     if (size := len(collection) + len(key)) > KEY_BYTES_MAX:
         raise InvalidOperation(
             "a collection name and its entry key together must be at most "
             f"{KEY_BYTES_MAX:,} bytes, got {size:,}"
         )
-    return encode_key(keyspace.name, collection, key, life=keyspace.life)
+    return encode_key(keyspace.name, collection, key, generation=keyspace.generation)
 
 
 def has_expiry(operation: Operation) -> bool:

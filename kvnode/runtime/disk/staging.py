@@ -81,8 +81,14 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
 
 def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
     """Return the records in the responses of a partition transfer."""
-    slices = (tell for tell in event.responses if isinstance(tell, KeysResponse) and tell.records)
-    return [pair for tell in slices for pair in zip(tell.keys, tell.records, strict=False)]
+    slices = (
+        response
+        for response in event.responses
+        if isinstance(response, KeysResponse) and response.records
+    )
+    return [
+        pair for response in slices for pair in zip(response.keys, response.records, strict=False)
+    ]
 
 
 def _end_of(write: ReplicaWrite) -> End:

@@ -90,7 +90,7 @@ class _SlowDisk:
         self._engine.tidy()
 
 
-def asked_for() -> Faults | None:
+def requested_faults() -> Faults | None:
     """Return the fault injector if KVNODE_FAULTS is set, else None."""
     folder = os.environ.get(VARIABLE)
     return Faults(Path(folder)) if folder else None

@@ -126,7 +126,7 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None
         store.mkdir(exist_ok=True)
         add_damage(store, wrong)
     folder.break_seal()  # Discard the clean-stop fingerprints only after any mismatch is recorded.
-    if (why := folder.rebuild_asked()) and is_rebuilt(store, why):
+    if (why := folder.rebuild_reason()) and is_rebuilt(store, why):
         # The rebuild finished before a crash. Repeating it would discard the old store.
         folder.rebuild_done()
     elif why:

@@ -33,7 +33,7 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey, ClusterKeyError
 from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
-from kvnode.runtime.lifecycle.faults import asked_for
+from kvnode.runtime.lifecycle.faults import requested_faults
 from kvnode.runtime.lifecycle.inherited_config import config_text, pass_on
 from kvnode.runtime.lifecycle.log_lines import shape_output
 from kvnode.runtime.lifecycle.logs import begin_logging
@@ -152,7 +152,7 @@ def _serve(
         is_restored=options.restored,
         site=site,
     )
-    if (faults := asked_for()) is not None:  # set by tests
+    if (faults := requested_faults()) is not None:  # set by tests
         faults.begin()
         server.disk = faults.disk(server.disk)
     gc.collect()
@@ -194,7 +194,7 @@ async def _run_until_stopped(server: object, folder: DataDirectory, text: str) -
         if is_damage(root):
             log.error("alarm store_is_damaged why=%s", " ".join(str(root).split()))
             # the restart rebuilds the store
-            _restart(text, partial(folder.ask_rebuild, str(root)))
+            _restart(text, partial(folder.request_rebuild, str(root)))
         elif isinstance(root, RestartRequired):
             log.info("begins_anew why=%s", root)
             _restart(text)

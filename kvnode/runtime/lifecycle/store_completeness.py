@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Protocol
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.replica.proofs import UNPROVEN, note_doubt
+from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
 from kvnode.core.ring.topology import Durability, Keyspace, Topology
 from kvnode.storage.damage import add_damage
 from kvnode.storage.port import Engine, ReadFailure, scan_all
@@ -73,7 +73,7 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
     """
     was_clean = marker.take_clean_stop()
     names = [_BOOT, UNPROVEN, _PROMISE, _QUORUMS]
-    before, doubt, promised, quorums = engine.multi_get(Family.META, names)
+    before, unproven, promised, quorums = engine.multi_get(Family.META, names)
     promises = _SYNCED if is_synced(topology) else _PERIODIC
     # Use the durability of the last run, because the keyspaces may have changed since.
     was_synced = (promises if promised is None else promised) == _SYNCED
@@ -84,10 +84,10 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
     batch.put(Family.META, _QUORUMS, quorums)
     batch.put(Family.META, _BOOT, boot)
     batch.put(Family.META, _PROMISE, promises)
-    mark = doubt if isinstance(doubt, bytes) else None
-    if not (is_whole and are_shown) or engine.damage or isinstance(doubt, ReadFailure):
+    mark = unproven if isinstance(unproven, bytes) else None
+    if not (is_whole and are_shown) or engine.damage or isinstance(unproven, ReadFailure):
         mark = _ALL
-        note_doubt(batch)
+        mark_all_unproven(batch)
     if engine.damage:
         for place, _ in scan_all(engine, Family.FLOORS):
             batch.delete(Family.FLOORS, place)

@@ -69,10 +69,10 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
     )
 
 
-def encode_status(standing: MemberStatus) -> peer_pb2.Standing:
+def encode_status(status: MemberStatus) -> peer_pb2.Standing:
     """Convert a status report to its protobuf message."""
-    told = standing._asdict() | {"proven": sorted(standing.proven)}
-    return peer_pb2.Standing(**told)
+    fields = status._asdict() | {"proven": sorted(status.proven)}
+    return peer_pb2.Standing(**fields)
 
 
 def decode_status(message: peer_pb2.Standing) -> MemberStatus:

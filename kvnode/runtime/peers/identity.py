@@ -49,7 +49,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
-from kvnode.core.replica.proofs import note_doubt
+from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
@@ -370,7 +370,7 @@ class NodeIdentity:
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
         ]
-        note_doubt(batch)
+        mark_all_unproven(batch)
         self._write_start(batch)
 
     def _write_start(self, batch: WriteBatch) -> None:
@@ -586,7 +586,7 @@ class NodeIdentity:
             )
             batch = WriteBatch()
             self._node.proposer.reset(self.incarnation, batch)
-            note_doubt(batch)
+            mark_all_unproven(batch)
             self._engine.write(batch)  # synced together with the topology
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())

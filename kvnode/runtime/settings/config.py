@@ -206,7 +206,7 @@ def _fitting(keyspace: Keyspace, owning: int) -> Keyspace:
     """Cap n, r and w at the number of nodes, which may be below n after a disaster recovery."""
     n = min(keyspace.n, owning)
     r, w = min(keyspace.r, n), min(keyspace.w, n)
-    return dataclasses.replace(keyspace, n=n, r=r, w=w, life=0)
+    return dataclasses.replace(keyspace, n=n, r=r, w=w, generation=0)
 
 
 # --- reading --------------------------------------------------------------------------------------

@@ -25,9 +25,11 @@ def _generation_ignored() -> Sequence[Place]:
     """Storage keys omit the keyspace's generation, so a keyspace that is dropped and recreated
     still has its old data.
     """
-    unmarked = everywhere(keys.stored_name, lambda keyspace, life: keyspace)
+    unmarked = everywhere(keys.stored_name, lambda keyspace, incarnation: keyspace)
     # The encoder caches names, and its cache would outlive the mutant.
-    unmarked += everywhere(keys._stored_bytes, lambda keyspace, life: keyspace.encode() + keys._END)
+    unmarked += everywhere(
+        keys._stored_bytes, lambda keyspace, incarnation: keyspace.encode() + keys._END
+    )
     return [*unmarked, (RecordStore, "is_dropped", lambda self, key: False)]
 
 

@@ -107,7 +107,7 @@ def topology(count: int = 3, **changes: Any) -> Topology:
     )
 
 
-def lives_of_carts(count: int = 3, **settings: Any) -> tuple[Topology, Topology, Topology]:
+def generations_of_carts(count: int = 3, **settings: Any) -> tuple[Topology, Topology, Topology]:
     """Return three epochs in which the keyspace `carts` is created, dropped and created again."""
     made = changed(topology(count), [CreateKeyspace("carts", settings)], b"made")
     dropped = changed(made, [DropKeyspace("carts")], b"dropped")
@@ -118,7 +118,7 @@ def cart(of: Topology, name: bytes = b"k") -> StorageKey:
     """Return a key in the given topology's generation of the keyspace `carts`."""
     found = of.keyspace("carts")
     assert found is not None
-    return encode_key("carts", name, life=found.life)
+    return encode_key("carts", name, generation=found.generation)
 
 
 def get(**changes: Any) -> ClientGet:

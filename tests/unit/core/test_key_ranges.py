@@ -31,7 +31,7 @@ def test_key_prefix_is_matched_against_the_head_of_the_storage_key(
 ) -> None:
     head = keys_of(DEFAULT, prefix=prefix).head
     assert has_head(encode_key("default", key), head) is key.startswith(prefix)
-    assert not has_head(encode_key("default", key, life=1), head)
+    assert not has_head(encode_key("default", key, generation=1), head)
     stored = encode_key("default", key, sort)
     assert is_plain(stored) is (not sort)
     assert stored[sort_part_at(stored) :] == sort

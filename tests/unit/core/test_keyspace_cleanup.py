@@ -27,13 +27,13 @@ from tests.unit.core.builders import (
     WALL_MS,
     cart,
     dot,
-    lives_of_carts,
+    generations_of_carts,
     record,
     tombstone,
     version,
 )
 
-MADE, DROPPED, AGAIN = lives_of_carts(n=1, r=1, w=1)
+MADE, DROPPED, AGAIN = generations_of_carts(n=1, r=1, w=1)
 COUNT = 700
 """More records than fit into one slice."""
 
@@ -185,7 +185,7 @@ def test_cleanup_survives_a_crash_between_any_two_batches(keeps: int) -> None:
 
 def test_cleanup_resumes_after_a_restart_but_starts_over_if_the_node_is_unproven() -> None:
     place = key("m", MADE)
-    for is_in_doubt in (False, True):
+    for is_unproven in (False, True):
         store = Store()
         store.hold(key("a", MADE), record(version("a1", key=key("a", MADE))))
         store.replica.begin({}, frozenset(), WALL_MS)
@@ -193,10 +193,10 @@ def test_cleanup_resumes_after_a_restart_but_starts_over_if_the_node_is_unproven
         store.replica.batch.put(Family.META, CLEANED, beyond.encode())
         store.engine.write(store.replica.end())
         store.start_incarnation(DROPPED)
-        if is_in_doubt:
+        if is_unproven:
             store.replica.mark_unproven([store.replica.trees.partition_of(place)])
         store.clean()
-        assert len(store.names(Family.RECORDS)) == (0 if is_in_doubt else 1)
+        assert len(store.names(Family.RECORDS)) == (0 if is_unproven else 1)
 
 
 def test_cleanup_is_throttled_under_client_load() -> None:
@@ -383,4 +383,4 @@ def test_a_keyspace_is_cleaned_although_later_drops_pushed_it_out_of_the_topolog
         "default"
     ]
     # A keyspace that a newer topology creates is unknown here too, but it is not dropped.
-    assert not store.replica.is_dropped(encode_key("new", b"key", life=later[-1].epoch + 1))
+    assert not store.replica.is_dropped(encode_key("new", b"key", generation=later[-1].epoch + 1))

@@ -59,8 +59,8 @@ from tests.unit.core.builders import (
     at,
     cart,
     dot,
+    generations_of_carts,
     get,
-    lives_of_carts,
     owned_by,
     put,
     record,
@@ -369,7 +369,7 @@ def test_read_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -
 
 
 def test_all_components_know_which_keyspaces_are_dropped() -> None:
-    made, dropped, again = lives_of_carts()
+    made, dropped, again = generations_of_carts()
     life = Life()
     for known, is_gone in ((made, False), (dropped, True), (again, True)):
         life.turn(TopologyChanged(known))
@@ -473,7 +473,7 @@ def test_background_traffic_does_not_count_as_serving() -> None:
 
 def test_late_topology_event_does_not_undo_a_newer_topology() -> None:
     """Both topologies were applied before the turn, so the turn must use the newer one."""
-    made, dropped, _ = lives_of_carts()
+    made, dropped, _ = generations_of_carts()
     life, key = Life(), cart(made)
     life.node.replica.follow(made)
     life.node.replica.follow(dropped)

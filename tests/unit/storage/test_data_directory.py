@@ -259,11 +259,11 @@ def test_removed_moved_or_replaced_directory_is_detected(tmp_path: Path) -> None
 
 
 def test_rebuild_request_persists_until_it_is_done(tmp_path: Path) -> None:
-    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == ""
-    with_folder(tmp_path, lambda folder: folder.ask_rebuild("a bad\nblock"))
-    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == "a bad block"
+    assert with_folder(tmp_path, DataDirectory.rebuild_reason) == ""
+    with_folder(tmp_path, lambda folder: folder.request_rebuild("a bad\nblock"))
+    assert with_folder(tmp_path, DataDirectory.rebuild_reason) == "a bad block"
     with_folder(tmp_path, DataDirectory.rebuild_done)
-    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == ""
+    assert with_folder(tmp_path, DataDirectory.rebuild_reason) == ""
 
 
 def fill_store(store: Path) -> Path:

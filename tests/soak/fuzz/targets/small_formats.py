@@ -18,7 +18,7 @@ def seeds():
         parts.whole(parts.MARK + b"value"),
         traces.pack([(1, traces.Trace(b"t" * 16, b"p" * 8))]),
         b"00-" + b"a1" * 16 + b"-" + b"b2" * 8 + b"-01",
-        keys.encode_key("default", b"a\0b", b"entry", life=3),
+        keys.encode_key("default", b"a\0b", b"entry", generation=3),
         b"Basic YWRhOnNlY3JldA==",
         b"http://[::1]:7001/",
         b"node1.example.org:7001",

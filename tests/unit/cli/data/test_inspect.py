@@ -17,7 +17,7 @@ from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
 from tests.unit.cli.conftest import Run
-from tests.unit.core.builders import cart, lives_of_carts
+from tests.unit.core.builders import cart, generations_of_carts
 from tests.unit.core.builders import record as core_record
 from tests.unit.core.builders import version as core_version
 
@@ -70,7 +70,7 @@ def test_inspect_fails_for_a_missing_key(run: Run, disk: Path) -> None:
 def test_inspect_shows_only_the_current_generation_of_a_keyspace(
     run: Run, cluster: LocalCluster
 ) -> None:
-    made, dropped, again = lives_of_carts()
+    made, dropped, again = generations_of_carts()
     node = cluster.nodes["n1"]
     folder = DataDirectory.open(node.folder, cluster_id="c" * 32, node_id="n1")
     for known, is_shown in ((made, True), (dropped, False), (again, False)):

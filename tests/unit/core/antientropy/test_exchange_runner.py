@@ -101,7 +101,7 @@ def in_doubt() -> Ended:
     ended = Ended()
     ended.side.proofs.mark_unproven(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
-        ended.runs._queue[name] = begun._replace(doubt=1, may_copy=True)
+        ended.runs._queue[name] = begun._replace(unproven_generation=1, may_copy=True)
     return ended
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
-from kvnode.core.handoff import fallback as stand_in
+from kvnode.core.handoff import fallback as fallback_module
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, HintsFull, decode_hint, hint_key, split_hint_key
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
@@ -39,7 +39,7 @@ from tests.unit.core.builders import (
     context,
     decoded,
     dot,
-    lives_of_carts,
+    generations_of_carts,
     names,
     owned_by,
     put,
@@ -70,14 +70,14 @@ class FallbackRig:
         clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(ME, 1, CLUSTER, clock, NodeClock())
         self.hints = Hints(bytes_max=bytes_max)
-        self.stand_in = Fallback(self.replica, self.hints)
+        self.node = Fallback(self.replica, self.hints)
         self.store: dict[bytes, bytes] = {}
         self.unreadable: set[bytes] = set()
         self.changes: list[tuple[Family, bytes, bytes | None]] = []
-        self.owners = tuple(self.stand_in.owners_of(THEIRS))
+        self.owners = tuple(self.node.owners_of(THEIRS))
 
     def begin(self) -> None:
-        names_of = self.stand_in.names_of(THEIRS)
+        names_of = self.node.names_of(THEIRS)
         found = {name: self.store.get(name) for name in names_of if name not in self.unreadable}
         self.replica.begin({}, frozenset(), WALL_MS)
         self.hints.begin(found, self.unreadable, self.replica.batch, WALL_MS)
@@ -95,20 +95,20 @@ class FallbackRig:
         fields = {"key": THEIRS, "fallback_for": self.owners[slot]} | changes
         request = replica_write(state, written, **({"record": encode(THEIRS, state)} | fields))
         self.begin()
-        reply = self.stand_in.on_write(request, now)
+        reply = self.node.on_write(request, now)
         self.end()
         return reply
 
     def coordinate(self, name: str, ms: int = 0, *, slot: int = 0, **changes: Any) -> Written:
         self.begin()
         request = put(name, ms=ms, key=THEIRS, **changes)
-        local = decoded(self.stand_in.coordinate(request, self.owners[slot]), request.key)
+        local = decoded(self.node.coordinate(request, self.owners[slot]), request.key)
         self.end()
         return local
 
     def read(self, now: Any = NOW) -> ReplicaReadReply:
         self.begin()
-        reply = self.stand_in.on_read(ReplicaRead(5, THEIRS, at(SECOND_US), b"", True), now)
+        reply = self.node.on_read(ReplicaRead(5, THEIRS, at(SECOND_US), b"", True), now)
         self.end()
         return reply
 
@@ -133,12 +133,12 @@ class FallbackRig:
 def test_fallback_has_one_hint_key_per_replica() -> None:
     fallback = FallbackRig()
     assert ME not in fallback.owners
-    names_of = fallback.stand_in.names_of(THEIRS)
+    names_of = fallback.node.names_of(THEIRS)
     assert [split_hint_key(name) for name in names_of] == [(o, THEIRS) for o in fallback.owners]
 
 
 def test_unknown_keyspace_has_no_replicas() -> None:
-    assert FallbackRig().stand_in.owners_of(encode_key("unheard-of", b"k")) == ()
+    assert FallbackRig().node.owners_of(encode_key("unheard-of", b"k")) == ()
 
 
 # ---- writes from other coordinators --------------------------------------------------------------
@@ -264,7 +264,7 @@ def test_hints_can_target_current_and_pending_replicas() -> None:
     fresh = next(node for node in range(2, 7) if node not in row)
     moves = (Transfer(partition, (*row[1:], fresh), TransferStage.FILLING),)
     fallback.replica.follow(replace(CLUSTER, epoch=2, transfers=moves))
-    assert fallback.stand_in.owners_of(THEIRS) == (*row, fresh)
+    assert fallback.node.owners_of(THEIRS) == (*row, fresh)
 
 
 def test_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
@@ -326,10 +326,10 @@ def test_hinted_key_is_dirty_until_the_wal_is_synced() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     written = fallback.replica.turn
-    fallback.stand_in.on_synced(written - 1)
-    assert fallback.stand_in.is_dirty(THEIRS)
-    fallback.stand_in.on_synced(written)
-    assert not fallback.stand_in.is_dirty(THEIRS)
+    fallback.node.on_synced(written - 1)
+    assert fallback.node.is_dirty(THEIRS)
+    fallback.node.on_synced(written)
+    assert not fallback.node.is_dirty(THEIRS)
 
 
 # ---- writes that the fallback coordinates --------------------------------------------------------
@@ -373,8 +373,8 @@ def test_retry_of_a_hinted_write_keeps_its_dot() -> None:
 def test_fallback_cannot_coordinate_unless_the_turn_fetched_the_hint() -> None:
     fallback = FallbackRig()
     fallback.begin()
-    assert fallback.stand_in.can_coordinate(fallback.owners[0], THEIRS)
-    assert not fallback.stand_in.can_coordinate(fallback.owners[0], MINE)
+    assert fallback.node.can_coordinate(fallback.owners[0], THEIRS)
+    assert not fallback.node.can_coordinate(fallback.owners[0], MINE)
 
 
 def test_explicit_put_after_handoff_does_not_supersede_the_delivered_version() -> None:
@@ -434,7 +434,7 @@ def test_long_chain_of_explicit_puts_does_not_grow_the_context() -> None:
 def test_put_supersedes_no_delivered_version_once_the_write_history_overflows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(stand_in, "OWN_WRITES_MAX", 0)
+    monkeypatch.setattr(fallback_module, "OWN_WRITES_MAX", 0)
     fallback = FallbackRig()
     fallback.coordinate("one", ms=1)
     fallback.hand_over()
@@ -442,22 +442,22 @@ def test_put_supersedes_no_delivered_version_once_the_write_history_overflows(
 
 
 def test_fallback_neither_stores_nor_returns_data_of_a_dropped_keyspace() -> None:
-    made, dropped, _ = lives_of_carts(5)
+    made, dropped, _ = generations_of_carts(5)
     name = next(each for number in range(99) if is_theirs(each := cart(made, b"%d" % number)))
     state = record(version("b1", key=name))
     fallback = FallbackRig()
     fallback.replica.follow(made)
-    slot = fallback.stand_in.owners_of(name)[0]
+    slot = fallback.node.owners_of(name)[0]
     asked = replica_write(state, "b1", key=name, record=encode(name, state), fallback_for=slot)
     for known, kept in ((made, 1), (dropped, 0)):
         fallback.replica.follow(known)
         fallback.begin()
-        assert fallback.stand_in.on_write(asked, NOW).status is Status.DONE
-        read = fallback.stand_in.on_read(ReplicaRead(5, name, at(SECOND_US), b""), NOW)
+        assert fallback.node.on_write(asked, NOW).status is Status.DONE
+        read = fallback.node.on_read(ReplicaRead(5, name, at(SECOND_US), b""), NOW)
         assert bool(read.record) is bool(kept)
         fallback.end()
         assert len([each for each in fallback.changes if each[0] is Family.HINTS]) == kept
-    assert slot in fallback.stand_in.owners_of(name)  # Older hints still need a target.
+    assert slot in fallback.node.owners_of(name)  # Older hints still need a target.
 
 
 def is_theirs(key: StorageKey) -> bool:

@@ -67,7 +67,7 @@ def test_acceptor_with_a_new_store_does_not_vote() -> None:
     again = Acceptor()
     rows = {key: value for _, key, value in batch.changes}
     again.load(rows[VOTER], rows[BALLOT])
-    assert again.life == 77
+    assert again.store_id == 77
 
 
 def test_rounds_are_ordered_by_number_with_no_round_first() -> None:

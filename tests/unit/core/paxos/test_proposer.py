@@ -179,7 +179,7 @@ def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> No
     voters = {member.topology.by_number(3).voter for member in group.members.values()}  # type: ignore[union-attr]
     proposer = group.members[3].proposer
     assert proposer is not None
-    assert voters >= {proposer.voter.life}
+    assert voters >= {proposer.voter.store_id}
     group.send_topology(1, 2)
     group.send_topology(1, 3)
     group.stop(1)

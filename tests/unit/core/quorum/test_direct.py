@@ -48,9 +48,9 @@ class Desk:
         limits = Limits()
         clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(ME, 1, topology(members), clock, NodeClock())
-        stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
+        fallback = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.coordinator = Coordinator(
-            self.replica, stand_in, limits, cluster_key=CLUSTER_KEY, first_id=1
+            self.replica, fallback, limits, cluster_key=CLUSTER_KEY, first_id=1
         )
         self.coordinator.on_peer_up(2)
         self.unreadable: set[StorageKey] = set()

@@ -64,7 +64,7 @@ def report_of(op: ReadOp, node: int) -> ReplicaReport:
 
 
 def heard(op: ReadOp, node: int, answer: ReplicaReadReply, after_us: int = 250) -> ReadOp:
-    op.asked.append(node)
+    op.contacted.append(node)
     op.replies.add(node, answer, after_us)
     return op
 
@@ -150,7 +150,7 @@ def test_unproven_replica_is_reported_as_unproven() -> None:
 
 def test_pending_response_is_distinguished_from_a_replica_not_queried() -> None:
     op = read()
-    op.asked.append(1)
+    op.contacted.append(1)
     assert [report_of(op, node).answer for node in (1, 2)] == ["pending", "not asked"]
     assert report_of(op, 1).checksum == "unknown"
 

@@ -29,12 +29,12 @@ def test_increments_are_refused_while_a_member_does_not_support_counters() -> No
     client = Client(world, 1)
     world.run(3_000_000)  # All nodes are connected and have reported their capabilities.
     for host in world.hosts.values():
-        assert host.life is not None
-        host.life.peer_levels.record(3, FeatureLevel.V0_1)
+        assert host.incarnation is not None
+        host.incarnation.peer_levels.record(3, FeatureLevel.V0_1)
     assert count(world, client, 1)[0] == "not applied"
     for host in world.hosts.values():
-        assert host.life is not None
-        host.life.peer_levels.record(3, FeatureLevel.V0_2)
+        assert host.incarnation is not None
+        host.incarnation.peer_levels.record(3, FeatureLevel.V0_2)
     assert count(world, client, 1) == ("ok", b"1")
 
 
@@ -51,7 +51,7 @@ def test_old_counter_writers_are_folded_without_changing_the_value(
     world.run(1_000_000)
     key = storage_key("default", KEY)
     for host in world.hosts.values():
-        assert host.life is not None
+        assert host.incarnation is not None
         (data,) = host.engine.multi_get(Family.RECORDS, [key])
         assert isinstance(data, bytes)
         held = COUNTER.state_of(decode(key, data).versions)

@@ -85,9 +85,9 @@ class Desk:
     def __init__(self, cluster: Topology, *, away: Sequence[NodeNumber] = ()) -> None:
         self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
-        stand_in = Fallback(self.replica, self.hints)
+        fallback = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
-            self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
+            self.replica, fallback, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.last = 0
         """The id of the latest request."""
@@ -213,15 +213,15 @@ def test_write_is_uncertain_once_either_quorum_becomes_impossible() -> None:
 
 def test_fallback_counts_for_its_replica_in_both_quorums() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[3, 4, 5])
-    stand_ins = {
+    fallbacks = {
         one.fallback_for: node
         for node, box in desk.out.peers.items()
         for one in box
         if isinstance(one, ReplicaWrite)
     }
-    assert set(stand_ins.values()) == {2, 6, 7}
-    desk.took(ME, stand_ins[3])
-    assert desk.acked == (ME, stand_ins[3])
+    assert set(fallbacks.values()) == {2, 6, 7}
+    desk.took(ME, fallbacks[3])
+    assert desk.acked == (ME, fallbacks[3])
 
 
 def test_scarce_fallback_is_assigned_to_the_replica_in_both_preference_lists() -> None:
@@ -309,16 +309,16 @@ def test_late_acknowledgement_from_an_earlier_term_does_not_count() -> None:
 
 def test_fallback_that_becomes_a_replica_is_sent_the_write_again_as_a_replica() -> None:
     desk = writing(settled(MINE), away=[3], w=3)
-    [(stand_in, message)] = [
+    [(fallback, message)] = [
         (node, one)
         for node, box in desk.out.peers.items()
         for one in box
         if isinstance(one, ReplicaWrite) and one.fallback_for
     ]
     assert message.fallback_for == 3
-    desk.took(stand_in)
-    desk.follow(filling(MINE, (ME, 3, stand_in)))
-    [own] = desk.out.peers[stand_in]
+    desk.took(fallback)
+    desk.follow(filling(MINE, (ME, 3, fallback)))
+    [own] = desk.out.peers[fallback]
     assert isinstance(own, ReplicaWrite)
     assert own.fallback_for == 0
 

@@ -77,7 +77,7 @@ class Effects(ReadEffects):
     usual_us: int = WIDEN_US
     budget: int = 99
 
-    def ask(self, op: ReadOp, node: NodeNumber) -> None:
+    def request_read(self, op: ReadOp, node: NodeNumber) -> None:
         self.asked.append(node)
 
     def repair(self, op: ReadOp, node: NodeNumber, record: Encoded) -> None:
@@ -142,11 +142,11 @@ class Reading:
         limits: Limits = LIMITS,
         usual_us: int = WIDEN_US,
         budget: int = 99,
-        stand_ins: Sequence[NodeNumber] = (),
+        fallbacks: Sequence[NodeNumber] = (),
         suspects: Sequence[NodeNumber] = (),
         **request: object,
     ) -> None:
-        self.fx = Effects(usual_us=usual_us, budget=budget, spare=stand_ins, suspects=suspects)
+        self.fx = Effects(usual_us=usual_us, budget=budget, spare=fallbacks, suspects=suspects)
         self.op = ReadOp(
             40,
             get(**request),
@@ -918,13 +918,13 @@ def test_explained_read_does_not_repair_a_replica_whose_reply_was_damaged() -> N
 
 
 def test_fallbacks_are_not_queried_while_there_are_enough_replicas() -> None:
-    read = Reading(stand_ins=(4, 5))
+    read = Reading(fallbacks=(4, 5))
     read.wake(WIDEN_US)
     assert read.fx.asked == [1, 2, 3]
 
 
 def test_fallbacks_are_queried_immediately_if_too_few_replicas_are_reachable() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     assert read.fx.asked == [3, 4]
     read.hear(3, OLD)
     assert read.fx.is_open
@@ -933,13 +933,13 @@ def test_fallbacks_are_queried_immediately_if_too_few_replicas_are_reachable() -
 
 
 def test_read_fails_immediately_with_too_few_replicas_and_fallbacks() -> None:
-    read = Reading(r=3, reachable=(3,), stand_ins=(4,))
+    read = Reading(r=3, reachable=(3,), fallbacks=(4,))
     assert read.fx.asked == []
     assert read.fx.failure.message == "read quorum not met: 2 of 3 required replicas are reachable"
 
 
 def test_fallback_without_a_hint_does_not_count_and_another_is_queried() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     read.hear(4, None)
     assert read.fx.asked == [3, 4, 5]
     read.hear(3, OLD)
@@ -949,7 +949,7 @@ def test_fallback_without_a_hint_does_not_count_and_another_is_queried() -> None
 
 
 def test_fallbacks_cannot_confirm_that_a_key_is_absent() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     read.hear(3, None)
     read.hear(4, None)
     read.hear(5, None)
@@ -961,7 +961,7 @@ def test_fallbacks_cannot_confirm_that_a_key_is_absent() -> None:
 
 
 def test_result_that_needed_fallbacks_is_marked_in_its_confidence() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     read.hear(3, OLD)
     read.hear(4, OLD)
     assert read.fx.decision.confidence is Confidence.STAND_INS
@@ -969,7 +969,7 @@ def test_result_that_needed_fallbacks_is_marked_in_its_confidence() -> None:
 
 
 def test_result_from_r_replicas_is_not_marked_as_needing_fallbacks() -> None:
-    read = Reading(stand_ins=(4,))
+    read = Reading(fallbacks=(4,))
     read.hear(1, OLD)
     read.fall_silent(2)
     read.fall_silent(3)
@@ -979,7 +979,7 @@ def test_result_from_r_replicas_is_not_marked_as_needing_fallbacks() -> None:
 
 
 def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     read.hear(3, RIVAL)
     read.hear(4, OLD)
     read.repair(3)
@@ -988,7 +988,7 @@ def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
 
 
 def test_replica_is_repaired_from_a_hint_but_the_fallback_is_never_repaired() -> None:
-    read = Reading(reachable=(3,), stand_ins=(4, 5))
+    read = Reading(reachable=(3,), fallbacks=(4, 5))
     read.hear(3, OLD)
     read.hear(4, record(version("b1", ms=2)))
     assert read.fx.repaired == {3: NEW}
@@ -997,7 +997,7 @@ def test_replica_is_repaired_from_a_hint_but_the_fallback_is_never_repaired() ->
 
 
 def test_suspect_replica_is_substituted_immediately_but_its_reply_still_counts() -> None:
-    read = Reading(stand_ins=(4,))
+    read = Reading(fallbacks=(4,))
     read.fall_silent(1)
     assert read.fx.asked == [1, 2, 3]
     read.hear(1, OLD)
@@ -1006,14 +1006,14 @@ def test_suspect_replica_is_substituted_immediately_but_its_reply_still_counts()
 
 
 def test_replica_suspected_twice_is_substituted_once() -> None:
-    read = Reading(stand_ins=(4, 5))
+    read = Reading(fallbacks=(4, 5))
     read.fall_silent(1)
     read.fall_silent(1)
     assert read.fx.asked == [1, 2, 3]
 
 
 def test_replica_that_replied_before_becoming_suspect_is_not_substituted() -> None:
-    read = Reading(stand_ins=(4,))
+    read = Reading(fallbacks=(4,))
     read.hear(1, OLD)
     read.fall_silent(1)
     assert read.fx.asked == [1, 2]
@@ -1054,12 +1054,12 @@ def test_no_wakeup_is_scheduled_in_the_past_after_suspect_replicas_reply() -> No
 
 
 def test_extra_node_is_queried_from_the_start_for_each_suspect_replica() -> None:
-    assert Reading(suspects=(1,), stand_ins=(4,)).fx.asked == [1, 2, 3]
-    assert Reading(suspects=(1, 2), stand_ins=(4,)).fx.asked == [1, 2, 3, 4]
+    assert Reading(suspects=(1,), fallbacks=(4,)).fx.asked == [1, 2, 3]
+    assert Reading(suspects=(1, 2), fallbacks=(4,)).fx.asked == [1, 2, 3, 4]
 
 
 def test_suspect_substitute_is_not_relied_on_for_the_quorum() -> None:
-    read = Reading(suspects=(3,), stand_ins=(4,))
+    read = Reading(suspects=(3,), fallbacks=(4,))
     read.hear(1, OLD)
     read.fall_silent(2)
     assert read.fx.asked == [1, 2, 3, 4]
@@ -1079,7 +1079,7 @@ def test_reply_from_a_suspect_substitute_counts() -> None:
 
 
 def test_vote_queries_suspect_replicas_but_no_fallbacks() -> None:
-    read = Reading(stand_ins=(4,))
+    read = Reading(fallbacks=(4,))
     read.fx.suspects = (3,)
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -1090,7 +1090,7 @@ def test_vote_queries_suspect_replicas_but_no_fallbacks() -> None:
 def test_session_read_waits_briefly_for_suspects_then_checks_node_clocks(
     *, is_known_before: bool
 ) -> None:
-    read = Reading(seen=context("b1"), stand_ins=(4,), suspects=(3,) if is_known_before else ())
+    read = Reading(seen=context("b1"), fallbacks=(4,), suspects=(3,) if is_known_before else ())
     read.hear(1, OLD)
     read.hear(2, OLD)
     assert read.fx.asked == [1, 2, 3, 4]
@@ -1117,7 +1117,7 @@ def test_session_read_is_satisfied_by_a_suspect_replica_that_replies_in_time() -
 
 
 def test_fallbacks_replace_down_or_abstaining_replicas_once_no_replica_is_left() -> None:
-    read = Reading(stand_ins=(4, 5))
+    read = Reading(fallbacks=(4, 5))
     read.lose(1)
     read.refuse(2)
     assert read.fx.asked == [1, 2, 3, 4]
@@ -1128,7 +1128,7 @@ def test_fallbacks_replace_down_or_abstaining_replicas_once_no_replica_is_left()
 
 
 def test_session_read_queries_fallbacks_for_writes_that_the_replicas_lack() -> None:
-    read = Reading(seen=context("b1"), stand_ins=(4, 5))
+    read = Reading(seen=context("b1"), fallbacks=(4, 5))
     for node in (1, 2):
         read.hear(node, OLD)
     assert read.fx.asked == [1, 2, 3, 4, 5]
@@ -1139,7 +1139,7 @@ def test_session_read_queries_fallbacks_for_writes_that_the_replicas_lack() -> N
 
 
 def test_session_read_fails_if_neither_replicas_nor_fallbacks_cover_its_context() -> None:
-    read = Reading(seen=context("b1"), stand_ins=(4,))
+    read = Reading(seen=context("b1"), fallbacks=(4,))
     for node in (1, 2, 3):
         read.hear(node, OLD)
     assert read.fx.is_open
@@ -1152,8 +1152,8 @@ def test_session_read_fails_if_neither_replicas_nor_fallbacks_cover_its_context(
 
 def test_strict_read_never_queries_a_fallback() -> None:
     strict = Keyspace(name="default", sloppy=False)
-    assert Reading(keyspace=strict, reachable=(3,), stand_ins=(4, 5)).fx.asked == []
-    read = Reading(keyspace=strict, stand_ins=(4, 5), seen=context("b1"))
+    assert Reading(keyspace=strict, reachable=(3,), fallbacks=(4, 5)).fx.asked == []
+    read = Reading(keyspace=strict, fallbacks=(4, 5), seen=context("b1"))
     read.fall_silent(1)
     read.fall_silent(2)
     read.lose(3)
@@ -1161,7 +1161,7 @@ def test_strict_read_never_queries_a_fallback() -> None:
 
 
 def test_conflict_does_not_query_additional_fallbacks() -> None:
-    read = Reading(reachable=(2, 3), r=2, stand_ins=(4, 5))
+    read = Reading(reachable=(2, 3), r=2, fallbacks=(4, 5))
     read.fall_silent(2)
     assert read.fx.asked == [2, 3, 4]
     read.hear(3, RIVAL)
@@ -1229,7 +1229,7 @@ def test_session_read_fails_if_no_node_clock_covers_its_context() -> None:
 
 
 def test_replica_that_becomes_suspect_during_a_vote_is_not_substituted() -> None:
-    read = Reading(stand_ins=(4,))
+    read = Reading(fallbacks=(4,))
     read.hear(1, OLD)
     read.hear(2, RIVAL)
     assert read.op.phase is Phase.VOTING

@@ -67,9 +67,9 @@ class Desk:
     ) -> None:
         """`held` is the stored record of the first key."""
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
-        stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
+        fallback = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.desk = Coordinator(
-            self.replica, stand_in, limits or Limits(), cluster_key=CLUSTER_KEY, first_id=100
+            self.replica, fallback, limits or Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.store: dict[Any, Any] = dict.fromkeys(KEYS)
         if held is not None:

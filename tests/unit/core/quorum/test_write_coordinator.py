@@ -81,14 +81,14 @@ class Desk:
         self.key = key
         self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
-        self.stand_in = Fallback(self.replica, self.hints)
+        self.fallback = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
-            self.replica, self.stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
+            self.replica, self.fallback, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.owners, self.fallbacks = ring(key, cluster)[:3], ring(key, cluster)[3:]
         self.others = [node for node in self.owners if node != ME]
         self.spare = [node for node in self.fallbacks if node != ME]
-        self.kept: dict[bytes, bytes | None] = dict.fromkeys(self.stand_in.names_of(key))
+        self.kept: dict[bytes, bytes | None] = dict.fromkeys(self.fallback.names_of(key))
         self.unreadable: set[bytes] = set()
         self.out = Outbox()
         for node in range(2, len(cluster.members) + 1):
@@ -194,9 +194,9 @@ def test_each_down_replica_gets_the_next_healthy_node_as_its_fallback() -> None:
 def test_fallback_is_sent_the_same_write_as_the_replica() -> None:
     desk = without(0)
     desk.put()
-    [to_owner], [to_stand_in] = desk.sent(desk.others[1]), desk.sent(desk.spare[0])
+    [to_owner], [to_fallback] = desk.sent(desk.others[1]), desk.sent(desk.spare[0])
     assert isinstance(to_owner, ReplicaWrite)
-    assert to_stand_in == to_owner._replace(fallback_for=desk.others[0])
+    assert to_fallback == to_owner._replace(fallback_for=desk.others[0])
 
 
 def test_down_or_suspect_fallbacks_are_skipped() -> None:
@@ -591,8 +591,8 @@ def test_write_is_forwarded_to_a_fallback_rather_than_another_suspect_replica() 
     [first] = desk.passed_on
     desk.desk.suspects.update(node for node in desk.owners if node != first)
     desk.silence(first)
-    [stand_in] = desk.passed_on
-    assert stand_in not in desk.owners
+    [fallback] = desk.passed_on
+    assert fallback not in desk.owners
 
 
 def test_strict_write_is_not_forwarded_again_if_all_replicas_are_suspect() -> None:

@@ -24,7 +24,7 @@ class Members:
         self.topology = topology
         self.proposed: list[Topology] = []
         self.voter = Acceptor()
-        self.on_life = lambda _node, _life: None
+        self.on_store_id = lambda _node, _life: None
         self.propose = self.proposed.append
 
 

@@ -27,7 +27,7 @@ from tests.support.sides import three_owners
 from tests.unit.core.builders import (
     cart,
     context,
-    lives_of_carts,
+    generations_of_carts,
     record,
     tombstone,
     topology,
@@ -334,7 +334,7 @@ def test_trees_round_trip_for_any_number_of_used_leaves(count: int) -> None:
 
 def test_records_stay_in_their_tree_when_keyspaces_are_created_and_dropped() -> None:
     born = topology()
-    made, dropped, again = lives_of_carts(n=1, r=1, w=1)
+    made, dropped, again = generations_of_carts(n=1, r=1, w=1)
     trees = trees_of(born)
     old, new, other = cart(made), cart(again), key_of("k")
     trees.note(other, None, state(other, "a1"))
@@ -357,7 +357,7 @@ def test_records_stay_in_their_tree_when_keyspaces_are_created_and_dropped() -> 
 
 @pytest.mark.parametrize("n", [1, 3])
 def test_tree_is_rebuilt_if_a_record_arrived_before_its_keyspace_was_known(n: int) -> None:
-    made, _, _ = lives_of_carts(n=n, r=1, w=1)
+    made, _, _ = generations_of_carts(n=n, r=1, w=1)
     key, trees = cart(made), trees_of(topology())
     trees.follow(topology())
     trees.note(key, None, state(key, "a1"))
@@ -374,7 +374,7 @@ def test_tree_is_rebuilt_if_a_record_arrived_before_its_keyspace_was_known(n: in
 
 
 def test_tree_rebuild_restarts_when_a_keyspace_is_created() -> None:
-    made, _, _ = lives_of_carts(n=1, r=1, w=1)
+    made, _, _ = generations_of_carts(n=1, r=1, w=1)
     key, trees = cart(made), trees_of(topology())
     where = trees.partition_of(key)
     trees.mark_unknown(where)

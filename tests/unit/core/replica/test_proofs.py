@@ -30,8 +30,10 @@ def in_doubt(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
 def complete(
     each: UnprovenPartitions, peer: int, *, is_peer_proven: bool = True, partition: Partition = P
 ) -> bool:
-    doubt = each.doubt_of(partition)
-    return each.on_complete(partition, peer, doubt=doubt, is_peer_proven=is_peer_proven)
+    unproven_generation = each.unproven_generation(partition)
+    return each.on_complete(
+        partition, peer, unproven_generation=unproven_generation, is_peer_proven=is_peer_proven
+    )
 
 
 def saved(each: UnprovenPartitions) -> dict[bytes, bytes | None]:
@@ -96,11 +98,11 @@ def test_two_exchanges_with_the_same_peer_count_once() -> None:
 
 def test_exchange_started_before_the_partition_became_unproven_does_not_count() -> None:
     each = in_doubt()
-    before = each.doubt_of(P)
+    before = each.unproven_generation(P)
     complete(each, B)
     each.mark_unproven([P])
-    assert not each.on_complete(P, B, doubt=before, is_peer_proven=True)
-    assert not each.on_complete(P, C, doubt=before, is_peer_proven=True)
+    assert not each.on_complete(P, B, unproven_generation=before, is_peer_proven=True)
+    assert not each.on_complete(P, C, unproven_generation=before, is_peer_proven=True)
     assert each.waits_for(P) == tuple(n for n in each._topology.owner_numbers[P] if n != ME)
 
 
@@ -134,7 +136,7 @@ def test_unproven_partitions_survive_a_restart(partitions: list[Partition]) -> N
     again = proofs()
     again.load(saved(each)[UNPROVEN])
     assert again.unproven == tuple(partitions)
-    assert all(again.doubt_of(partition) for partition in partitions)
+    assert all(again.unproven_generation(partition) for partition in partitions)
 
 
 def test_proven_partition_stays_proven_after_a_restart() -> None:

@@ -32,7 +32,7 @@ from tests.unit.core.builders import (
     context,
     decoded,
     dot,
-    lives_of_carts,
+    generations_of_carts,
     names,
     put,
     record,
@@ -662,7 +662,7 @@ def test_repair_stores_the_merge_of_both_records() -> None:
 
 
 def test_write_to_a_dropped_keyspace_is_acknowledged_but_not_stored() -> None:
-    made, dropped, _ = lives_of_carts()
+    made, dropped, _ = generations_of_carts()
     key = cart(made)
     state = record(version("b1", key=key), version("c1", key=key))
     owner = Owner(Replica(ME, ACTOR_A, made, HybridClock(max_skew_ms=60_000), NodeClock()))
@@ -687,7 +687,7 @@ def test_write_to_a_dropped_keyspace_is_acknowledged_but_not_stored() -> None:
 
 
 def test_recreated_keyspace_does_not_see_the_data_of_its_earlier_generation() -> None:
-    made, _, again = lives_of_carts()
+    made, _, again = generations_of_carts()
     owner = Owner(Replica(ME, ACTOR_A, made, HybridClock(max_skew_ms=60_000), NodeClock()))
     owner.keys = cart(made), cart(again)
     owner.coordinate(key=cart(made), value=b"old")

@@ -41,7 +41,7 @@ def test_new_keyspace_has_default_settings_and_moves_no_partitions() -> None:
     before = born()
     after = made(before, CreateKeyspace("carts", {"resolve": Resolve.SIBLINGS}), b"id")
     carts = after.keyspace("carts")
-    assert carts == Keyspace(name="carts", resolve=Resolve.SIBLINGS, life=2)
+    assert carts == Keyspace(name="carts", resolve=Resolve.SIBLINGS, generation=2)
     assert (after.epoch, after.made) == (2, (AppliedChange(b"id", 2),))
     assert (after.owner_numbers, after.members) == (before.owner_numbers, before.members)
 
@@ -71,7 +71,7 @@ def test_recreated_keyspace_has_a_new_generation() -> None:
     for topology in (first, second):
         carts = topology.keyspace("carts")
         assert carts is not None
-        key = encode_key("carts", b"key", life=carts.life)
+        key = encode_key("carts", b"key", generation=carts.generation)
         assert decode_key(key)[:2] == ("carts", b"key")
         names.append(keyspace_of(key))
         assert topology.stored(names[-1]) is carts
@@ -84,7 +84,7 @@ def test_alter_keyspace_keeps_the_settings_that_are_not_given() -> None:
     before = made(born(), CreateKeyspace("carts", {"ttl_s": 60}), b"")
     carts = made(before, AlterKeyspace("carts", {"sloppy": False}), b"").keyspace("carts")
     assert carts is not None
-    assert (carts.sloppy, carts.ttl_s, carts.life) == (False, 60, 2)
+    assert (carts.sloppy, carts.ttl_s, carts.generation) == (False, 60, 2)
 
 
 @pytest.mark.parametrize(

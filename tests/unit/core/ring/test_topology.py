@@ -122,8 +122,8 @@ def test_a_preference_list_is_bounded_in_a_large_cluster() -> None:
 
 def test_fallbacks_for_one_node_are_spread_over_many_members() -> None:
     born = topology(20, partitions=256)
-    stand_ins = {born.preference(p)[3].number for p in born.partitions_of(1)}
-    assert len(stand_ins) >= 10
+    fallbacks = {born.preference(p)[3].number for p in born.partitions_of(1)}
+    assert len(fallbacks) >= 10
 
 
 def test_look_ups_find_members_and_keyspaces_or_none() -> None:

@@ -48,7 +48,7 @@ def test_slice_includes_only_keys_that_match_the_range() -> None:
     hidden = next(parts.Manifest(size=1, part_bytes=1, name=bytes(32)).keys(b"key"))
     others = (
         encode_key("other", b"key"),
-        encode_key("default", b"key", life=3),
+        encode_key("default", b"key", generation=3),
         encode_key("default", b"room", b"entry"),
         encode_key("default", hidden),
     )

@@ -12,14 +12,14 @@ from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import (
     KEY,
     cart,
-    lives_of_carts,
+    generations_of_carts,
     record,
     replica_write,
     topology,
     version,
 )
 
-MADE, DROPPED, _ = lives_of_carts(5, n=1, r=1, w=1)
+MADE, DROPPED, _ = generations_of_carts(5, n=1, r=1, w=1)
 """`carts` has n = 1, and all other keyspaces have n = 3."""
 
 

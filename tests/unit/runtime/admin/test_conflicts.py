@@ -25,7 +25,7 @@ from tests.unit.core.builders import (
     WALL_MS,
     cart,
     dot,
-    lives_of_carts,
+    generations_of_carts,
     record,
     stamp,
     tombstone,
@@ -219,7 +219,7 @@ def test_damage_and_unknown_keyspaces_are_left_out() -> None:
 
 def test_only_the_current_generation_of_a_keyspace_is_listed() -> None:
     store = Store()
-    made, dropped, again = lives_of_carts()
+    made, dropped, again = generations_of_carts()
     for each in (made, again):
         key = cart(each, b"k%d" % each.epoch)
         state = store.conflict(key)

@@ -18,7 +18,7 @@ from kvnode.runtime.clients.unary import restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.expiry import NEVER
-from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, version
+from tests.unit.core.builders import WALL_MS, generations_of_carts, record, tombstone, version
 from tests.unit.runtime.builders import Site, run, validator
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 
@@ -50,7 +50,7 @@ def test_a_cursor_says_where_the_next_page_begins() -> None:
 
 
 def test_cursor_from_a_dropped_keyspace_is_rejected() -> None:
-    made, _, again = lives_of_carts()
+    made, _, again = generations_of_carts()
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
     old = kv_pb2.ListRequest(keyspace="carts", cursor=cursor(page, b"12345678"))
     assert list_of(validator(made), old, 1_000).span.start.startswith(b"12345678")

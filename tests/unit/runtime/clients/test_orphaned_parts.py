@@ -16,7 +16,7 @@ from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
 from kvnode.storage.port import Position
 from kvproto import parts
 from kvproto.parts import Card, Manifest, card_of
-from tests.unit.core.builders import cart, lives_of_carts, topology
+from tests.unit.core.builders import cart, generations_of_carts, topology
 from tests.unit.runtime.builders import Site, node, run
 
 OWNERS = 3
@@ -218,7 +218,7 @@ def test_a_users_own_key_that_looks_like_a_part_is_no_card(store: Memory) -> Non
 
 
 def test_collector_knows_the_replicas_of_created_keyspaces_but_not_dropped_ones() -> None:
-    made, dropped, _ = lives_of_carts()
+    made, dropped, _ = generations_of_carts()
     for known, count in ((made, 3), (dropped, 0)):
         executor: Any = None
         leftovers = OrphanCollector.of(node(known), executor)

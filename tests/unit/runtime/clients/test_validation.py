@@ -33,7 +33,7 @@ from tests.unit.core.builders import (
     at,
     cart,
     context,
-    lives_of_carts,
+    generations_of_carts,
     put,
     topology,
 )
@@ -196,7 +196,7 @@ def test_a_name_that_no_keyspace_can_have_is_refused_without_repeating_it() -> N
 
 
 def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
-    made, dropped, again = lives_of_carts()
+    made, dropped, again = generations_of_carts()
     sealed = sign_context(CLUSTER_KEY, cart(made), context("a3"))
     for known, seen in ((made, context("a3")), (again, Context({}))):
         (get,), _ = decode_gets(validator(known), gets(keyspace=[0], context=[sealed]), ["carts"])
@@ -351,7 +351,7 @@ def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -
 
 
 def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
-    known = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
+    known = validator(topology(keyspaces=[Keyspace(name="default", generation=1)]))
     found, failures = decode_puts(known, puts(4, generation=[0, 1, 2, 3]), [])
     assert [one.id for one in found] == [1, 3]
     assert {(one.code, one.outcome) for one in failures} == {
@@ -362,6 +362,6 @@ def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
 def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
     message = peer_pb2.Forwards()
     encode_forwards(validator(), message, [put(operation=Increment(b"51"))])
-    recreated = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
+    recreated = validator(topology(keyspaces=[Keyspace(name="default", generation=1)]))
     found, (failure,) = decode_puts(recreated, message.puts, ["default"], is_forwarded=True)
     assert (found, failure.code) == ([], ErrorCode.UNKNOWN_KEYSPACE)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.runtime.clock import set_wall_offset, wall_ms
-from kvnode.runtime.lifecycle.faults import VARIABLE, Faults, asked_for
+from kvnode.runtime.lifecycle.faults import VARIABLE, Faults, requested_faults
 from kvnode.storage.port import Position
 
 
@@ -34,12 +34,12 @@ class Disk:
 
 def test_no_faults_without_the_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
-    assert asked_for() is None
+    assert requested_faults() is None
 
 
 def test_an_empty_folder_means_no_fault(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv(VARIABLE, str(tmp_path))
-    faults = asked_for()
+    faults = requested_faults()
     assert faults is not None
     faults.poll()
     assert faults.sync_delay_s == 0

@@ -250,7 +250,7 @@ def test_old_store_is_kept_if_the_node_is_the_only_replica(tmp_path: Path) -> No
 
 def test_crash_right_after_a_rebuild_does_not_repeat_it(store: Path, tmp_path: Path) -> None:
     folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
-    folder.ask_rebuild("a block was bad")
+    folder.request_rebuild("a block was bad")
     folder.close()
     rebuild(store, "a block was bad", tuning=Tuning())  # the node crashes after this
     (old_store(store) / "all that is left").touch()

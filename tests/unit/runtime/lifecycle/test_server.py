@@ -60,7 +60,7 @@ class Node:
             folder=self.folder,
             listen=self.address,
             overrides={},
-            incarnation=100 * cluster.lives() + number,
+            incarnation=100 * cluster.incarnations() + number,
             sync_journal=None,
             site=self.site,
         )
@@ -88,7 +88,7 @@ class Cluster:
         self.birth = create(directory)
         self._lives = 0
 
-    def lives(self) -> int:
+    def incarnations(self) -> int:
         self._lives += 1
         return self._lives
 
@@ -290,7 +290,7 @@ def test_node_is_live_but_not_ready_while_it_rebuilds_its_store(
 
         monkeypatch.setattr("kvnode.runtime.lifecycle.opening.rebuild", rebuild_slowly)
         async with cluster.node() as node:
-            node.folder.ask_rebuild("a test says so")
+            node.folder.request_rebuild("a test says so")
         async with cluster.node() as node:
             assert node.server.readiness.state == "up"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.replica.proofs import UNPROVEN, note_doubt
+from kvnode.core.replica.proofs import UNPROVEN, mark_all_unproven
 from kvnode.runtime.lifecycle.store_completeness import judge, note_failed_sync, this_boot
 from kvnode.storage.damage import known_damage, note_damage
 from kvnode.storage.data_directory import DataDirectory
@@ -122,7 +122,7 @@ def test_unproven_mark_survives_a_clean_stop(store: Store) -> None:
 def test_unproven_mark_set_at_runtime_is_found_at_the_next_start(store: Store) -> None:
     store.open(clean=False)
     batch = WriteBatch()
-    note_doubt(batch)
+    mark_all_unproven(batch)
     store.engine.write(batch)
     assert not store.open(clean=True)
 

@@ -194,7 +194,7 @@ def add_owner(frame: peer_pb2.PeerFrame) -> None:
     frame.writes.fallback_for.extend([2, 3])
 
 
-def add_stand_in(frame: peer_pb2.PeerFrame) -> None:
+def add_fallback(frame: peer_pb2.PeerFrame) -> None:
     frame.reads.stand_in.extend([1, 0])
 
 
@@ -206,7 +206,7 @@ def break_forwards(frame: peer_pb2.PeerFrame) -> None:
     "spoil",
     [
         lose_record, add_kind, add_version, lose_timeout, break_key, break_watermark, overfill,
-        break_forwards, add_owner, add_stand_in,
+        break_forwards, add_owner, add_fallback,
     ],
     ids=lambda spoil: spoil.__name__,
 )  # fmt: skip

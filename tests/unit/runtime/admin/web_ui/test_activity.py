@@ -69,7 +69,7 @@ def test_hot_keys_have_their_user_visible_names_and_exclude_chunks():
     (part, *_) = manifest_of(1 << 20, digest()).keys(b"large")
     keys = [
         encode_key("default", b"k\x00"),
-        encode_key("carts", b"room", b"10:05", life=3),
+        encode_key("carts", b"room", b"10:05", generation=3),
         encode_key("default", part),
     ]
     for key in keys:
