@@ -13,11 +13,6 @@ events within one millisecond.
 """
 
 
-def hlc_of_ms(ms: int) -> int:
-    """Return the lowest timestamp in a millisecond of Unix time."""
-    return ms << LOGICAL_BITS
-
-
 def ms_of_hlc(hlc: int) -> int:
     """Return the Unix time of a timestamp, in milliseconds."""
     return hlc >> LOGICAL_BITS

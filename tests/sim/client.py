@@ -39,13 +39,13 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, covers_all, join
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
-from kvproto.timestamps import hlc_of_ms
 from tests.sim.calls import Adding, Getting, Putting
 from tests.sim.checks import Read, Write
 from tests.sim.client_stream import Stream
 from tests.sim.cluster import CLUSTER_KEY, Cluster
 from tests.sim.host import Host
 from tests.sim.keys import name_of, storage_key
+from tests.support.headers import hlc_of_ms
 
 DEADLINE_US = 5_000_000
 _DELAY_US = (100, 1_000)

@@ -30,7 +30,7 @@ from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.codec import BadFrame, Header, parse_frame, parse_hello
+from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import Link, Peer
 from kvnode.runtime.peers.links import Links
@@ -42,6 +42,7 @@ from tests.sim import network
 from tests.sim.network import Way
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
+from tests.support.headers import Header
 from tests.support.peer_frames import batches
 
 if TYPE_CHECKING:

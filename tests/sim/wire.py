@@ -14,9 +14,10 @@ from collections.abc import Callable
 from kvnode.core.messages import Instant
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.peers.codec import Header, PeerCodec
+from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvproto import peer_pb2
+from tests.support.headers import Header
 
 
 class Wire:
@@ -38,7 +39,8 @@ class Wire:
 
     def header(self) -> Header:
         """Return the header of a frame sent now."""
-        return self._identity.header()
+        frame = self.begin()
+        return Header(frame.cluster, frame.epoch, frame.hlc)
 
     def begin(self, *, with_topology: bool = False) -> peer_pb2.PeerFrame:
         """Return a new frame with its header filled in."""

@@ -14,9 +14,10 @@ from typing import NamedTuple
 from kvnode.core.messages import Instant, PeerMessage
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
+from kvnode.runtime.peers.codec import PeerCodec, parse_frame
 from kvnode.runtime.peers.link import payload
 from kvproto.messages import check_message_size
+from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
 
 _LIMITS = Limits()

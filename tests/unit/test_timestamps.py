@@ -1,6 +1,7 @@
 """The layout of timestamps, and the rule for repeating a write with a higher one."""
 
-from kvproto.timestamps import hlc_of_ms, ms_of_hlc, should_restamp
+from kvproto.timestamps import ms_of_hlc, should_restamp
+from tests.support.headers import hlc_of_ms
 
 
 def test_timestamps_of_one_millisecond_convert_back_to_it() -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
@@ -105,14 +105,6 @@ _status_of = _Members(enumerate(Status)).__getitem__
 _kind_of = _Members(enumerate(WriteKind)).__getitem__
 
 
-class Header(NamedTuple):
-    """The sender's cluster id, topology epoch and hybrid clock, which every frame carries."""
-
-    cluster: bytes
-    epoch: int
-    hlc: int
-
-
 class PeerCodec:
     """Encodes and decodes the peer frames of one node."""
 
@@ -121,7 +113,7 @@ class PeerCodec:
         self._now_us = now_us
 
     def encode(self, frame: peer_pb2.PeerFrame, messages: Iterable[PeerMessage]) -> bytes:
-        """Add the messages to a frame from `new_frame`, and serialize it."""
+        """Add the messages to a frame from `NodeIdentity.begin_frame`, and serialize it."""
         by_type: dict[type, list[Any]] = {}
         for message in messages:
             by_type.setdefault(type(message), []).append(message)
@@ -259,14 +251,6 @@ class PeerCodec:
         else:
             assert kind is Failure, kind
             frame.forward_failures.extend(encode_failure(one, self._validator) for one in group)
-
-
-def new_frame(header: Header) -> peer_pb2.PeerFrame:
-    """Return an empty frame with this header."""
-    frame = peer_pb2.PeerFrame()  # Assigning fields is faster than passing keyword arguments.
-    frame.format = FORMAT
-    frame.cluster, frame.epoch, frame.hlc = header
-    return frame
 
 
 def parse_frame(data: bytes) -> peer_pb2.PeerFrame:

@@ -54,7 +54,7 @@ from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.peers.codec import FORMAT, BadFrame, Header
+from kvnode.runtime.peers.codec import FORMAT, BadFrame
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
 from kvnode.runtime.settings.toml import ServeError
@@ -319,11 +319,6 @@ class NodeIdentity:
         except StorageError as exc:
             why = f"{why} (its start number stays {self.start_number}: {exc})"
         self.pump.fail(ServeError(why))
-
-    def header(self) -> Header:
-        """Return the header that `begin_frame` would write now, without building a frame."""
-        topology = self._replica.topology
-        return Header(topology.cluster_id, topology.epoch, self._node.clock.read(self._wall_ms()))
 
     def begin_frame(self, *, with_topology: bool) -> peer_pb2.PeerFrame:
         """Return a new frame for a peer. The topology is never attached before the cluster's

@@ -16,7 +16,8 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.runtime.peers.codec import BadFrame, Header, PeerCodec, new_frame, parse_hello
+from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_hello
+from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, NOW, at, context, put
 from tests.unit.runtime.builders import validator
 

@@ -20,7 +20,7 @@ from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
 from kvnode.runtime.tracing import Tracing
 from kvproto.expiry import NEVER
-from kvproto.timestamps import hlc_of_ms
+from tests.support.headers import hlc_of_ms
 from tests.unit.core.builders import WALL_MS, topology
 from tests.unit.runtime.builders import Site, run, turns, validator
 from tests.unit.runtime.clients.test_permits import JUDGE

@@ -23,8 +23,9 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime.peers.codec import BadFrame, Header, PeerCodec, new_frame, parse_frame
+from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvproto import peer_pb2
+from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, NOW, at, context, put
 from tests.unit.runtime.builders import validator
 

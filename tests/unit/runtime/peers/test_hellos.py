@@ -14,11 +14,11 @@ from kvnode.core.messages import (
 from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream
 from kvnode.runtime.peers import link, transport
-from kvnode.runtime.peers.codec import new_frame
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
+from tests.support.headers import new_frame
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run
 from tests.unit.runtime.peers.test_links import LIFE, OtherNode, Rig, pair, read

@@ -13,7 +13,7 @@ from kvnode.core.batch import Family
 from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
 from kvnode.core.messages import TopologyChanged
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
-from kvnode.runtime.peers.codec import BadFrame, new_frame
+from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import Incarnation
 from kvnode.runtime.pump import wall_ms
@@ -290,7 +290,7 @@ def newer(epochs: int = 1) -> Topology:
 
 
 def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFrame:
-    frame = new_frame(identity.header())
+    frame = identity.begin_frame(with_topology=False)
     frame.topology.CopyFrom(message)
     return frame
 
@@ -362,15 +362,15 @@ def test_the_header_says_cluster_epoch_and_clock() -> None:
     identity = start(MemoryEngine())
     ahead = (wall_ms() + 5_000) << 16
     identity.take(peer_pb2.PeerFrame(hlc=ahead))
-    header = identity.header()
-    assert (header.cluster, header.epoch) == (b"c" * 16, 1)
-    assert header.hlc >= ahead
+    frame = identity.begin_frame(with_topology=False)
+    assert (frame.cluster, frame.epoch) == (b"c" * 16, 1)
+    assert frame.hlc >= ahead
 
 
 def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
     identity = start(MemoryEngine())
     identity.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
-    assert identity.header().hlc >> 16 < wall_ms() + 61_000
+    assert identity.begin_frame(with_topology=False).hlc >> 16 < wall_ms() + 61_000
 
 
 def new(name: str = "n1", **how: Any) -> NodeIdentity:
@@ -384,7 +384,7 @@ def new(name: str = "n1", **how: Any) -> NodeIdentity:
 
 def link(one: NodeIdentity, other: NodeIdentity) -> None:
     """Exchange hellos, including the topology that the response carries."""
-    said, answer = new_frame(one.header()), new_frame(other.header())
+    said, answer = one.begin_frame(with_topology=False), other.begin_frame(with_topology=False)
     said.hello.CopyFrom(one.hello(other.id))
     if other.is_older(said):
         answer.topology.CopyFrom(encode_topology(other.topology))
@@ -447,7 +447,7 @@ def test_bootstrap_is_retried_after_a_full_disk() -> None:
 def test_non_member_stays_isolated_and_logs_it_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    one, answer = new("n3"), new_frame(start(MemoryEngine()).header())
+    one, answer = new("n3"), start(MemoryEngine()).begin_frame(with_topology=False)
     answer.topology.CopyFrom(encode_topology(topology(2)))
     for _ in range(2):
         one.take(answer)
@@ -455,7 +455,7 @@ def test_non_member_stays_isolated_and_logs_it_once(
     assert [each.getMessage().partition(" why=")[2] for each in caplog.records] == [
         one.why_isolated
     ]
-    hello = new_frame(one.header())
+    hello = one.begin_frame(with_topology=False)
     assert one.dissent(hello) == one.why_isolated
     assert one.refuses(hello)
 

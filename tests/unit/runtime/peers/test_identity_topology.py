@@ -10,7 +10,6 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
-from kvnode.runtime.peers.codec import new_frame
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.topology_codec import encode_topology
@@ -105,7 +104,7 @@ def test_node_that_joins_under_another_number_restarts_with_the_topology() -> No
     living = renumbered(planned, epoch=1)
     identity.install(encode_topology(living))
     for name in ("n1", "n2"):
-        hello = new_frame(identity.header())
+        hello = identity.begin_frame(with_topology=False)
         hello.hello.node = name
         identity.take(hello)
     assert [type(failure) for failure in pump.failures] == [RestartRequired]

@@ -32,7 +32,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.runtime.clock import LoopClock
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
 from kvnode.runtime.peers import link, transport
-from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
+from kvnode.runtime.peers.codec import PeerCodec, parse_frame
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import Peer
 from kvnode.runtime.peers.links import Links
@@ -41,6 +41,7 @@ from kvnode.runtime.pump import now_us, wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
+from tests.support.headers import Header, new_frame
 from tests.support.nodes import free_base
 from tests.unit.core.builders import KEY, topology
 from tests.unit.runtime.builders import Driven, run, turns, validator

@@ -23,11 +23,12 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame
+from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.pump import now_us
 from kvnode.runtime.topology_codec import digest_of_owners, encode_topology
 from kvnode.storage.port import Position, StorageFull
 from kvproto import peer_pb2
+from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, put, record, replica_write, topology, version
 from tests.unit.runtime.builders import Site, Talk, run, turns, validator
 
