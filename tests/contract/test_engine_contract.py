@@ -202,12 +202,12 @@ def test_multi_get_returns_values_in_request_order_and_none_for_missing_keys(
 
 def test_cold_and_warm_do_not_change_the_stored_data(engine: Engine) -> None:
     put(engine, (b"a", b"1"))
-    asked = [b"a", b"absent"]
+    requested = [b"a", b"absent"]
     reads: list[tuple[bytes, bytes | None]] = []
-    engine.warm(Family.RECORDS, asked, lambda *read: reads.append(read))
+    engine.warm(Family.RECORDS, requested, lambda *read: reads.append(read))
     assert reads == [(b"a", b"1"), (b"absent", None)]
-    assert engine.cold(Family.RECORDS, asked) == []
-    assert engine.multi_get(Family.RECORDS, asked) == [b"1", None]
+    assert engine.cold(Family.RECORDS, requested) == []
+    assert engine.multi_get(Family.RECORDS, requested) == [b"1", None]
 
 
 def test_scan_stops_at_the_byte_limit_and_is_not_taken_for_the_end(engine: Engine) -> None:

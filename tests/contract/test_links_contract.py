@@ -89,15 +89,15 @@ class Network:
         arrived, self.received[RECEIVER] = self.received[RECEIVER], []
         return arrived
 
-    def intercept(self, node: int, hear: Callable[[Event], None]) -> Callable[[Event], None]:
-        """Return a replacement for `hear` that records the tests' messages and passes on others."""
+    def intercept(self, node: int, submit: Callable[[Event], None]) -> Callable[[Event], None]:
+        """Wrap `submit`, to record the tests' messages and pass on all others."""
 
         def record(event: Any) -> None:
             if type(event) in (PeerUp, PeerDown) and (node, event.node) == (SENDER, RECEIVER):
                 self.changes.append(type(event))
             ours = [one for one in _messages_in(event) if FIRST_ID <= one.id < LAST_ID]
             if not ours:
-                hear(event)
+                submit(event)
                 return
             self.received[node] += ours
             self.senders.add(event.sender)

@@ -131,8 +131,8 @@ def run(job: Job, seed: int) -> Result:
     """Run a job once."""
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-        told, data = Path(folder) / "figures", Path(folder) / "branches"
-        given = {VARIABLE: "1", "KVNODE_SEED": str(seed), measurements.VARIABLE: str(told)}
+        reported, data = Path(folder) / "figures", Path(folder) / "branches"
+        given = {VARIABLE: "1", "KVNODE_SEED": str(seed), measurements.VARIABLE: str(reported)}
         done = subprocess.run(
             _command(job, data, seed),
             cwd=ROOT,
@@ -141,7 +141,7 @@ def run(job: Job, seed: int) -> Result:
             text=True,
             check=False,
         )
-        lines_told = told.read_text(encoding="utf-8").splitlines() if told.exists() else []
+        lines_told = reported.read_text(encoding="utf-8").splitlines() if reported.exists() else []
         is_enough = True
         if job.is_measured and data.exists():
             shares, is_enough = branches.judge(branches.measured(data, ROOT))
@@ -172,17 +172,17 @@ def main(words: Sequence[str] | None = None) -> int:
     """Run the jobs that are named, or all; return the exit status."""
     names = {job.name: job for job in JOBS}
     parser = _parser(names)
-    asked = parser.parse_args(words)
-    chosen = asked.job or list(names)
+    args = parser.parse_args(words)
+    chosen = args.job or list(names)
     if unknown := [name for name in chosen if name not in names]:
         parser.error(f"no job {unknown[0]!r}; there are {', '.join(names)}")
-    os.environ[SHARE] = str(asked.share)
+    os.environ[SHARE] = str(args.share)
     # Without bytecode, every node start compiles for seconds, which distorts the measurements.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     first_seed = int(os.environ.get(seeds.VARIABLE, seeds.fresh()))
     rows = []
     for name in chosen:
-        for number in range(asked.runs or names[name].runs):
+        for number in range(args.runs or names[name].runs):
             seed = (first_seed + number) % (1 << 32)
             result = run(names[name], seed)
             rows.append(_row(name, seed, result))
@@ -202,8 +202,8 @@ def _parser(names: Iterable[str]) -> argparse.ArgumentParser:
 
 
 def _row(name: str, seed: int, result: Result) -> str:
-    said = "; ".join([*result.told, result.said])
-    return f"| {name} | {seed} | {said} | {result.took_s:.0f} s |"
+    reported = "; ".join([*result.told, result.said])
+    return f"| {name} | {seed} | {reported} | {result.took_s:.0f} s |"
 
 
 if __name__ == "__main__":

@@ -87,18 +87,18 @@ def measured(data: Path, root: Path) -> dict[str, Any]:
         check=True,
         capture_output=True,
     )
-    told: dict[str, Any] = json.loads(report.read_text())
-    return told
+    reported: dict[str, Any] = json.loads(report.read_text())
+    return reported
 
 
-def judge(told: Mapping[str, Any]) -> tuple[list[str], bool]:
+def judge(reported: Mapping[str, Any]) -> tuple[list[str], bool]:
     """Return a line for each component, and whether all reach the minimum coverage.
 
     A module that no test imported fails its component.
     """
     lines, is_good = [], True
     for part, names in PARTS.items():
-        found = {name: told["files"].get(_path(name)) for name in names}
+        found = {name: reported["files"].get(_path(name)) for name in names}
         sums = [each["summary"] for each in found.values() if each]
         taken = sum(each["covered_branches"] for each in sums)
         there = sum(each["num_branches"] for each in sums)

@@ -64,16 +64,16 @@ SAFE = {
 
 def texts(tree: ast.AST) -> Iterator[str]:
     """Yield every string literal except docstrings, with each f-string field as {}."""
-    told: set[int] = set()
+    reported: set[int] = set()
     for node in ast.walk(tree):  # The walk visits a parent before its children.
         if isinstance(node, ast.JoinedStr):
-            told.update(map(id, node.values))
+            reported.update(map(id, node.values))
             yield "".join(
                 str(each.value) if isinstance(each, ast.Constant) else "{}" for each in node.values
             )
         elif isinstance(node, ast.Expr):
-            told.add(id(node.value))
-        elif isinstance(node, ast.Constant) and id(node) not in told:
+            reported.add(id(node.value))
+        elif isinstance(node, ast.Constant) and id(node) not in reported:
             yield str(node.value)
 
 

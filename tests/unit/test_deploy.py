@@ -54,9 +54,9 @@ def test_cli_parses_the_commands_of_the_unit_and_the_pod():
 
 
 def test_kubernetes_probes_use_the_unauthenticated_live_and_ready_routes():
-    asked = dict(re.findall(r"^ +(\w+)Probe:\n +httpGet: \{path: (\S+),", PODS, re.MULTILINE))
-    assert asked == {"startup": "/live", "liveness": "/live", "readiness": "/ready"}
-    assert {HTTP_ROUTES[path] for path in asked.values()} == {Requirement.ANYONE}, (
+    requested = dict(re.findall(r"^ +(\w+)Probe:\n +httpGet: \{path: (\S+),", PODS, re.MULTILINE))
+    assert requested == {"startup": "/live", "liveness": "/live", "readiness": "/ready"}
+    assert {HTTP_ROUTES[path] for path in requested.values()} == {Requirement.ANYONE}, (
         "kubelet is nobody"
     )
 

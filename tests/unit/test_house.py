@@ -165,12 +165,12 @@ def test_a_missing_docstring_or_test_file_is_a_fault() -> None:
 
 
 def test_every_module_has_a_docstring() -> None:
-    asked = [
+    requested = [
         module
         for module in modules(*CODE, "proto", "tests", "bench")
         if module.name != "__init__.py" or (ROOT / module).read_text().strip()
     ]
-    assert told(functools.partial(house.docstring_faults, root=ROOT), asked) == []
+    assert told(functools.partial(house.docstring_faults, root=ROOT), requested) == []
 
 
 # ---- printing and swallowed exceptions -----------------------------------------------------------

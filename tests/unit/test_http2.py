@@ -99,8 +99,8 @@ def test_messages_arrive_whole_and_in_order_however_the_bytes_are_split(
         speaker.send(each)
     data = said(speaker)
     at = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
-    heard = [each for begin, end in pairwise(at) for each in hearer.receive(data[begin:end])]
-    assert heard == wanted
+    received = [each for begin, end in pairwise(at) for each in hearer.receive(data[begin:end])]
+    assert received == wanted
     assert not speaker.unsent
 
 
@@ -111,8 +111,8 @@ def test_messages_can_be_received_one_byte_at_a_time(wanted: list[bytes]) -> Non
         server.send(each)
     server.end(Status(Code.OK, ""))
     data = said(server)
-    heard = [each for at in range(len(data)) for each in client.receive(data[at : at + 1])]
-    assert heard == wanted
+    received = [each for at in range(len(data)) for each in client.receive(data[at : at + 1])]
+    assert received == wanted
     assert client.status == Status(Code.OK, "")
 
 

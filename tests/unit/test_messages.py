@@ -26,30 +26,30 @@ def test_messages_are_reassembled_in_order_from_any_fragments(
     messages: list[bytes], cuts: list[int]
 ) -> None:
     data, found, at = said(*messages), [], 0
-    heard = Messages()
+    received = Messages()
     for cut in [*cuts, len(data)]:
-        found += heard.take(data[at : at + cut])
+        found += received.take(data[at : at + cut])
         at += cut
     assert found == messages
-    assert heard.is_between
+    assert received.is_between
 
 
 @pytest.mark.parametrize("cut", range(1, 7))
 def test_partially_received_message_is_detected(cut: int) -> None:
-    heard = Messages()
-    assert heard.take(said(b"ab")[:cut]) == []
-    assert not heard.is_between
+    received = Messages()
+    assert received.take(said(b"ab")[:cut]) == []
+    assert not received.is_between
 
 
 def test_message_received_in_single_bytes_uses_memory_proportional_to_its_length() -> None:
-    data, heard = said(bytes(_SIZE)), Messages()
+    data, received = said(bytes(_SIZE)), Messages()
     tracemalloc.start()
     for at in range(len(data) - 1):
-        assert not heard.take(data[at : at + 1])
+        assert not received.take(data[at : at + 1])
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert held < 1.5 * _SIZE
-    assert heard.take(data[-1:]) == [bytes(_SIZE)]
+    assert received.take(data[-1:]) == [bytes(_SIZE)]
 
 
 @pytest.mark.parametrize(

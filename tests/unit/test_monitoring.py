@@ -37,16 +37,16 @@ def test_alert_rules_are_valid():
 @needs_promtool
 def test_dashboard_queries_are_valid_promql(tmp_path):
     expressions = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
-    asked = [expression.replace("$__rate_interval", "5m") for expression in expressions]
-    rules = [{"record": f"board:{place}", "expr": each} for place, each in enumerate(asked)]
+    requested = [expression.replace("$__rate_interval", "5m") for expression in expressions]
+    rules = [{"record": f"board:{place}", "expr": each} for place, each in enumerate(requested)]
     file = tmp_path / "board.yml"  # JSON is valid YAML.
     file.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
     promtool("check", "rules", file)
 
 
 def series(name: str, values: str, **labels: str) -> dict[str, str]:
-    said = ", ".join(f'{key}="{value}"' for key, value in {"job": "kvnode", **labels}.items())
-    return {"series": f"{name}{{{said}}}", "values": values}
+    reported = ", ".join(f'{key}="{value}"' for key, value in {"job": "kvnode", **labels}.items())
+    return {"series": f"{name}{{{reported}}}", "values": values}
 
 
 def counted(outcome: str, values: str) -> dict[str, str]:
@@ -132,8 +132,8 @@ def test_each_scenario_fires_exactly_its_expected_alerts(tmp_path):
         for what, (given, raised) in PLAYS.items()
     ]
     file = tmp_path / "plays.yml"
-    told = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": played}
-    file.write_text(json.dumps(told))
+    reported = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": played}
+    file.write_text(json.dumps(reported))
     promtool("test", "rules", file)
 
 

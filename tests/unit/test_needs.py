@@ -53,15 +53,15 @@ def run(folder: Path, *, user: int, variable: str) -> tuple[str, dict[str, int]]
 
 
 def test_in_ci_as_root_capability_skips_fail_and_other_skips_remain(tmp_path: Path) -> None:
-    said, ends = run(tmp_path, user=0, variable="1")
-    assert ends == {"failed": 1, "error": 1, "skipped": 1, "xfailed": 1}, said
-    assert "this machine lacks what .ci/run promises: needs permission to mount a tmpfs" in said
-    assert "this machine lacks what .ci/run promises: needs root" in said
+    reported, ends = run(tmp_path, user=0, variable="1")
+    assert ends == {"failed": 1, "error": 1, "skipped": 1, "xfailed": 1}, reported
+    assert "this machine lacks what .ci/run promises: needs permission to mount a tmpfs" in reported
+    assert "this machine lacks what .ci/run promises: needs root" in reported
 
 
 def test_outside_ci_a_missing_capability_only_skips_the_test(tmp_path: Path) -> None:
-    said, ends = run(tmp_path, user=0, variable="")
-    assert ends == {"skipped": 3, "xfailed": 1}, said
+    reported, ends = run(tmp_path, user=0, variable="")
+    assert ends == {"skipped": 3, "xfailed": 1}, reported
 
 
 @pytest.mark.parametrize(

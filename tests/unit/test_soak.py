@@ -61,8 +61,8 @@ def test_failed_job_fails_the_soak_and_its_measurements_are_in_the_table(
 ) -> None:
     monkeypatch.setattr(soak, "JOBS", (job(tmp_path, BAD),))
     assert soak.main([]) == 1
-    said, _, table = capsys.readouterr().out.partition("| job |")
-    assert "as planned" in said
+    reported, _, table = capsys.readouterr().out.partition("| job |")
+    assert "as planned" in reported
     assert "| a form: worst ms 7, failed 0; FAILED: 1 failed" in table
 
 

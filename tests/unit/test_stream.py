@@ -795,7 +795,7 @@ def test_server_may_end_the_stream_before_the_request_arrives(run: Callable[[Act
 
 
 def test_client_may_send_its_settings_before_its_request(run: Callable[[Act], None]) -> None:
-    asked = frame(Kind.HEADERS, 4, 1, encode_headers({":path": "/test/Echo"}))
+    requested = frame(Kind.HEADERS, 4, 1, encode_headers({":path": "/test/Echo"}))
 
     async def act() -> None:
         async with served(listen) as (address, ends):
@@ -806,7 +806,7 @@ def test_client_may_send_its_settings_before_its_request(run: Callable[[Act], No
             asking = asyncio.create_task(ends[0].path())
             await turns()
             assert not asking.done()
-            writer.write(asked)
+            writer.write(requested)
             assert await asking == "/test/Echo"
             writer.close()
 
@@ -841,13 +841,13 @@ def test_cancelled_writes_neither_split_messages_nor_accumulate(
     run: Callable[[Act], None],
 ) -> None:
     large = PATTERN[: 8 * MIB]
-    heard: list[bytes] = []
+    received: list[bytes] = []
     may_read = asyncio.Event()
 
     async def read(end: ServerEnd) -> None:
         await may_read.wait()
         while (message := await end.read()) is not None:
-            heard.append(message)
+            received.append(message)
 
     async def act() -> None:
         async with served(read) as (address, _):
@@ -859,8 +859,8 @@ def test_cancelled_writes_neither_split_messages_nor_accumulate(
             await client.write(b"last")
             client.finish()
             assert await client.read() is None
-            assert heard[-1] == b"last"
-            assert 1 <= heard.count(large) == len(heard) - 1 < 9
+            assert received[-1] == b"last"
+            assert 1 <= received.count(large) == len(received) - 1 < 9
 
     run(act)
 

@@ -22,15 +22,17 @@ def test_context_is_cached_until_its_files_change(tmp_path: Path):
 
 
 def test_unusable_files_keep_the_old_context_and_are_reported_once(tmp_path: Path):
-    authority, told = Authority(tmp_path), []
+    authority, reported = Authority(tmp_path), []
     cert, key = authority.user("ada")
-    fresh = Reloadable(TLS(authority.ca, cert, key)._made, [authority.ca, cert, key], told.append)
+    fresh = Reloadable(
+        TLS(authority.ca, cert, key)._made, [authority.ca, cert, key], reported.append
+    )
     first = fresh()
     good = cert.read_bytes()
     cert.write_bytes(good[:50])  # a partially copied file
     assert fresh() is first
     assert fresh() is first
-    assert len(told) == 1
+    assert len(reported) == 1
     cert.write_bytes(good)
     os.utime(cert, (1, 1))
     assert fresh() is not first

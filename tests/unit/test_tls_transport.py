@@ -105,15 +105,15 @@ def test_data_arrives_whole_and_in_order_however_it_is_split(authority):
     rng = random.Random(7)
     near, far = End(TLS(authority.ca).context(), HOST), End(served(authority), None)
     near.tls.write(b"early")  # before the handshake has completed
-    said = [rng.randbytes(size) for size in (0, 1, 100, 16_384, 70_000, 1_000_000)]
+    reported = [rng.randbytes(size) for size in (0, 1, 100, 16_384, 70_000, 1_000_000)]
     carry(near, far, lambda size: rng.randrange(1, size + 1))
     assert far.talker.heard == b"early"
-    for data in said:
+    for data in reported:
         near.tls.write(data)
         far.tls.writelines([data, b"|", data])
     carry(near, far, lambda size: rng.randrange(1, min(size, 40_000) + 1))
-    assert far.talker.heard == b"early" + b"".join(said)
-    assert near.talker.heard == b"".join(data + b"|" + data for data in said)
+    assert far.talker.heard == b"early" + b"".join(reported)
+    assert near.talker.heard == b"".join(data + b"|" + data for data in reported)
 
 
 def test_first_byte_identifies_a_tls_client(authority):

@@ -18,9 +18,9 @@ from tests.unit.bench.builders import some_figures
 class NotedLoad:
     """A fake load generator that records its runs."""
 
-    def __init__(self, name: str, told: list[str], operations: int) -> None:
+    def __init__(self, name: str, reported: list[str], operations: int) -> None:
         self.pids = (os.getpid(),)
-        self._name, self._told, self._operations = name, told, operations
+        self._name, self._told, self._operations = name, reported, operations
 
     def run(self, job: Job) -> RunMetrics:
         if not job.is_load:
@@ -28,16 +28,16 @@ class NotedLoad:
         return some_figures(job, operations=self._operations)
 
 
-def sides(told: list[str]) -> list[Side]:
-    loads = (NotedLoad("old", told, 10), NotedLoad("new", told, 30))
+def sides(reported: list[str]) -> list[Side]:
+    loads = (NotedLoad("old", reported, 10), NotedLoad("new", reported, 30))
     return [Side(pids={"n1": os.getpid()}, load=load, beside=load) for load in loads]
 
 
 def test_order_of_the_checkouts_alternates_between_rounds() -> None:
-    told: list[str] = []
-    compare.measure(sides(told), ["lone-get"], rounds=2, seconds=1.0, tell=lambda _: None)
+    reported: list[str] = []
+    compare.measure(sides(reported), ["lone-get"], rounds=2, seconds=1.0, tell=lambda _: None)
     # Each measurement follows a warm-up run.
-    assert told == ["old", "old", "new", "new", "new", "new", "old", "old"]
+    assert reported == ["old", "old", "new", "new", "new", "new", "old", "old"]
 
 
 def test_ratio_is_new_divided_by_old() -> None:

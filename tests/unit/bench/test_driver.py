@@ -32,9 +32,9 @@ Told = list[tuple[str, str, int, float]]
 class NotedLoad:
     """A fake load generator that records its jobs."""
 
-    def __init__(self, system: str, told: Told, tags: list[str]) -> None:
+    def __init__(self, system: str, reported: Told, tags: list[str]) -> None:
         self.pids = (os.getpid(),)
-        self._system, self._told, self._tags = system, told, tags
+        self._system, self._told, self._tags = system, reported, tags
 
     def run(self, job: Job) -> RunMetrics:
         name = "load" if job.is_load else job.workload
@@ -44,23 +44,23 @@ class NotedLoad:
 
 
 def measured(settings: Settings, *systems: str) -> tuple[Told, list[str], list[Result]]:
-    told: Told = []
+    reported: Told = []
     tags: list[str] = []
     pids = {"n1": os.getpid()}
     sides = [
-        Side(target=Target(name=name, where="", pids=pids), load=NotedLoad(name, told, tags))
+        Side(target=Target(name=name, where="", pids=pids), load=NotedLoad(name, reported, tags))
         for name in systems
     ]
     results: list[Result] = []
     assert driver.measure(settings, sides, results.append) == results
-    return told, tags, results
+    return reported, tags, results
 
 
 def test_each_round_runs_every_workload_after_a_warm_up() -> None:
-    told, _, results = measured(SETTINGS, "x")
+    reported, _, results = measured(SETTINGS, "x")
     kinds = [(workload, n) for workload in ("put", "get") for n in (1, 16)]
     runs = [("x", workload, n, seconds) for workload, n in kinds for seconds in (2.0, 5.0)]
-    assert told == [("x", "load", 64, 0.0), *runs, *runs]
+    assert reported == [("x", "load", 64, 0.0), *runs, *runs]
     assert [(one.round, one.job.workload, one.job.in_flight) for one in results] == [
         (number, *kind) for number in (0, 1) for kind in kinds
     ]
@@ -76,13 +76,13 @@ def test_order_of_the_stores_rotates_between_rounds() -> None:
 
 
 def test_store_that_starts_slowly_is_warmed_up_with_every_workload() -> None:
-    told: Told = []
+    reported: Told = []
     target = Target(name="x", where="", pids={"n1": os.getpid()}, settle_s=20.0)
-    side = Side(target=target, load=NotedLoad("x", told, []))
+    side = Side(target=target, load=NotedLoad("x", reported, []))
     driver.measure(SETTINGS, [side], lambda _: None)
     kinds = [(workload, n) for workload in ("put", "get") for n in (1, 16)]
-    assert told[1:5] == [("x", workload, n, 5.0) for workload, n in kinds]
-    assert len(told) == 1 + 4 + 2 * 8
+    assert reported[1:5] == [("x", workload, n, 5.0) for workload, n in kinds]
+    assert len(reported) == 1 + 4 + 2 * 8
 
 
 def test_no_two_runs_of_a_store_insert_the_same_keys() -> None:

@@ -45,7 +45,7 @@ def test_one_cluster_runs_at_a_time_and_the_order_of_sizes_rotates(
     monkeypatch.setattr(growth, "_REST_S", 0.0)
     running: list[int] = []
     began: list[int] = []
-    told: list[Result] = []
+    reported: list[Result] = []
 
     @contextmanager
     def start(nodes: int) -> Iterator[Side]:
@@ -57,9 +57,9 @@ def test_one_cluster_runs_at_a_time_and_the_order_of_sizes_rotates(
         yield Side(target=target, load=Answers())
         running.clear()
 
-    results, idles = growth.grow(SETTINGS, (3, 5), idle_s=0.01, start=start, tell=told.append)
+    results, idles = growth.grow(SETTINGS, (3, 5), idle_s=0.01, start=start, tell=reported.append)
     assert began == [3, 5, 5, 3]
-    assert told == results
+    assert reported == results
     order = [(0, "3 nodes"), (0, "5 nodes"), (1, "5 nodes"), (1, "3 nodes")]
     assert [(one.round, one.system) for one in results] == order
     assert [(one.round, one.nodes) for one in idles] == [(0, 3), (0, 5), (1, 5), (1, 3)]

@@ -9,10 +9,10 @@ from kvnode.bench import machine
 
 
 def test_a_result_names_machine_versions_and_commit() -> None:
-    told = machine.describe("pytest", "no-such-package")
-    assert told["python"] == sys.version.split()[0]
-    assert told["packages"].keys() == {*machine.PACKAGES, "pytest", "no-such-package"}
-    assert told["packages"]["no-such-package"] is None
-    assert told["packages"]["pytest"]
-    assert told["processors"] >= 1
-    assert json.loads(json.dumps(told)) == told
+    reported = machine.describe("pytest", "no-such-package")
+    assert reported["python"] == sys.version.split()[0]
+    assert reported["packages"].keys() == {*machine.PACKAGES, "pytest", "no-such-package"}
+    assert reported["packages"]["no-such-package"] is None
+    assert reported["packages"]["pytest"]
+    assert reported["processors"] >= 1
+    assert json.loads(json.dumps(reported)) == reported

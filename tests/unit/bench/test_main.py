@@ -38,7 +38,7 @@ def test_start_command_prints_and_saves_its_results(
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "reported"),
     [
         (
             ["--workload", "putt"],
@@ -51,8 +51,8 @@ def test_start_command_prints_and_saves_its_results(
     ],
 )
 def test_invalid_arguments_are_rejected_before_anything_starts(
-    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+    words: list[str], reported: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["run", *words])
-    assert said in capsys.readouterr().err
+    assert reported in capsys.readouterr().err

@@ -24,11 +24,11 @@ def tally(*took_ms: int, fault: str | None = None) -> RunResults:
 
 def test_report_has_the_p99_ratio_during_rebalancing_and_the_failures() -> None:
     move = Move(PLAN, took_s=3.04, waiting_mib=60.0, peak_mib=90.2, cpu_s=1.26, stored=31_000_000)
-    told = figures(move, tally(10, 20), tally(10, 30, fault="Unavailable"))
-    assert (told["p99_ratio"], told["failed"]) == (1.5, 1)
-    assert (told["took_s"], told["planned_s"]) == (3.0, [2, 5])
-    assert (told["stored_bytes"], told["planned_bytes"]) == (31_000_000, 30_000_000)
-    assert (told["newcomer_more_mib"], told["planned_more_mib"]) == (30, 160)
+    reported = figures(move, tally(10, 20), tally(10, 30, fault="Unavailable"))
+    assert (reported["p99_ratio"], reported["failed"]) == (1.5, 1)
+    assert (reported["took_s"], reported["planned_s"]) == (3.0, [2, 5])
+    assert (reported["stored_bytes"], reported["planned_bytes"]) == (31_000_000, 30_000_000)
+    assert (reported["newcomer_more_mib"], reported["planned_more_mib"]) == (30, 160)
 
 
 def test_report_for_an_idle_cluster_has_no_latencies() -> None:

@@ -38,9 +38,9 @@ class Noted:
         self.asked.append(operations)
         return [sys.executable, "-c", self._code]
 
-    def read(self, said: str, operations: int) -> ToolOutput:
-        if said != "well\n":
-            raise ValueError(said)
+    def read(self, reported: str, operations: int) -> ToolOutput:
+        if reported != "well\n":
+            raise ValueError(reported)
         return ToolOutput(ops_per_s=500.0, points=[Point(operations, 2.0)])
 
 
@@ -72,7 +72,7 @@ def test_run_lasts_as_planned_if_the_tool_rounds_short_durations_up() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "said"),
+    ("code", "reported"),
     [
         ("print('ill')", "cannot parse the output of the benchmark tool: ill"),
         ("import sys; sys.exit('no cluster')", "no cluster"),
@@ -80,10 +80,10 @@ def test_run_lasts_as_planned_if_the_tool_rounds_short_durations_up() -> None:
     ],
 )
 def test_tool_without_usable_output_fails_the_benchmark(
-    code: str, said: str, monkeypatch: pytest.MonkeyPatch
+    code: str, reported: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(own, "_LATEST_S", 0.0 if "sleep" in code else 60.0)
-    with pytest.raises(BenchError, match=said):
+    with pytest.raises(BenchError, match=reported):
         OwnLoad(Noted(code=code)).run(a_job("get"))
 
 
@@ -104,9 +104,9 @@ def test_store_without_a_native_tool_is_an_error() -> None:
 
 
 def test_histogram_reproduces_the_percentiles_that_the_tool_reported() -> None:
-    told = own.histogram([Point(500, 1.0), Point(990, 4.0), Point(990, 5.0), Point(1000, 9.0)])
-    assert told.total == 1000
-    found = [told.quantile(share) / 1e6 for share in (0.5, 0.501, 0.99, 0.991, 1.0)]
+    reported = own.histogram([Point(500, 1.0), Point(990, 4.0), Point(990, 5.0), Point(1000, 9.0)])
+    assert reported.total == 1000
+    found = [reported.quantile(share) / 1e6 for share in (0.5, 0.501, 0.99, 0.991, 1.0)]
     assert found == pytest.approx([1.0, 4.0, 4.0, 9.0, 9.0], rel=0.001)
 
 
@@ -130,9 +130,9 @@ Summary:
 
 
 def test_latencies_in_redis_benchmark_output_are_parsed() -> None:
-    told = RedisBenchmark("127.0.0.1:1,127.0.0.1:2").read(REDIS_SAID, 3000)
-    assert told.ops_per_s == 1627.78
-    assert told.points == [
+    reported = RedisBenchmark("127.0.0.1:1,127.0.0.1:2").read(REDIS_SAID, 3000)
+    assert reported.ops_per_s == 1627.78
+    assert reported.points == [
         *((0, 0.103), (1, 0.368), (1500, 5.151), (2970, 70.143), (2998, 76.159), (3000, 82.111)),
     ]
     with pytest.raises(ValueError, match="latencies of 4000 operations"):
@@ -169,10 +169,10 @@ def etcd(monkeypatch: pytest.MonkeyPatch) -> EtcdBenchmark:
 
 
 def test_etcd_benchmark_output_is_parsed_and_its_errors_are_raised(etcd: EtcdBenchmark) -> None:
-    told = etcd.read(ETCD_SAID, 301)
-    assert told.ops_per_s == pytest.approx(752.87, abs=0.01)
-    assert [point.operations for point in told.points] == [151, 298, 301]
-    assert [point.latency_ms for point in told.points] == pytest.approx(
+    reported = etcd.read(ETCD_SAID, 301)
+    assert reported.ops_per_s == pytest.approx(752.87, abs=0.01)
+    assert [point.operations for point in reported.points] == [151, 298, 301]
+    assert [point.latency_ms for point in reported.points] == pytest.approx(
         [16.352, 86.927, 112.306], abs=0.001
     )
     with pytest.raises(ValueError, match=r"\[3\] no leader"):

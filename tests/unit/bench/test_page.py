@@ -69,8 +69,15 @@ def test_ratio_is_the_median_of_the_per_round_ratios() -> None:
 
 def test_page_names_the_commit_the_machine_and_each_stores_caveats() -> None:
     text, _ = page.render([("one.json", results())])
-    for said in ("`c0ffee`", "2 processors", "Seed 5", "0.18 ms", "`one.json`", "grpcio 1.85.1"):
-        assert said in text
+    for reported in (
+        "`c0ffee`",
+        "2 processors",
+        "Seed 5",
+        "0.18 ms",
+        "`one.json`",
+        "grpcio 1.85.1",
+    ):
+        assert reported in text
     assert "- etcd: linearizable." in text
     assert "synced to disk before they are acknowledged" in text
     assert "kazoo" not in text

@@ -67,9 +67,9 @@ def test_run_without_successful_operations_has_a_row_without_latencies() -> None
 
 
 def test_missing_latencies_are_null_in_json() -> None:
-    told = summary.text({"runs": [summary.to_json(some_figures(a_job(), operations=0))]})
-    assert "NaN" not in told
-    (run,) = json.loads(told)["runs"]
+    reported = summary.text({"runs": [summary.to_json(some_figures(a_job(), operations=0))]})
+    assert "NaN" not in reported
+    (run,) = json.loads(reported)["runs"]
     assert run["rows"][0]["latency_ms"]["p50"] is None
     assert run["elapsed_s"] == 1.0
 
@@ -87,8 +87,8 @@ def test_outage_summary_counts_failures_and_the_longest_stall() -> None:
 
 
 def test_saved_run_is_valid_json_with_all_results() -> None:
-    told = json.loads(json.dumps(summary.to_json(some_figures(a_job()))))
-    assert told["job"]["workload"] == "a"
-    assert told["tally"]["faults"] == {}
-    assert told["late_ms"] is None
-    assert told["is_whole"]
+    reported = json.loads(json.dumps(summary.to_json(some_figures(a_job()))))
+    assert reported["job"]["workload"] == "a"
+    assert reported["tally"]["faults"] == {}
+    assert reported["late_ms"] is None
+    assert reported["is_whole"]

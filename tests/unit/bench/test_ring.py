@@ -12,10 +12,10 @@ from kvclient._routing.router import Router
 
 def test_ring_benchmark_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "REPEATS", 1)
-    told = ring.measured(20, 64, keys=500)
-    assert (told["nodes"], told["partitions"]) == (20, 64)
-    head, line = ring.cells([told])
-    assert len(head) == len(line) == len(told) == 7
+    reported = ring.measured(20, 64, keys=500)
+    assert (reported["nodes"], reported["partitions"]) == (20, 64)
+    head, line = ring.cells([reported])
+    assert len(head) == len(line) == len(reported) == 7
     assert line[:2] == ["20", "64"]
 
 

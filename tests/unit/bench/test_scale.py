@@ -44,6 +44,6 @@ def test_restart_latency_is_the_median_per_second_for_warm_and_cold_starts() -> 
         for second in range(2)
     ]
     kept = {"medians": [], "starts": starts}
-    _, (_, *told) = scale.tables(kept)
-    assert told == [["1", "10.0", "30.0"], ["2", "20.0", "60.0"]]
+    _, (_, *reported) = scale.tables(kept)
+    assert reported == [["1", "10.0", "30.0"], ["2", "20.0", "60.0"]]
     assert len(scale.tables({"medians": [], "starts": []})) == 1

@@ -54,10 +54,10 @@ def command(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
 def test_startup_time_runs_until_the_first_successful_put(
     command: dict[str, int], tmp_path: Path
 ) -> None:
-    told = starting.once(5, tmp_path)
+    reported = starting.once(5, tmp_path)
     assert Patient.tries == 3
-    assert 0 < told["first_put_s"] <= told["up_s"]
-    assert (told["nodes"], told["idle_mib"]) == (5, 60.0)
+    assert 0 < reported["first_put_s"] <= reported["up_s"]
+    assert (reported["nodes"], reported["idle_mib"]) == (5, 60.0)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -40,12 +40,12 @@ class NotedKeyspace:
         self.asked.append(("put_many", items, options))
 
 
-def adapter(asked: NotedKeyspace, **options: Any) -> KvnodeDriver:
+def adapter(args: NotedKeyspace, **options: Any) -> KvnodeDriver:
     names: list[str] = []
 
     def named(name: str) -> NotedKeyspace:
         names.append(name)
-        return asked
+        return args
 
     made = KvnodeDriver(cast("kvclient.AsyncClient", SimpleNamespace(keyspace=named)), options)
     assert names == [options.get("keyspace", "default")]

@@ -25,16 +25,16 @@ def generator(where: str = "here", processes: int = 1) -> Generator:
 
 
 def test_worker_reports_its_results_and_the_clients_counters() -> None:
-    told: list[dict[str, Any]] = []
+    reported: list[dict[str, Any]] = []
     store = Memory()
     store.asked = 3
 
     async def carried_out() -> None:
         job = a_job(is_load=True, seconds=0.0)
-        await worker.run_job(store, job, asyncio.Queue(), told.append)
+        await worker.run_job(store, job, asyncio.Queue(), reported.append)
 
     asyncio.run(carried_out())
-    (last,) = told
+    (last,) = reported
     done = last["done"]
     assert RunResults.from_json(done["tally"]).operations == 50
     assert done["client"] == {"asked": 50}
@@ -69,7 +69,7 @@ def test_stopped_workers_return_their_results_so_far() -> None:
         stopping = threading.Timer(1.5, load.stop)
         stopping.start()
         figures = load.run(
-            a_job("put", seconds=3600.0, rate=200.0), lambda *told: seconds.append(told)
+            a_job("put", seconds=3600.0, rate=200.0), lambda *reported: seconds.append(reported)
         )
         assert not figures.is_whole
         assert load.run(a_job(is_load=True)).is_whole

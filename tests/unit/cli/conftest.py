@@ -45,8 +45,8 @@ def run(capfd: pytest.CaptureFixture[str]) -> Run:
 
     def call(*words: str | Path) -> tuple[int, str, str]:
         status = main([str(word) for word in words])
-        said = capfd.readouterr()
-        return status, said.out, said.err
+        output = capfd.readouterr()
+        return status, output.out, output.err
 
     return call
 

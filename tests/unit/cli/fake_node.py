@@ -38,15 +38,15 @@ def _serve(port: int, data: Path) -> None:
     """Bind the request port, and answer readiness checks on the HTTP port."""
     with (
         socket.create_server(("127.0.0.1", port)),
-        socket.create_server(("127.0.0.1", port + 1000)) as asked,
+        socket.create_server(("127.0.0.1", port + 1000)) as requested,
     ):
         while True:
-            connection, _ = asked.accept()
+            connection, _ = requested.accept()
             with connection, suppress(OSError):  # A port probe disconnects without a request.
                 connection.recv(4_096)
                 is_slow = (data / "slow").exists()
-                said = b"503 No\r\n\r\nno: it is slow\n" if is_slow else b"200 OK\r\n\r\n"
-                connection.sendall(b"HTTP/1.0 " + said)
+                reported = b"503 No\r\n\r\nno: it is slow\n" if is_slow else b"200 OK\r\n\r\n"
+                connection.sendall(b"HTTP/1.0 " + reported)
 
 
 if __name__ == "__main__":

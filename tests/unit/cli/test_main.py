@@ -37,14 +37,14 @@ def test_an_unknown_command_is_wrong_usage_and_names_the_nearest(run: Run) -> No
 
 
 def test_set_with_a_key_and_value_suggests_put(run: Run) -> None:
-    status, _, said = run("set", "user:1", "Ada L.")
+    status, _, output = run("set", "user:1", "Ada L.")
     assert status == 2
-    assert "`kvnode put user:1 'Ada L.'`" in said
+    assert "`kvnode put user:1 'Ada L.'`" in output
 
 
 def test_an_unknown_flag_is_wrong_usage_and_names_the_nearest(run: Run) -> None:
-    status, _, said = run("--verson")
-    assert (status, "did you mean '--version'?" in said) == (2, True)
+    status, _, output = run("--verson")
+    assert (status, "did you mean '--version'?" in output) == (2, True)
     assert "unknown option --seeds; options go after" in run("--seeds", "x", "get")[2]
 
 
@@ -72,9 +72,9 @@ def test_a_command_group_lists_and_suggests_its_subcommands(run: Run) -> None:
 
 
 def test_no_command_is_wrong_usage_and_lists_them(run: Run) -> None:
-    status, out, said = run()
+    status, out, output = run()
     assert (status, out) == (2, "")
-    assert "verify          Compare" in said
+    assert "verify          Compare" in output
 
 
 def test_help_and_version_exit_with_status_0(run: Run) -> None:
@@ -90,10 +90,10 @@ def test_an_unexpected_exception_in_a_command_is_reported_in_one_line(
 ) -> None:
     monkeypatch.setattr(program, "_call", lambda *_: 1 // 0)
     monkeypatch.delenv("KVNODE_DEBUG", raising=False)
-    status, out, said = run("status")
+    status, out, output = run("status")
     assert (status, out) == (1, "")
-    assert said.startswith("kvnode: internal error (ZeroDivisionError")
-    assert said.count("\n") == 1
+    assert output.startswith("kvnode: internal error (ZeroDivisionError")
+    assert output.count("\n") == 1
 
 
 def test_a_broken_pipe_prints_no_error() -> None:
@@ -142,8 +142,8 @@ def test_an_interrupt_reports_its_outcome_and_exits_with_130() -> None:
     assert child.stdin is not None
     _fill(child.stdin.fileno())  # Once it reads, its imports have finished.
     child.send_signal(signal.SIGINT)
-    out, said = child.communicate(timeout=20)
-    assert (child.returncode, out, said) == (
+    out, output = child.communicate(timeout=20)
+    assert (child.returncode, out, output) == (
         130,
         b"",
         b"kvnode: interrupted: nothing was changed\n",

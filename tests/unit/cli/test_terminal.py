@@ -27,11 +27,11 @@ def test_text_is_shown_as_it_is_and_the_rest_escaped() -> None:
 
 
 def test_brief_value_shortens_a_value_or_describes_its_absence() -> None:
-    def told(value: bytes | None, expires_ms: int = 0) -> str:
+    def reported(value: bytes | None, expires_ms: int = 0) -> str:
         return terminal.brief_value(Sibling("1:1", value, 0, value is None, expires_ms, False))
 
-    assert [told(b"\x07"), told(b"v" * 99, 9)] == ["\\x07", "v" * 60]
-    assert [told(None), told(None, 9)] == ["deleted", "expired"]
+    assert [reported(b"\x07"), reported(b"v" * 99, 9)] == ["\\x07", "v" * 60]
+    assert [reported(None), reported(None, 9)] == ["deleted", "expired"]
     left_out = Sibling("1:1", None, 0, False, 9, False)
     assert terminal.brief_value(left_out) == "(too large to show)"
 

@@ -153,7 +153,7 @@ class FakeNode(grpc.GenericRpcHandler):
         self.kicks: list[bool] = []
         self.changes: list[pb.ChangeTopologyRequest] = []
         self.on_change: OnChange = lambda wanted: None
-        self.on_list: OnList = lambda asked: pb.ListResponse()
+        self.on_list: OnList = lambda requested: pb.ListResponse()
         self._server: Any = None
         self._held: list[tuple[Any, Row]] = []
         self._streams: list[Any] = []
@@ -275,12 +275,12 @@ class FakeNode(grpc.GenericRpcHandler):
     async def _convergence(self, request: bytes, context: Any) -> bytes:
         self.kicks.append(pb.GetConvergenceRequest.FromString(request).kick)
         more = len(self.convergence) > 1
-        said = self.convergence.pop(0) if more else self.convergence[0]
-        return said.SerializeToString()
+        reported = self.convergence.pop(0) if more else self.convergence[0]
+        return reported.SerializeToString()
 
     async def _conflicts(self, request: bytes, context: Any) -> bytes:
-        asked = pb.ListConflictsRequest.FromString(request)
-        number = int(asked.after or b"0")
+        requested = pb.ListConflictsRequest.FromString(request)
+        number = int(requested.after or b"0")
         if number and self.loses_conflict_pages:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "broken by the script")
         page = pb.ListConflictsResponse(next=b"" if number else b"1")
@@ -460,11 +460,11 @@ class FakeCluster:
             self.made[wanted.id] = self.epoch
             for each in wanted.changes:
                 self.keyspaces.pop(each.drop_keyspace, None)
-                for told in (each.create_keyspace, each.alter_keyspace):
-                    if told.name:
-                        usual = pb.Keyspace(name=told.name, n=3, r=2, w=2, sloppy=True)
-                        keyspace = self.keyspaces.setdefault(told.name, usual)
-                        keyspace.MergeFromString(told.SerializeToString())  # the same fields
+                for reported in (each.create_keyspace, each.alter_keyspace):
+                    if reported.name:
+                        usual = pb.Keyspace(name=reported.name, n=3, r=2, w=2, sloppy=True)
+                        keyspace = self.keyspaces.setdefault(reported.name, usual)
+                        keyspace.MergeFromString(reported.SerializeToString())  # the same fields
         return self.made[wanted.id]
 
     def topology(self) -> pb.Topology:
@@ -605,13 +605,13 @@ class Bench:
             self.engine.on_puts([operation], self.now)
         self.engine._check()
 
-    def advance(self, seconds: float, *, heard: tuple[NodeConnection, ...] = ()) -> None:
+    def advance(self, seconds: float, *, received: tuple[NodeConnection, ...] = ()) -> None:
         """Let time pass, keeping every alarm; the nodes of some lanes say something all along."""
         end = self.now + seconds
         while self.alarms and min(self.alarms) <= end:
             self.now = max(self.now, min(self.alarms))
             self.alarms.clear()
-            for connection in heard:
+            for connection in received:
                 connection.last_activity_at = self.now
             self.engine.on_alarm(self.now)
             self.engine._check()

@@ -77,14 +77,14 @@ def test_a_client_may_begin_before_its_cluster(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.kill()
     attempts = 0
-    asked = unary.call_unary
+    requested = unary.call_unary
 
     async def count(*args: Any, **how: Any) -> bytes:
         nonlocal attempts
         with cluster.changed:
             attempts += 1
             cluster.changed.notify_all()
-        return await asked(*args, **how)
+        return await requested(*args, **how)
 
     with pytest.MonkeyPatch.context() as patched, ThreadPoolExecutor() as threads:
         patched.setattr(unary, "call_unary", count)

@@ -40,11 +40,11 @@ def change(kind: str, *nodes: str, at: float = 0.0, lasts: float = 0.01) -> Faul
 
 def carried_out(cluster: Changeable, *changes: Fault, is_short: bool = False) -> list[str]:
     """Run the changes and return their events. With `is_short`, the load ends at once."""
-    told: list[str] = []
+    reported: list[str] = []
 
     async def act() -> None:
         def note(event: Event) -> None:
-            told.append(f"{event.fault} {event.what}")
+            reported.append(f"{event.fault} {event.what}")
             if is_short:
                 changer.finish()
 
@@ -52,11 +52,11 @@ def carried_out(cluster: Changeable, *changes: Fault, is_short: bool = False) ->
         await changer.run()
 
     asyncio.run(act())
-    return told
+    return reported
 
 
 @pytest.mark.parametrize(
-    ("one", "asked"),
+    ("one", "requested"),
     [
         (change("add", "n6"), ["add n6", "remove n6"]),
         (change("remove", "n2"), ["remove n2", "add n2"]),
@@ -64,10 +64,10 @@ def carried_out(cluster: Changeable, *changes: Fault, is_short: bool = False) ->
         (change("weigh", "n2"), ["set n2 --weight 2", "set n2 --weight 1"]),
     ],
 )
-def test_a_change_is_made_and_undone(one: Fault, asked: list[str]) -> None:
+def test_a_change_is_made_and_undone(one: Fault, requested: list[str]) -> None:
     cluster = Changeable()
     assert carried_out(cluster, one) == [f"{one} begun", f"{one} ended"]
-    assert cluster.asked == asked
+    assert cluster.asked == requested
 
 
 def test_changes_to_the_same_node_run_one_after_the_other() -> None:

@@ -42,15 +42,15 @@ def run(folder: Path, *words: str) -> str:
 def test_cluster_that_fails_to_start_fails_the_test_with_the_nodes_output(
     tmp_path: Path,
 ) -> None:
-    said = run(tmp_path, "-k", "cluster")
-    assert "KitError: n1 died (1): no luck" in said
-    assert "1 error" in said
+    output = run(tmp_path, "-k", "cluster")
+    assert "KitError: n1 died (1): no luck" in output
+    assert "1 error" in output
 
 
 @pytest.mark.slow
 def test_missing_capability_skips_the_test_with_a_reason(tmp_path: Path) -> None:
-    said = run(tmp_path, "-k", "needs")
-    assert "1 passed" in said or ("SKIPPED" in said and "needs root" in said)
+    output = run(tmp_path, "-k", "needs")
+    assert "1 passed" in output or ("SKIPPED" in output and "needs root" in output)
 
 
 @pytest.mark.slow

@@ -114,7 +114,7 @@ OK = '{"op": 0, "worker": 0, "type": "ok", "f": "get", "key": "k", "time_ms": 1}
 
 
 @pytest.mark.parametrize(
-    ("lines", "told"),
+    ("lines", "expected"),
     [
         ([INVOKE, OK[:40], INVOKE], "line 2"),
         ([INVOKE, OK[:40] + "\n"], "line 2"),
@@ -126,6 +126,6 @@ OK = '{"op": 0, "worker": 0, "type": "ok", "f": "get", "key": "k", "time_ms": 1}
         (["[]"], "line 1"),
     ],
 )
-def test_malformed_history_is_refused_with_the_line_number(lines: list[str], told: str) -> None:
-    with pytest.raises(HistoryError, match=told):
+def test_malformed_history_is_refused_with_the_line_number(lines: list[str], expected: str) -> None:
+    with pytest.raises(HistoryError, match=expected):
         read(lines)

@@ -163,24 +163,24 @@ def test_crashed_node_is_reported_instead_of_wiped() -> None:
 
 
 def test_a_schedule_is_carried_out_in_order() -> None:
-    told: list[str] = []
+    reported: list[str] = []
 
     def note(event: Event) -> None:
-        told.append(f"{event.what} {event.fault}")
+        reported.append(f"{event.what} {event.fault}")
 
     cluster = Sufferer()
     faults = [fault("kill", "n1", at=0.02, lasts=0.01), fault("halves", at=0.0, lasts=0.01)]
     asyncio.run(Nemesis(cluster, faults, note).run())
-    assert told == ["begun halves", "ended halves", "begun kill n1", "ended kill n1"]
+    assert reported == ["begun halves", "ended halves", "begun kill n1", "ended kill n1"]
     assert cluster.is_well()
 
 
 def test_skipped_fault_is_reported_once() -> None:
-    told: list[str] = []
+    reported: list[str] = []
     faults = [fault("kill", "n1", lasts=0.03), fault("pause", "n1", at=0.01, lasts=0.01)]
-    acting = Nemesis(Sufferer(), faults, lambda event: told.append(event.what))
+    acting = Nemesis(Sufferer(), faults, lambda event: reported.append(event.what))
     asyncio.run(acting.run())
-    assert told == ["begun", "passed over", "ended"]
+    assert reported == ["begun", "passed over", "ended"]
 
 
 def test_slow_step_delays_the_later_steps() -> None:

@@ -139,7 +139,7 @@ def test_toml_schedule_is_parsed_and_sorted_by_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("", "1 to"),
         ("[[fault]", "invalid schedule"),
@@ -163,8 +163,8 @@ def test_toml_schedule_is_parsed_and_sorted_by_time() -> None:
         (json.dumps({"at_s": 1, "kind": "replace", "nodes": ["n6", "n2"]}), "joining node must be"),
     ],
 )
-def test_invalid_schedule_is_refused_with_the_reason(text: str, told: str) -> None:
-    with pytest.raises(KitError, match=told):
+def test_invalid_schedule_is_refused_with_the_reason(text: str, expected: str) -> None:
+    with pytest.raises(KitError, match=expected):
         parse(text, IDS)
 
 

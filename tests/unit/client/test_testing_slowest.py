@@ -45,7 +45,7 @@ def test_only_the_slowest_few_finished_operations_are_listed() -> None:
         op = recorder.invoke(0, "get", "a")
         clock.now += number
         recorder.ok(op)
-    told = slowest(recorder.history)
-    assert len(told) == TOLD
-    assert told[0] == "4,000 ms: get, ok"
+    reported = slowest(recorder.history)
+    assert len(reported) == TOLD
+    assert reported[0] == "4,000 ms: get, ok"
     assert slow(recorder.history) == 3

@@ -99,12 +99,12 @@ def test_values_are_unique_and_failures_recorded_and_counted(name: str) -> None:
 
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_same_seed_gives_the_same_operations(name: str) -> None:
-    def told(history: History) -> list[tuple[str, str, str | None]]:
+    def reported(history: History) -> list[tuple[str, str, str | None]]:
         return [(op.f, op.key, op.value) for op in history.ops]
 
     one, same, other = (work(name, 100, seed=seed)[0].history for seed in (1, 1, 2))
-    assert told(one) == told(same)
-    assert told(one) != told(other)
+    assert reported(one) == reported(same)
+    assert reported(one) != reported(other)
 
 
 @pytest.mark.parametrize("name", WORKLOADS)

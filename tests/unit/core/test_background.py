@@ -72,8 +72,8 @@ def test_node_without_peers_scans_only_conflicts_and_tombstones() -> None:
     each = Jobs()
     out = due(each)
     assert {scan.family for scan in out.scans} == {Family.CONFLICTS}
-    asked = [message for sent in out.peers.values() for message in sent]
-    assert {type(message) for message in asked} == {RootsRequest}
+    requested = [message for sent in out.peers.values() for message in sent]
+    assert {type(message) for message in requested} == {RootsRequest}
     assert out.held_peers == {}
     assert {scan.family for scan in due(each, at(1_000_000)).scans} == {Family.TOMBSTONES}
     assert due(each).scans == []
@@ -96,9 +96,9 @@ def test_scan_result_is_routed_to_the_responder_that_requested_it() -> None:
     (scan,) = [scan for scan in out.scans if scan.family is Family.RECORDS]
     data = encode(KEY, record(version("a1")))
     out = each.life.turn(Scanned(scan.id, [(KEY, data)])).out
-    (told,) = out.peers[PEER]
-    assert isinstance(told, KeysResponse)
-    assert told.keys == (KEY,)
+    (reported,) = out.peers[PEER]
+    assert isinstance(reported, KeysResponse)
+    assert reported.keys == (KEY,)
 
 
 def test_peer_node_clock_is_merged_only_if_there_is_disk_space() -> None:

@@ -40,13 +40,13 @@ REFUSED: list[tuple[ExchangeRequest | SettleRequest, object]] = [
 ]
 
 
-@pytest.mark.parametrize(("ask", "tell"), REFUSED, ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize(("refused", "response"), REFUSED, ids=lambda each: type(each).__name__)
 def test_refusal_has_the_request_id_and_no_data(
-    ask: ExchangeRequest | SettleRequest, tell: object
+    refused: ExchangeRequest | SettleRequest, response: object
 ) -> None:
-    told = refuse(ask)
-    assert type(told) is type(tell)  # a named tuple equals another with the same fields
-    assert told == tell
+    reported = refuse(refused)
+    assert type(reported) is type(response)  # a named tuple equals another with the same fields
+    assert reported == response
 
 
 def test_one_way_message_has_no_refusal_response() -> None:

@@ -68,10 +68,10 @@ class Bench:
 
     def turns(self, *fresh: Event) -> list[list[int]]:
         """Run turns until the backlog is empty, and return the ids that each one handled."""
-        heard = [ids(self.turn(*fresh))]
+        received = [ids(self.turn(*fresh))]
         while self.backlog:
-            heard.append(ids(self.turn()))
-        return heard
+            received.append(ids(self.turn()))
+        return received
 
 
 def gets(*numbers: int) -> ClientOps:
@@ -101,9 +101,9 @@ def test_events_that_fit_into_one_turn_are_passed_unchanged() -> None:
 
 def test_events_beyond_the_byte_limit_are_spread_over_turns_in_order() -> None:
     bench = Bench(*[60] * 12)
-    heard = bench.turns(gets(*range(12)), PeerUp(2))
-    assert [one for turn in heard for one in turn] == [*range(12)]
-    assert [len(turn) for turn in heard] == [4, 4, 4]
+    received = bench.turns(gets(*range(12)), PeerUp(2))
+    assert [one for turn in received for one in turn] == [*range(12)]
+    assert [len(turn) for turn in received] == [4, 4, 4]
 
 
 @pytest.mark.parametrize("size", [0, 1, ROOM, 10 * ROOM])
@@ -125,15 +125,15 @@ def test_oldest_deferred_event_is_always_handled_in_the_next_turn() -> None:
     for number in range(10, 16):
         first = bench.backlog.first
         assert first is not None
-        heard = bench.turn(gets(*range(number * 2, number * 2 + 6))).events
-        assert first in heard
+        received = bench.turn(gets(*range(number * 2, number * 2 + 6))).events
+        assert first in received
         assert bench.backlog.first is not first
 
 
 def test_slice_is_truncated_to_the_records_that_fit() -> None:
     bench = Bench(*[ROOM] * 20)
-    (heard,) = bench.turn(Scanned(1, [(name(number), b"") for number in range(20)])).events
-    assert heard == Scanned(1, [(name(number), b"") for number in range(4)], is_cut=True)
+    (received,) = bench.turn(Scanned(1, [(name(number), b"") for number in range(20)])).events
+    assert received == Scanned(1, [(name(number), b"") for number in range(4)], is_cut=True)
     assert not bench.backlog
 
 
@@ -142,9 +142,9 @@ def test_slice_whose_first_record_does_not_fit_is_deferred_to_the_next_turn() ->
     slice_ = Scanned(1, [(name(number), b"") for number in range(10, 20)])
     assert ids(bench.turn(gets(*range(4)), slice_)) == [0, 1, 2, 3]
     assert bench.backlog.first is slice_
-    (heard,) = bench.turn().events
-    assert isinstance(heard, Scanned)
-    assert heard.is_cut
+    (received,) = bench.turn().events
+    assert isinstance(received, Scanned)
+    assert received.is_cut
 
 
 def test_since_is_the_arrival_time_of_the_oldest_deferred_event() -> None:

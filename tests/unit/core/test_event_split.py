@@ -36,7 +36,9 @@ def waits(event: Event) -> bool:
         case PeerReplies(_, _, reads, _):
             return MISSING_ID in [one.id for one in reads]
         case BackgroundRequests(_, requests):
-            return MISSING in [ask.key for ask in requests if isinstance(ask, StateRequest)]
+            return MISSING in [
+                request.key for request in requests if isinstance(request, StateRequest)
+            ]
         case Scanned(_, pairs):
             return MISSING in [key for key, _ in pairs or ()]
     return False

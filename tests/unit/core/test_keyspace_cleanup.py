@@ -87,10 +87,10 @@ class Store:
 
     def clean(self, *events: Scanned, turns: int = 100) -> None:
         """Run until no work remains, or for at most `turns` turns."""
-        asked = self.turn(*events)
-        while turns and (asked or self.cleanup.next_wake() is not None):
+        requested = self.turn(*events)
+        while turns and (requested or self.cleanup.next_wake() is not None):
             self.now = max(self.now, self.cleanup.next_wake() or self.now)
-            asked, turns = self.turn(*asked), turns - 1
+            requested, turns = self.turn(*requested), turns - 1
 
     def check(self) -> None:
         """Assert that the hash trees, the record count and the indexes match the records."""
@@ -203,18 +203,18 @@ def test_cleanup_is_throttled_under_client_load() -> None:
     store = filled()
     store.replica.follow(DROPPED)
     store.is_busy = True
-    asked = store.turn(*store.turn())
+    requested = store.turn(*store.turn())
     began, took = store.now, 1_000
     store.now = Instant(began + took)
-    assert store.turn(*asked) == []
+    assert store.turn(*requested) == []
     assert store.cleanup.next_wake() == store.now + REST_TIMES * took
 
 
 def test_unreadable_slice_is_retried_after_a_minute() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    (asked,) = store.turn(*store.turn())
-    assert store.turn(replace(asked, pairs=None)) == []
+    (requested,) = store.turn(*store.turn())
+    assert store.turn(replace(requested, pairs=None)) == []
     assert store.cleanup.next_wake() == store.now + 60_000_000
     store.clean()
     assert store.cleanup.cleaned == 2
@@ -223,11 +223,11 @@ def test_unreadable_slice_is_retried_after_a_minute() -> None:
 def test_concurrently_removed_records_are_not_counted_twice() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    (asked,) = store.turn(*store.turn())
+    (requested,) = store.turn(*store.turn())
     store.replica.begin({}, frozenset(), WALL_MS)
     store.replica.node_clock.drop(Partition(0))  # as when a partition is dropped
     store.engine.write(store.replica.end())
-    again = store.turn(asked)
+    again = store.turn(requested)
     assert store.cleanup.cleaned == 0
     store.clean(*again)
     assert store.cleanup.cleaned == 2
@@ -249,12 +249,12 @@ def test_removing_a_damaged_record_triggers_a_tree_rebuild() -> None:
 def test_partition_dropped_during_cleanup_is_removed_completely() -> None:
     store = filled()
     store.replica.follow(DROPPED)
-    asked = store.turn(*store.turn())
+    requested = store.turn(*store.turn())
     place = store.replica.trees.partition_of(key("a"))
     store.replica.begin({}, frozenset(), WALL_MS)
     store.cleanup.give_up(place)
     store.engine.write(store.replica.end())
-    store.clean(*asked)
+    store.clean(*requested)
     held = store.names(Family.RECORDS)
     assert held == [key("grave")]
     assert store.replica.trees.partition_of(key("grave")) != place
@@ -337,13 +337,13 @@ def test_record_written_after_the_scan_is_reread_and_removed() -> None:
     names = (key(str(each), MADE) for each in range(COUNT))
     name = next(each for each in names if 1 not in members.current_replicas(partition_of(each), 1))
     store.hold(name, record(version("a1", key=name)))
-    asked = store.turn(*store.turn())
+    requested = store.turn(*store.turn())
     store.replica.early += 1
     held = store.engine.multi_get(Family.RECORDS, [name])
     store.replica.begin(dict(zip([name], held, strict=True)), frozenset(), WALL_MS)
     store.replica.store(name, record(version("a2", key=name)), was_open=False)
     store.engine.write(store.replica.end())
-    store.clean(*asked)
+    store.clean(*requested)
     assert store.names(Family.RECORDS) == []
     store.check()
 

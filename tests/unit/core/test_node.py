@@ -154,10 +154,10 @@ def test_repair_with_id_zero_is_applied_without_a_reply() -> None:
 
 def test_read_of_an_unsynced_write_waits_for_the_wal_sync() -> None:
     life = Life()
-    ask = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
-    dirty = life.turn(writes("b1"), ask)
+    request = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
+    dirty = life.turn(writes("b1"), request)
     assert [reply.id for reply in dirty.out.held_peers[3]] == [5]
-    clean = life.turn(SyncedUpTo(dirty.number), ask)
+    clean = life.turn(SyncedUpTo(dirty.number), request)
     assert clean.out.peers == {
         3: [ReplicaReadReply(5, Status.DONE, Encoded(life.store[KEY]), False)]
     }
@@ -174,8 +174,8 @@ def test_records_node_clock_and_conflicts_of_a_turn_are_written_in_one_batch() -
 def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
     life = Life()
     life.unreadable.add(KEY)
-    ask = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
-    turn = life.turn(writes("b1"), ask)
+    request = PeerRequests(3, reads=[ReplicaRead(5, KEY, at(SECOND_US), b"")])
+    turn = life.turn(writes("b1"), request)
     assert [reply.status for box in turn.out.peers.values() for reply in box] == [  # type: ignore[union-attr]
         Status.ABSTAINED,
         Status.ABSTAINED,
@@ -188,13 +188,13 @@ def test_node_abstains_from_reads_and_writes_of_an_unreadable_record() -> None:
 
 def test_replies_of_peers_and_of_this_node_reach_the_operations_that_wait_for_them() -> None:
     life = Life()
-    asked = life.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]))
-    [write_id, read_id] = [message.id for message in asked.out.peers[2]]
-    [mine, shown] = asked.out.held_peers[ME]
+    requested = life.turn(PeerUp(2), PeerUp(3), ops(puts=[put()], gets=[get()]))
+    [write_id, read_id] = [message.id for message in requested.out.peers[2]]
+    [mine, shown] = requested.out.held_peers[ME]
     assert isinstance(mine, ReplicaWriteReply)
     assert isinstance(shown, ReplicaReadReply)
     answered = life.turn(
-        SyncedUpTo(asked.number),
+        SyncedUpTo(requested.number),
         PeerReplies(ME, writes=[mine], reads=[shown]),
         PeerReplies(2, writes=[mine._replace(id=write_id)], reads=[shown._replace(id=read_id)]),
     )
@@ -357,15 +357,15 @@ def test_write_in_flight_is_sent_to_the_pending_replicas_of_a_new_topology() -> 
     moved = replace(born, epoch=2, transfers=moves, terms=(OwnerTerm(partition, fresh, 2),))
     life.turn(PeerUp(2), PeerUp(3), PeerUp(4), ops(puts=[put()]))
     turn = life.turn(TopologyChanged(moved))
-    asked = [node for node, box in turn.out.peers.items() if isinstance(box[0], ReplicaWrite)]
-    assert fresh in asked
+    requested = [node for node, box in turn.out.peers.items() if isinstance(box[0], ReplicaWrite)]
+    assert fresh in requested
 
 
 def test_read_of_a_key_acquired_in_this_turn_is_deferred_until_it_is_fetched() -> None:
     life = Life(members=5)
     key = owned_by(topology(5), ME, is_owner=False)
     turn = life.turn(TopologyChanged(topology(3)), PeerUp(2), ops(gets=[get(key=key, r=1)]))
-    assert [(to, type(ask)) for to, [ask] in turn.out.peers.items()] == [(ME, ReplicaRead)]
+    assert [(to, type(request)) for to, [request] in turn.out.peers.items()] == [(ME, ReplicaRead)]
 
 
 def test_all_components_know_which_keyspaces_are_dropped() -> None:
@@ -407,8 +407,8 @@ def test_reply_that_needs_storage_access_waits_for_a_turn() -> None:
     (number,) = {each.id for each in life.turn(ops(puts=[put()])).out.peers[2]}
     held = encode(KEY, record(version("b1")))
     refused = PeerReplies(2, [ReplicaWriteReply(number, Status.ABSTAINED, Encoded(b""))])
-    told = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
-    for event in (ack(2, number, held), refused, told, ack(2, TAG | 1)):
+    reported = PeerReplies(2, (), [ReplicaReadReply(number, Status.DONE, Encoded(b""), False)])
+    for event in (ack(2, number, held), refused, reported, ack(2, TAG | 1)):
         assert life.node.apply_acks(event, NOW, WALL_MS) is None
     assert life.node.coordinator.in_flight == 1
 
@@ -422,10 +422,10 @@ def test_roots_response_has_a_consistent_node_clock_and_hash_tree() -> None:
     life.turn(PeerUp(2))
     partition = life.node.replica.trees.partition_of(KEY)
     nothing = PartitionRoot(partition, 0, NodeClock().digest(partition), is_proven=True)
-    ask = BackgroundRequests(2, [RootsRequest(9, (nothing,))])
-    turn = life.turn(writes("a1"), ask)
-    (told,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsResponse)]
-    (answer,) = told.answers
+    request = BackgroundRequests(2, [RootsRequest(9, (nothing,))])
+    turn = life.turn(writes("a1"), request)
+    (reported,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsResponse)]
+    (answer,) = reported.answers
     assert ClockReport.decode(answer.report).has_seen(dot("a1"))
     assert answer.verdict is RootComparison.DIFFER
 
@@ -436,8 +436,8 @@ def test_roots_request_reflects_the_state_at_the_end_of_the_turn() -> None:
     life.node.background.schedule.kick(NOW)
     turn = life.turn(writes("a1"))
     partition = life.node.replica.trees.partition_of(KEY)
-    (ask,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
-    (line,) = [line for line in ask.lines if line.partition == partition]
+    (request,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
+    (line,) = [line for line in request.lines if line.partition == partition]
     assert line.digest == life.node.replica.node_clock.digest(partition)
     assert line.root == fingerprint(KEY, life.store[KEY])
 

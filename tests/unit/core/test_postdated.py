@@ -67,24 +67,24 @@ def test_reaped_delete_is_restored_if_it_returns_with_a_sibling_value(ms: int) -
     """The two conflict on other replicas. The value may be acknowledged, so it must be logged."""
     owner = Owner().sees(dot("a1"), dot("a2"))
     conflict = record(DELETE, version("b1", ms=ms))
-    told = owner.merge(conflict, WriteKind.REPAIR)
-    assert owner.held == told == conflict
+    reported = owner.merge(conflict, WriteKind.REPAIR)
+    assert owner.held == reported == conflict
 
 
 def test_reaped_delete_that_returns_alone_is_discarded() -> None:
     owner = Owner().sees(dot("a1"), dot("a2"))
-    told = owner.merge(record(DELETE), WriteKind.REPAIR)
+    reported = owner.merge(record(DELETE), WriteKind.REPAIR)
     assert owner.held == EMPTY
-    assert not told.versions
-    assert covers(told.context, DELETE.dot)
+    assert not reported.versions
+    assert covers(reported.context, DELETE.dot)
 
 
 def test_reaped_delete_is_restored_if_its_context_exceeds_the_local_node_clock() -> None:
     """Otherwise the sender would drop it too, and the extra context would be lost."""
     owner = Owner().sees(dot("a1"), dot("a2"))
     wider = Record(Context({**context("a2").vector, dot("b1").actor: 1}), (DELETE,), ())
-    told = owner.merge(wider, WriteKind.REPAIR)
-    assert owner.held == told == wider
+    reported = owner.merge(wider, WriteKind.REPAIR)
+    assert owner.held == reported == wider
     owner.sees(dot("b1"))
     owner.merge(Record(wider.context, (), ()), WriteKind.REPAIR)
     owner.merge(wider, WriteKind.REPAIR)
@@ -106,8 +106,8 @@ def test_older_tombstone_or_long_expired_value_is_kept_after_a_reap(
     """It may cover unseen dots. It is reaped normally, once all node clocks cover its context."""
     owner = Owner(record(DELETE))
     owner.merge(Record(context("a2"), (), ()), WriteKind.REPAIR)
-    told = owner.merge(record(late), WriteKind.REPAIR)
-    assert owner.held.versions == told.versions == (late,) * is_kept
+    reported = owner.merge(record(late), WriteKind.REPAIR)
+    assert owner.held.versions == reported.versions == (late,) * is_kept
 
 
 def test_reaped_delete_outranks_older_hints_while_and_after_an_older_tombstone_exists() -> None:

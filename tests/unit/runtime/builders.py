@@ -191,10 +191,10 @@ class Talk:
     def __init__(self, call: Any) -> None:
         self.call = call
 
-    async def say(self, frame: Message | bytes) -> None:
+    async def send(self, frame: Message | bytes) -> None:
         await self.call.write(frame if isinstance(frame, bytes) else frame.SerializeToString())
 
-    async def hear(self) -> bytes:
+    async def receive(self) -> bytes:
         data = await self.call.read()
         assert isinstance(data, bytes), await self.call.code()
         return data

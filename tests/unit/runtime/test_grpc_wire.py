@@ -101,8 +101,8 @@ def test_handlers_take_and_give_bare_bytes() -> None:
         server = serve(port)
         await server.start()
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            say: Any = channel.unary_unary("/test.Echo/Say")
-            assert await say(b"\xff\x00") == b"\xff\x00"
+            send: Any = channel.unary_unary("/test.Echo/Say")
+            assert await send(b"\xff\x00") == b"\xff\x00"
             talk: Any = channel.stream_stream("/test.Echo/Talk")
             call = talk()
             await call.write(b"one")
@@ -126,8 +126,8 @@ def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
             calls = []
             for _ in range(4):
                 channel = grpc.insecure_channel(f"127.0.0.1:{port}", options)
-                say: Any = stack.enter_context(channel).unary_unary("/test.Echo/Say")
-                calls += [say.future(b"%d" % number) for number in range(count // 4)]
+                send: Any = stack.enter_context(channel).unary_unary("/test.Echo/Say")
+                calls += [send.future(b"%d" % number) for number in range(count // 4)]
             for call in calls:
                 call.add_done_callback(lambda _: has_ended.set())
             # This loop is blocked and handles no call, so any call that ends now was cancelled.
@@ -145,9 +145,9 @@ def test_compressed_request_is_rejected() -> None:
         await server.start()
         zipped = grpc.Compression.Gzip
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", compression=zipped) as channel:
-            say: Any = channel.unary_unary("/test.Echo/Say")
+            send: Any = channel.unary_unary("/test.Echo/Say")
             with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await say(bytes(1 << 20))
+                await send(bytes(1 << 20))
             assert failed.value.code() is grpc.StatusCode.UNIMPLEMENTED
         await server.stop(None)
 

@@ -142,8 +142,8 @@ def test_standard_grpc_clients_reach_streaming_and_unary_methods() -> None:
                 await call.done_writing()
                 assert await call.code() is grpc.StatusCode.OK
             assert house.is_own == [False] * 3
-            say: Any = channel.unary_unary("/test.Echo/Say")
-            assert await say(b"\xff") == b"\xff"
+            send: Any = channel.unary_unary("/test.Echo/Say")
+            assert await send(b"\xff") == b"\xff"
             assert (
                 await call_unary(house.address, "/test.Echo/Say", b"x", timeout_s=PATIENT_S) == b"x"
             )
@@ -216,8 +216,8 @@ def test_connections_are_refused_near_the_file_limit_and_logged_once(
 
     with caplog.at_level(logging.ERROR, "kvnode"):
         run(test)
-    (told,) = caplog.messages
-    assert told.startswith("connections_refused")
+    (reported,) = caplog.messages
+    assert reported.startswith("connections_refused")
 
 
 def test_relayed_connections_leave_file_descriptors_for_single_streams(
@@ -304,12 +304,12 @@ def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled
 
     async def test() -> None:
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
-            say: Any = channel.unary_unary("/test.Echo/Say")
-            assert await say(b"x") == b"x"
+            send: Any = channel.unary_unary("/test.Echo/Say")
+            assert await send(b"x") == b"x"
             (near,) = house.listener._relays
             # The call must be sent before the client sees GOAWAY, and be read only afterwards.
             near.pause_reading()
-            late = say(b"late" * 1000)
+            late = send(b"late" * 1000)
             await until(lambda: unread(near) > 4000)
             house.listener.shut()
             await house.listener.close()
@@ -335,17 +335,17 @@ def test_slow_client_receives_buffered_output_before_the_listener_closes() -> No
 
 
 def test_client_that_never_reads_its_response_is_disconnected() -> None:
-    asked = http2.Connection(is_single=False)
-    asked.open_request("/test.Echo/Much", "here")
-    asked.send(b"")
-    asked.finish()
+    requested = http2.Connection(is_single=False)
+    requested.open_request("/test.Echo/Much", "here")
+    requested.send(b"")
+    requested.finish()
 
     async def test() -> None:
         async with House() as house:
             house.listener.quiet_s = 0.2
             host, _, port = house.address.rpartition(":")
             with socket.create_connection((host, int(port))) as client:
-                client.sendall(b"".join(asked.out))
+                client.sendall(b"".join(requested.out))
                 await until(lambda: len(house.listener._open) == 2)  # both sides of the relay
                 await until(lambda: not house.listener._open)
 
@@ -372,11 +372,11 @@ def test_relay_loses_no_data_when_both_directions_are_busy() -> None:
             call = talk()
             messages = [bytes([number]) * (1 << 18) for number in range(64)]
 
-            async def say() -> None:
+            async def send() -> None:
                 for message in messages:
                     await call.write(message)
 
-            saying = asyncio.ensure_future(say())
+            saying = asyncio.ensure_future(send())
             for message in messages:
                 assert await call.read() == message
             await saying

@@ -13,20 +13,20 @@ from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes, w
 
 
 def test_busy_time_includes_time_waiting_for_a_cpu(tmp_path):
-    told = tmp_path / "schedstat"
-    told.write_text("1500000000 250000000 77\n")
-    assert busy_seconds(told) == 1.75
-    assert waited_seconds(told) == 0.25
+    reported = tmp_path / "schedstat"
+    reported.write_text("1500000000 250000000 77\n")
+    assert busy_seconds(reported) == 1.75
+    assert waited_seconds(reported) == 0.25
 
 
 @pytest.mark.parametrize("text", [None, "", "0 0"])
 def test_busy_time_falls_back_to_process_time_without_schedstat(tmp_path, text):
-    told = tmp_path / "schedstat"
+    reported = tmp_path / "schedstat"
     if text is not None:
-        told.write_text(text)
+        reported.write_text(text)
     before = time.process_time()
-    assert before <= busy_seconds(told) <= time.process_time()
-    assert waited_seconds(told) == 0
+    assert before <= busy_seconds(reported) <= time.process_time()
+    assert waited_seconds(reported) == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells of one thread")
@@ -56,7 +56,7 @@ def test_memory_usage_falls_when_the_process_frees_memory():
 
 
 def test_free_memory_is_read_from_meminfo(tmp_path):
-    told = tmp_path / "meminfo"
-    told.write_text("MemTotal: 900 kB\nMemFree: 1 kB\nMemAvailable:  512 kB\n")
-    assert free_memory_bytes(told) == 512 * 1_024
+    reported = tmp_path / "meminfo"
+    reported.write_text("MemTotal: 900 kB\nMemFree: 1 kB\nMemAvailable:  512 kB\n")
+    assert free_memory_bytes(reported) == 512 * 1_024
     assert free_memory_bytes(tmp_path / "none") == 0

@@ -57,8 +57,8 @@ class Spans:
         return Span()
 
 
-def tracing_of(asked: dict, spans=None) -> Tracing:
-    made = Tracing(asked.get)
+def tracing_of(requested: dict, spans=None) -> Tracing:
+    made = Tracing(requested.get)
     made.begin_span = spans
     return made
 
@@ -88,8 +88,8 @@ def got(number: int) -> GetResult:
 def test_trace_context_is_propagated_to_replicas():
     traces = tracing_of({101: (5, 1), 102: (5, 2)})
     traces.on_client_frame(5, gets(g1=HERE))
-    told = propagated(traces, read(101), read(102), read(103))
-    assert told == {101: HERE}, "the client's own trace, where nobody collects spans"
+    reported = propagated(traces, read(101), read(102), read(103))
+    assert reported == {101: HERE}, "the client's own trace, where nobody collects spans"
     traces.end(5, [got(2), got(1)])
     assert traces.open == {}
     assert propagated(traces, read(101)) == {}

@@ -103,7 +103,7 @@ def open_spoilt(file: str, places: str) -> None:
 
     Print the damage that a read-only opening and a writable opening each report.
     """
-    spoilt, told = Path(file), []
+    spoilt, reported = Path(file), []
     for at, value in json.loads(places):
         copy = spoilt.parent.with_name("spoilt")
         shutil.copytree(spoilt.parent, copy)
@@ -112,12 +112,12 @@ def open_spoilt(file: str, places: str) -> None:
             try:
                 store = opening(copy)
             except StorageError as error:
-                told.append(str(error))
+                reported.append(str(error))
             else:
-                told.append(" ".join(store.damage))
+                reported.append(" ".join(store.damage))
                 store.close(clean=False)
         shutil.rmtree(copy)
-    print(json.dumps(told))
+    print(json.dumps(reported))
 
 
 def rebuild_store(path: str) -> None:

@@ -160,13 +160,13 @@ def test_periodic_request_during_a_flush_starts_a_new_period(
     assert reports.next_position() == 3
 
 
-@pytest.mark.parametrize("ask", [Committer.request, Committer.request_later])
+@pytest.mark.parametrize("request_sync", [Committer.request, Committer.request_later])
 def test_close_flushes_pending_requests(
-    engine: GatedEngine, reports: Reports, ask: Callable[[Committer, Position], None]
+    engine: GatedEngine, reports: Reports, request_sync: Callable[[Committer, Position], None]
 ) -> None:
     engine.gate.set()
     with _running(engine, reports) as committer:
-        ask(committer, put(engine, (b"a", b"1")))
+        request_sync(committer, put(engine, (b"a", b"1")))
     assert reports.next_position() == 1
 
 

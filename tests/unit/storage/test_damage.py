@@ -71,10 +71,10 @@ def test_damage_is_reported_at_every_opening_until_it_is_cleared(path: Path) -> 
     log = copy_of_live_log(path, writes=10)
     flip_bit(log, log.stat().st_size // 2)
     with opened(log.parent) as engine:
-        told = engine.damage
+        reported = engine.damage
     for _ in range(2):
         with opened(log.parent) as engine:
-            assert engine.damage == told != ()
+            assert engine.damage == reported != ()
     with opened(log.parent) as engine:
         engine.forget_damage()
         assert engine.damage == ()

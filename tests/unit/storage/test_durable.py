@@ -47,10 +47,10 @@ def test_full_fsync_is_used_where_the_system_has_it(
     """This is for macOS. An unsupporting file system falls back to fsync, and an I/O error is
     raised.
     """
-    told: list[int] = []
+    reported: list[int] = []
 
     def control(descriptor: int, command: int) -> int:
-        told.append(command)
+        reported.append(command)
         if answer:
             raise OSError(answer, "no")
         return 0
@@ -59,7 +59,7 @@ def test_full_fsync_is_used_where_the_system_has_it(
     monkeypatch.setattr(fcntl, "fcntl", control)
     with nullcontext() if answer != errno.EIO else pytest.raises(OSError, match="no"):
         durable.write_file(tmp_path / "a", "text")
-    assert set(told) == {51}
+    assert set(reported) == {51}
     assert bool(synced) == (answer == errno.ENOTSUP)
 
 

@@ -119,14 +119,14 @@ def test_drive_cache_is_flushed_before_a_write_counts_as_durable(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This is for macOS, where fsync only reaches the drive's cache."""
-    told: list[tuple[int, int]] = []
+    reported: list[tuple[int, int]] = []
     control_any, folder = fcntl.fcntl, engine._path.stat().st_ino
 
     def control(descriptor: int, command: int, *more: int) -> int:
         if os.fstat(descriptor).st_ino != folder:  # a call for some other file of this process
             return 0 if command == 51 else control_any(descriptor, command, *more)
-        told.append((command, engine.durable))
-        if len(told) > 1:
+        reported.append((command, engine.durable))
+        if len(reported) > 1:
             raise OSError(errno.EIO, "Input/output error")
         return 0
 
@@ -134,7 +134,7 @@ def test_drive_cache_is_flushed_before_a_write_counts_as_durable(
     monkeypatch.setattr(fcntl, "fcntl", control)
     put(engine, (b"a", b"1"))
     assert engine.flush() == 1
-    assert told == [(51, 0)]
+    assert reported == [(51, 0)]
     put(engine, (b"b", b"1"))
     with pytest.raises(StorageFenced, match="Input/output error"):
         engine.flush()
@@ -222,16 +222,16 @@ def test_records_are_warmed_one_by_one(
 ) -> None:
     """Reading all at once would hold every large value in memory at the same time."""
     put(engine, (b"a", b"1"), (b"b", b"22"))
-    asked: list[int] = []
+    requested: list[int] = []
     real = RocksStore.get
 
     def get(store: RocksStore, family: Family, keys: list[bytes]) -> list[Found]:
-        asked.append(len(keys))
+        requested.append(len(keys))
         return real(store, family, keys)
 
     monkeypatch.setattr(RocksStore, "get", get)
     engine.warm(Family.RECORDS, [b"a", b"b", b"c"])
-    assert asked == [1, 1, 1]
+    assert requested == [1, 1, 1]
 
 
 def test_warm_ignores_errors_that_a_later_read_reports(engine: RocksEngine) -> None:

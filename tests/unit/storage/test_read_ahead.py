@@ -94,21 +94,23 @@ def test_buffer_size_is_bounded() -> None:
 def test_multi_get_uses_the_buffered_record_instead_of_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[list[bytes]] = []
+    requested: list[list[bytes]] = []
     with opened(tmp_path / "store") as engine:
         put(engine, (b"a", LARGE), (b"b", b"1"))
         engine.warm(Family.RECORDS, [b"a", b"b"])
-        monkeypatch.setattr(RocksStore, "get", _noting(asked))
+        monkeypatch.setattr(RocksStore, "get", _noting(requested))
         assert engine.multi_get(Family.RECORDS, [b"b", b"a", b"c"]) == [b"1", LARGE, None]
-        assert asked == [[b"b", b"c"]]
+        assert requested == [[b"b", b"c"]]
         assert engine.multi_get(Family.RECORDS, [b"a"]) == [LARGE]
 
 
-def _noting(asked: list[list[bytes]]) -> Callable[[RocksStore, Family, list[bytes]], list[Found]]:
+def _noting(
+    requested: list[list[bytes]],
+) -> Callable[[RocksStore, Family, list[bytes]], list[Found]]:
     real = RocksStore.get
 
     def get(store: RocksStore, family: Family, keys: list[bytes]) -> list[Found]:
-        asked.append(keys)
+        requested.append(keys)
         return real(store, family, keys)
 
     return get

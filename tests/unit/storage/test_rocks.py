@@ -64,15 +64,15 @@ def test_column_family_names_never_change(tmp_path: Path) -> None:
 def test_writes_are_stopped_and_never_slowed_down(tmp_path: Path) -> None:
     """RocksDB adjusts conflicting options, so this checks the OPTIONS file that it writes."""
     RocksStore(tmp_path / "store", tuning=Tuning(stop_at_files=20)).close()
-    told = max((tmp_path / "store").glob("OPTIONS-*")).read_text()
+    reported = max((tmp_path / "store").glob("OPTIONS-*")).read_text()
     for option in (
         "level0_slowdown_writes_trigger=20",
         "level0_stop_writes_trigger=20",
         "max_write_buffer_number=3",
     ):
-        assert told.count(option) == len(Family) + 1, option
+        assert reported.count(option) == len(Family) + 1, option
     soft, hard = (
-        set(re.findall(rf"{kind}_pending_compaction_bytes_limit=(\d+)", told))
+        set(re.findall(rf"{kind}_pending_compaction_bytes_limit=(\d+)", reported))
         for kind in ("soft", "hard")
     )
     assert soft == hard
@@ -103,9 +103,9 @@ def many(path: Path) -> Iterator[RocksStore]:
 
 def test_table_index_is_delta_encoded(many: RocksStore) -> None:
     """With full keys, the index of ten million records would fill the cache."""
-    told = many._families[Family.RECORDS].property_value("rocksdb.aggregated-table-properties")
+    reported = many._families[Family.RECORDS].property_value("rocksdb.aggregated-table-properties")
     blocks, size = (
-        int(re.findall(rf"{name}[^=;]*(?:\([^)]*\))?=(\d+)", str(told))[0])
+        int(re.findall(rf"{name}[^=;]*(?:\([^)]*\))?=(\d+)", str(reported))[0])
         for name in ("# data blocks", "index block size ")
     )
     assert blocks > 100
@@ -117,15 +117,15 @@ def test_short_scan_reads_ahead_except_in_salvage_mode(many: RocksStore, path: P
     """One larger read is faster than one per block, but must not reach a bad block in a salvage."""
     scans = range(100, COUNT - 50, 100)
     with closing(RocksStore(path, tuning=Tuning(), read_only=True, is_salvage=True)) as salvage:
-        asked = []
+        requested = []
         for store in (many, salvage):
             store.scan(Family.RECORDS, _LONG, None, 1)
             before = _reads()
             for first in scans:
                 assert len(store.scan(Family.RECORDS, _LONG + key(first), None, 50)) == 50
-            asked.append((_reads() - before) / len(scans))
-    assert asked[0] < 1.5
-    assert asked[1] > 2
+            requested.append((_reads() - before) / len(scans))
+    assert requested[0] < 1.5
+    assert requested[1] > 2
 
 
 def _reads() -> int:

@@ -52,9 +52,9 @@ def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern:
     lengths = [(at + 1, high) for at in headers(file) for high in (0xFF, 0x10)]
     assert len(types) >= 3
     child = run_child(f"{_CHILDREN}:open_spoilt", file, json.dumps(types + lengths))
-    told = json.loads(child.stdout)
-    assert len(told) == 2 * len(types + lengths)
-    assert all(file.name in each for each in told), told
+    reported = json.loads(child.stdout)
+    assert len(reported) == 2 * len(types + lengths)
+    assert all(file.name in each for each in reported), reported
 
 
 @pytest.mark.slow

@@ -122,8 +122,8 @@ def test_truncated_older_log_is_a_gap_only_if_later_writes_exist(path: Path, los
     log = copy_of_live_log(path, writes=9)
     newer = split_log(log, 4, of=9)
     os.truncate(log, int(log.stat().st_size * (4 - lost) / 4))
-    told = f"writes are missing at the end of {log.name}, although {newer.name} has later ones"
-    assert tail_of(log.parent) == (None, told)
+    message = f"writes are missing at the end of {log.name}, although {newer.name} has later ones"
+    assert tail_of(log.parent) == (None, message)
     os.truncate(newer, 0)
     torn = tail_of(log.parent).torn
     assert (torn is not None) == (lost % 1 > 0), "now it ends there, as after any crash"

@@ -48,10 +48,10 @@ def test_certs_creates_all_files_and_enables_tls(home, capsys):
     assert main(["certs", "--data", str(home)]) == 0
     every = {f"{name}.{kind}" for name in ("n1", "n2", "admin") for kind in ("crt", "key")}
     assert names(home) == {"ca.crt", *every}
-    said = capsys.readouterr().out
-    assert "n1.crt  until" in said
-    assert "keep it on this machine" in said
-    assert "accepts only TLS from its next start on" in said
+    output = capsys.readouterr().out
+    assert "n1.crt  until" in output
+    assert "keep it on this machine" in output
+    assert "accepts only TLS from its next start on" in output
     settings = config.load(home / "cluster.toml")
     assert settings.certs == "certs"
     assert (home / "cluster.toml").read_text().replace('certs = "certs"\n', "") == FILE

@@ -25,8 +25,8 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def certs_of(**words: object) -> str | None:
     """Return the certificate directory that is in use while a command runs."""
-    asked = Namespace(**{"certs": None, "user": None, "seeds": None, "data": Path("none")} | words)
-    with in_environment(asked):
+    args = Namespace(**{"certs": None, "user": None, "seeds": None, "data": Path("none")} | words)
+    with in_environment(args):
         tls = usual()
         return None if tls is None else str(tls.files[0].parent)
 

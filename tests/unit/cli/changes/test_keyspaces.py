@@ -54,13 +54,13 @@ class KeyspaceCluster:
         self.asked.append(change)
         known = {each.name: each for each in self.node.topology.keyspaces}
         known.pop(change.drop_keyspace, None)
-        for told in (change.create_keyspace, change.alter_keyspace):
-            if told.name:
+        for reported in (change.create_keyspace, change.alter_keyspace):
+            if reported.name:
                 made = kv_pb2.Keyspace()
-                made.CopyFrom(known.get(told.name, known["default"]))
+                made.CopyFrom(known.get(reported.name, known["default"]))
                 # Both messages use the same field numbers.
-                made.MergeFromString(told.SerializeToString())
-                known[told.name] = made
+                made.MergeFromString(reported.SerializeToString())
+                known[reported.name] = made
         self.node.topology.epoch += 1
         del self.node.topology.keyspaces[:]
         self.node.topology.keyspaces.extend(known.values())
@@ -87,10 +87,10 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_keyspace_create_passes_on_its_options(run: Run, far: KeyspaceCluster) -> None:
     words = "--w 1 --strict --resolve Siblings --ttl 3600 --durability PERIODIC"
-    status, out, said = run(
+    status, out, output = run(
         "keyspace", "create", "carts", *words.split(), "--seeds", far.node.address
     )
-    assert (status, said) == (0, "")
+    assert (status, output) == (0, "")
     assert out == (
         "made keyspace carts: n = 1, r = 1, w = 1, sloppy = false, resolve = siblings, "
         "ttl = 3600, durability = periodic\n"
@@ -103,8 +103,8 @@ def test_keyspace_create_passes_on_its_options(run: Run, far: KeyspaceCluster) -
 def test_keyspace_alter_changes_only_the_given_settings(run: Run, far: KeyspaceCluster) -> None:
     assert run("keyspace", "alter", "default", "--ttl", "0", "--seeds", far.node.address)[0] == 0
     assert far.asked[0].alter_keyspace == kv_pb2.KeyspaceSettings(name="default", ttl_ms=0)
-    status, _, said = run("keyspace", "alter", "default", "--seeds", far.node.address)
-    assert (status, "specify at least one setting to change" in said) == (2, True)
+    status, _, output = run("keyspace", "alter", "default", "--seeds", far.node.address)
+    assert (status, "specify at least one setting to change" in output) == (2, True)
 
 
 def test_changing_n_shows_a_plan_and_requires_confirmation(run: Run, far: KeyspaceCluster) -> None:
@@ -112,13 +112,13 @@ def test_changing_n_shows_a_plan_and_requires_confirmation(run: Run, far: Keyspa
         epoch=1, copies=256, copies_total=768, bytes=10**9, seconds_idle=60, seconds_busy=240
     )
     words = ("keyspace", "alter", "default", "--n", "3", "--ttl", "60", "--seeds", far.node.address)
-    status, out, said = run(*words)
-    assert (status, far.asked, "pass --yes" in said) == (2, [], True)
+    status, out, output = run(*words)
+    assert (status, far.asked, "pass --yes" in output) == (2, [], True)
     assert out.splitlines()[-1].startswith(
         "256 of 768 partition replicas to move, 1.0 GB: about 60 s"
     )
-    status, out, said = run(*words, "--yes")
-    assert (status, said) == (0, "")
+    status, out, output = run(*words, "--yes")
+    assert (status, output) == (0, "")
     numbers, others = far.asked
     assert numbers.alter_keyspace == kv_pb2.KeyspaceSettings(name="default", n=3)
     assert others.alter_keyspace == kv_pb2.KeyspaceSettings(name="default", ttl_ms=60_000)
@@ -143,9 +143,9 @@ def test_alter_strict_names_the_nodes_with_hints_when_it_times_out(
 ) -> None:
     far.kept = [7]
     flags = ("--strict", "--timeout", "0.2", "--seeds", far.node.address)
-    status, out, said = run("keyspace", "alter", "default", *flags)
+    status, out, output = run("keyspace", "alter", "default", *flags)
     assert (status, out.startswith("changed keyspace default: ")) == (1, True)
-    assert "is not strict until all hints are delivered: n1 keeps hints: 7 for n2" in said
+    assert "is not strict until all hints are delivered: n1 keeps hints: 7 for n2" in output
 
 
 def test_keyspace_drop_warns_and_requires_confirmation(
@@ -154,13 +154,13 @@ def test_keyspace_drop_warns_and_requires_confirmation(
     where = ("--seeds", far.node.address)
     assert run("keyspace", "create", "carts", *where)[0] == 0
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
-    status, out, said = run("keyspace", "drop", "carts", *where)
+    status, out, output = run("keyspace", "drop", "carts", *where)
     assert (status, len(far.asked)) == (2, 1)
     assert out.splitlines() == [
         "This permanently deletes keyspace carts and all its data",
         "(the cluster stores 12,345 records in 2 keyspaces, counting every replica)",
     ]
-    assert "pass --yes" in said
+    assert "pass --yes" in output
     assert run("keyspace", "drop", "carts", "--yes", *where) == (0, "dropped keyspace carts\n", "")
     assert far.asked[1].drop_keyspace == "carts"
 
@@ -168,9 +168,9 @@ def test_keyspace_drop_warns_and_requires_confirmation(
 def test_dropping_an_unknown_keyspace_suggests_a_similar_name(
     run: Run, far: KeyspaceCluster
 ) -> None:
-    status, _, said = run("keyspace", "drop", "defualt", "--yes", "--seeds", far.node.address)
+    status, _, output = run("keyspace", "drop", "defualt", "--yes", "--seeds", far.node.address)
     assert (status, far.asked) == (1, [])
-    assert said == "kvnode: keyspace 'defualt' does not exist: did you mean 'default'?\n"
+    assert output == "kvnode: keyspace 'defualt' does not exist: did you mean 'default'?\n"
 
 
 def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) -> None:
@@ -193,8 +193,8 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
 def test_a_keyspace_change_updates_the_local_cluster_toml(run: Run, cluster: LocalCluster) -> None:
     own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
     with own.node:
-        status, _, said = run("keyspace", "create", "carts", "--data", cluster.directory)
-    assert (status, said) == (0, "")
+        status, _, output = run("keyspace", "create", "carts", "--data", cluster.directory)
+    assert (status, output) == (0, "")
     now = config.load(cluster.directory / "cluster.toml")
     assert [each.name for each in now.keyspaces] == ["default", "carts"]
 
@@ -206,15 +206,15 @@ def test_a_keyspace_change_succeeds_even_if_cluster_toml_cannot_be_updated(
     file = cluster.directory / "cluster.toml"
     file.write_text(f"{file.read_text()}\n[limits]\nvalue_byte = 7\n")
     with own.node:
-        status, _, said = run("keyspace", "create", "carts", "--data", cluster.directory)
+        status, _, output = run("keyspace", "create", "carts", "--data", cluster.directory)
     assert (status, len(own.asked)) == (0, 1)
-    assert f"could not update {file}, which is now out of date: " in said
-    assert 'did you mean "value_bytes"?' in said
+    assert f"could not update {file}, which is now out of date: " in output
+    assert 'did you mean "value_bytes"?' in output
 
 
 def test_keyspace_list_reports_an_unreachable_cluster(run: Run) -> None:
-    status, _, said = run("keyspace", "list", "--seeds", f"127.0.0.1:{free_base(1)}")
-    assert (status, "no node answers" in said) == (1, True)
+    status, _, output = run("keyspace", "list", "--seeds", f"127.0.0.1:{free_base(1)}")
+    assert (status, "no node answers" in output) == (1, True)
 
 
 def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> None:

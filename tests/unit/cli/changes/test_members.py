@@ -36,8 +36,8 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_plan_prints_the_plan_and_changes_nothing(run: Run, far: RebalancingCluster) -> None:
     words = "remove n2 and add n6 10.0.0.6:7001"
-    status, out, said = run("plan", *words.split(), "--seeds", far.node.address)
-    assert (status, said, far.asked) == (0, "", [])
+    status, out, output = run("plan", *words.split(), "--seeds", far.node.address)
+    assert (status, output, far.asked) == (0, "", [])
     assert [line.split("\t") for line in out.splitlines()] == [
         ["node", "copies", "receives", "free after"],
         ["n1", "154 -> 154", "-", "81.0 GB"],
@@ -54,19 +54,19 @@ def test_plan_prints_the_plan_and_changes_nothing(run: Run, far: RebalancingClus
 
 def test_add_applies_the_plan_and_waits_for_rebalancing(run: Run, far: RebalancingCluster) -> None:
     where = ("--seeds", far.node.address, "--yes")
-    status, out, said = run("add", "n6", "10.0.0.6:7001", "--rack", "b", *where)
-    assert (status, said) == (0, "")
+    status, out, output = run("add", "n6", "10.0.0.6:7001", "--rack", "b", *where)
+    assert (status, output) == (0, "")
     assert out.splitlines()[-1].startswith("moved 1 partition replica in 0.")
-    (asked,) = far.asked
-    assert (asked.epoch, asked.changes[0].add_node.rack) == (1, "b")
+    (requested,) = far.asked
+    assert (requested.epoch, requested.changes[0].add_node.rack) == (1, "b")
 
 
 def test_remove_changes_nothing_without_confirmation(
     run: Run, far: RebalancingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
-    status, out, said = run("remove", "n2", "--seeds", far.node.address)
-    assert (status, "replicas to move" in out, "pass --yes" in said, far.asked) == (
+    status, out, output = run("remove", "n2", "--seeds", far.node.address)
+    assert (status, "replicas to move" in out, "pass --yes" in output, far.asked) == (
         2,
         True,
         True,
@@ -76,10 +76,10 @@ def test_remove_changes_nothing_without_confirmation(
 
 def test_a_stale_plan_is_recomputed_and_shown_again(run: Run, far: RebalancingCluster) -> None:
     far.stale = 1
-    status, out, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
+    status, out, output = run("remove", "n2", "--yes", "--seeds", far.node.address)
     assert (status, out.count("replicas to move,"), len(far.asked)) == (0, 2, 2)
     assert out.endswith("\nremoved n2\n")
-    assert said == "kvnode: the cluster has changed since that plan was made; planning again\n"
+    assert output == "kvnode: the cluster has changed since that plan was made; planning again\n"
 
 
 def test_detach_returns_as_soon_as_the_change_is_accepted(
@@ -103,8 +103,8 @@ def test_add_fails_if_the_change_is_cancelled_while_it_waits(
     run: Run, far: RebalancingCluster
 ) -> None:
     far.is_forgetful = True
-    status, _, said = run("add", "n6", "h:1", "--yes", "--seeds", far.node.address)
-    assert (status, "it was cancelled or superseded" in said) == (1, True)
+    status, _, output = run("add", "n6", "h:1", "--yes", "--seeds", far.node.address)
+    assert (status, "it was cancelled or superseded" in output) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -122,8 +122,8 @@ def test_add_fails_if_the_change_is_cancelled_while_it_waits(
 def test_a_malformed_change_is_a_usage_error(
     run: Run, far: RebalancingCluster, words: str, said: str
 ) -> None:
-    status, _, told = run(*words.split(), "--seeds", far.node.address)
-    assert (status, said in told, far.asked) == (2, True, [])
+    status, _, reported = run(*words.split(), "--seeds", far.node.address)
+    assert (status, said in reported, far.asked) == (2, True, [])
 
 
 def test_add_without_an_id_creates_and_starts_a_local_node(
@@ -133,8 +133,8 @@ def test_add_without_an_id_creates_and_starts_a_local_node(
         load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port, looks=0
     )
     with own.node:
-        status, out, said = run("add", "and", "add", "--yes", "--data", cluster.directory)
-    assert (status, said) == (0, ""), out
+        status, out, output = run("add", "and", "add", "--yes", "--data", cluster.directory)
+    assert (status, output) == (0, ""), out
     grown = LocalCluster.open(cluster.directory)
     assert {"n4", "n5"} <= set(grown.running())
     assert [each.add_node.id for each in own.asked[0].changes] == ["n4", "n5"]
@@ -169,8 +169,8 @@ def test_an_interrupted_change_reports_how_far_it_got(run, far, monkeypatch, ste
         raise KeyboardInterrupt
 
     monkeypatch.setattr(kvclient.Client, step, interrupt)
-    status, _, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
-    assert (status, said.startswith(f"kvnode: interrupted: {outcome}")) == (130, True)
+    status, _, output = run("remove", "n2", "--yes", "--seeds", far.node.address)
+    assert (status, output.startswith(f"kvnode: interrupted: {outcome}")) == (130, True)
 
 
 @pytest.mark.parametrize(

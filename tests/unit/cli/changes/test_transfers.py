@@ -99,11 +99,13 @@ def test_transfer_progress_is_printed_periodically_in_a_pipe(
     transfers.Lines(every_s=3600)(found)
     assert capsys.readouterr().err == ""
     transfers.Lines(every_s=0)(found)
-    said = "1 partition replica left to move: n2 does not answer\n"
-    assert capsys.readouterr().err == said
+    reported = "1 partition replica left to move: n2 does not answer\n"
+    assert capsys.readouterr().err == reported
 
 
-@pytest.mark.parametrize(("after_s", "told"), [(3600, ""), (0, "n2 does not answer")])
-def test_the_cause_of_a_stalled_transfer_is_shown_after_a_delay(after_s: int, told: str) -> None:
+@pytest.mark.parametrize(("after_s", "expected"), [(3600, ""), (0, "n2 does not answer")])
+def test_the_cause_of_a_stalled_transfer_is_shown_after_a_delay(
+    after_s: int, expected: str
+) -> None:
     found = kvclient.Transfers(partitions=(), waits=("n2 does not answer",))
-    assert transfers.StallDetector(after_s=after_s).why(found) == told
+    assert transfers.StallDetector(after_s=after_s).why(found) == expected

@@ -60,12 +60,12 @@ def test_rendering_keeps_limits_that_are_written_as_dotted_keys() -> None:
 
 def test_config_of_prints_the_current_configuration(run: Run, cluster: LocalCluster) -> None:
     with FakeNode(topology=encode_topology(grown(cluster.settings))) as node:
-        status, out, said = run("config", "--of", node.address)
-    assert (status, said) == (0, "")
+        status, out, output = run("config", "--of", node.address)
+    assert (status, output) == (0, "")
     assert config.parse(out).nodes == cluster.settings.nodes
     assert "[keyspace.carts]\nn = 2\n" in out
 
 
 def test_config_of_reports_an_unreachable_node(run: Run) -> None:
-    status, _, said = run("config", "--of", f"127.0.0.1:{free_base(1)}")
-    assert (status, "no node answers at 127.0.0.1:" in said) == (1, True)
+    status, _, output = run("config", "--of", f"127.0.0.1:{free_base(1)}")
+    assert (status, "no node answers at 127.0.0.1:" in output) == (1, True)

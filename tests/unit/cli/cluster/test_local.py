@@ -23,10 +23,10 @@ def ready(cluster: LocalCluster, *ids: str) -> dict[str, str]:
 
 
 def test_every_node_is_started_once_and_becomes_ready(cluster: LocalCluster) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     assert cluster.start(cluster.nodes) == ("n1", "n2", "n3")
-    assert cluster.wait_ready(cluster.nodes, timeout_s=20, on_ready=told.append) == {}
-    assert sorted(told) == ["n1", "n2", "n3"]
+    assert cluster.wait_ready(cluster.nodes, timeout_s=20, on_ready=reported.append) == {}
+    assert sorted(reported) == ["n1", "n2", "n3"]
     assert cluster.start(cluster.nodes) == ()
     assert None not in cluster.pids().values()
 
@@ -97,9 +97,9 @@ def test_the_error_of_a_previous_run_is_not_reported_for_a_later_one(cluster: Lo
     for way in ("refuse", "mute"):
         (node.folder / way).touch()
         cluster.start(["n2"])
-        said = ready(cluster, "n2")["n2"]
+        reported = ready(cluster, "n2")["n2"]
         (node.folder / way).unlink()
-    assert said == f"died without an error message; see {node.log}"
+    assert reported == f"died without an error message; see {node.log}"
     assert "not mine" in Path(f"{node.stderr_file}.1").read_text()
 
 

@@ -68,8 +68,8 @@ def test_config_key_creates_a_key_and_never_overwrites_it(run: Run, tmp_path: Pa
     assert (status, out.startswith(f"created {tmp_path}/cluster.key, ")) == (0, True)
     assert "all nodes must be up at the cluster's first start" in out
     made = load(tmp_path)
-    status, _, said = run("config", "--key", tmp_path)
-    assert (status, "already exists" in said) == (1, True)
+    status, _, output = run("config", "--key", tmp_path)
+    assert (status, "already exists" in output) == (1, True)
     assert load(tmp_path) == made
 
 

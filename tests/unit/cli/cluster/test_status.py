@@ -39,8 +39,8 @@ def topology(*addresses: str) -> kv_pb2.Topology:
 
 
 def test_every_node_is_listed_however_many_are_dead(run: Run, cluster: LocalCluster) -> None:
-    code, out, said = run("status", "--data", cluster.directory, "--json")
-    assert (code, said) == (0, "")
+    code, out, output = run("status", "--data", cluster.directory, "--json")
+    assert (code, output) == (0, "")
     shown = json.loads(out)
     assert (shown["cluster"], shown["epoch"]) == ("kvnode", None)
     assert [(n["id"], n["pid"], n["state"]) for n in shown["nodes"]] == [
@@ -106,7 +106,7 @@ def test_an_unresponsive_process_is_starting_or_suspect(run: Run, cluster: Local
 
 
 @pytest.mark.parametrize(
-    ("said", "age_s", "state"),
+    ("reported", "age_s", "state"),
     [
         ("up", 99.0, "up"),
         ("starting", 99.0, "starting"),
@@ -120,10 +120,10 @@ def test_an_unresponsive_process_is_starting_or_suspect(run: Run, cluster: Local
     ],
 )
 def test_the_state_of_a_running_node_follows_from_its_response_and_age(
-    said: str, age_s: float, state: str
+    reported: str, age_s: float, state: str
 ) -> None:
     words = {"up", "starting", "unproven", "refusing", "stopping"}
-    answer = kv_pb2.Status(state=said) if said in words else said
+    answer = kv_pb2.Status(state=reported) if reported in words else reported
     assert show.state_of(answer, age_s) == state
 
 
@@ -157,7 +157,7 @@ def test_a_node_with_a_long_start_up_is_not_shown_as_suspect(
     until(cluster.nodes["n1"].why_not_ready, what="saying why")
     monkeypatch.setattr(show, "STARTING_S", 0.0)
     monkeypatch.setattr(
-        admin_rpc, "statuses", lambda asked: dict.fromkeys(asked, admin_rpc.REFUSED)
+        admin_rpc, "statuses", lambda requested: dict.fromkeys(requested, admin_rpc.REFUSED)
     )
     shown = json.loads(run("status", "--data", cluster.directory, "--json")[1])
     assert [(node["state"], node["why"]) for node in shown["nodes"]] == [
@@ -240,9 +240,9 @@ def test_status_json_counts_partition_transfers(run: Run) -> None:
 def test_status_ring_and_conflicts_report_an_unreachable_cluster(run: Run) -> None:
     dead = f"127.0.0.1:{free_base(1)}"
     for command in ("status", "ring", "conflicts"):
-        code, out, said = run(command, "--seeds", dead)
+        code, out, output = run(command, "--seeds", dead)
         assert (code, out) == (1, ""), command
-        assert said.startswith(f"kvnode: no node answers at {dead}"), command
+        assert output.startswith(f"kvnode: no node answers at {dead}"), command
 
 
 def test_the_ring_is_shown(run: Run) -> None:

@@ -47,8 +47,8 @@ def up(data: Path, base_port: int) -> tuple[str, ...]:
 def test_up_starts_every_node_and_says_what_to_do_next(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
-    status, out, said = run(*up, "--nodes", "3")
-    assert (status, said) == (0, "")
+    status, out, output = run(*up, "--nodes", "3")
+    assert (status, output) == (0, "")
     lines = out.splitlines()
     assert sorted(re.sub(r"after .*", "", line) for line in lines[:3]) == [
         f"n{i}\t127.0.0.1:{base_port + i - 1}\tready " for i in (1, 2, 3)
@@ -91,9 +91,9 @@ def test_up_refuses_options_that_contradict_the_existing_cluster(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path
 ) -> None:
     run(*up, "--nodes", "2")
-    status, _, said = run(*up, "--nodes", "3")
+    status, _, output = run(*up, "--nodes", "3")
     assert status == 1
-    assert said == (
+    assert output == (
         f"kvnode: {data} holds a cluster of 2 nodes, not 3: omit --nodes, or choose another "
         "directory with --data\n"
     )
@@ -129,8 +129,8 @@ def test_up_refuses_an_invalid_configuration_before_creating_a_directory(
 ) -> None:
     file = tmp_path / "bad.toml"
     file.write_text("[cluster\n")
-    status, _, said = run("up", "--data", data, "--config", file)
-    assert (status, "bad.toml" in said, said.count("\n")) == (1, True, 1)
+    status, _, output = run("up", "--data", data, "--config", file)
+    assert (status, "bad.toml" in output, output.count("\n")) == (1, True, 1)
     assert run("up", "--data", data, "--config", "none.toml")[0] == 1
     assert not data.exists()
 
@@ -139,9 +139,9 @@ def test_up_reports_ports_in_use_before_creating_a_directory(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
     with socket.create_server(("127.0.0.1", base_port + 1)):
-        status, _, said = run(*up, "--nodes", "2")
+        status, _, output = run(*up, "--nodes", "2")
     assert (status, data.exists()) == (1, False)
-    assert said == (
+    assert output == (
         f"kvnode: port {base_port + 1} (for n2's requests) is in use by another program; "
         "choose other ports with --base-port PORT\n"
     )
@@ -164,8 +164,8 @@ def test_up_warns_if_it_ignores_cluster_toml_in_the_current_directory(
     monkeypatch.chdir(tmp_path)
     for text in ('[[node]]\nid = "a"\naddress = "127.0.0.1:9"\n', "[cluster\n"):
         Path("cluster.toml").write_text(text)
-        told = f"./cluster.toml is ignored: the settings of this cluster are in {data}"
-        assert run(*up)[::2] == (0, f"kvnode: {told}/cluster.toml\n")
+        message = f"./cluster.toml is ignored: the settings of this cluster are in {data}"
+        assert run(*up)[::2] == (0, f"kvnode: {message}/cluster.toml\n")
 
 
 def test_up_reports_a_node_that_fails_and_keeps_the_others_running(
@@ -173,8 +173,8 @@ def test_up_reports_a_node_that_fails_and_keeps_the_others_running(
 ) -> None:
     (data / "n2").mkdir(parents=True)
     (data / "n2" / "refuse").touch()
-    status, _, said = run(*up, "--nodes", "3")
-    assert (status, said) == (1, "kvnode: n2 died: the disk is not mine\n")
+    status, _, output = run(*up, "--nodes", "3")
+    assert (status, output) == (1, "kvnode: n2 died: the disk is not mine\n")
     assert LocalCluster.open(data).running() == ("n1", "n3")
 
 
@@ -200,8 +200,8 @@ def test_kill_sends_the_signal_and_waits_for_the_end(
     assert LocalCluster.open(data).running() == ("n1", "n2")
     assert run("kill", "n2", "--data", data)[1] == f"n2 (pid {pid}) got SIGKILL\n"
     assert LocalCluster.open(data).running() == ("n1",)
-    status, _, said = run("kill", "n2", "--data", data)
-    assert (status, said) == (
+    status, _, output = run("kill", "n2", "--data", data)
+    assert (status, output) == (
         1,
         f"kvnode: n2 is not running: `kvnode start n2 --data {data}` starts it\n",
     )
@@ -235,8 +235,8 @@ def test_an_unknown_node_is_wrong_usage_and_names_the_nearest(
 ) -> None:
     run(*up, "--nodes", "2")
     for command in ("kill", "start"):
-        status, _, said = run(command, "n22", "--data", data)
-        assert (status, said) == (
+        status, _, output = run(command, "n22", "--data", data)
+        assert (status, output) == (
             2, "kvnode: no node 'n22' in this cluster (n1, n2): did you mean 'n2'?\n",
         )  # fmt: skip
 
@@ -269,19 +269,21 @@ def test_invalid_limits_prevent_starting_nodes_but_not_status_or_down(
     shown = json.loads(run("status", "--data", data, "--json")[1])
     assert {node["id"]: node["pid"] for node in shown["nodes"]} == pids
     for words in (up, ("start", "n1", "--data", data)):
-        status, out, said = run(*words)
+        status, out, output = run(*words)
         assert (status, out) == (1, "")
-        assert "[limits]: silence_ms must be" in said
+        assert "[limits]: silence_ms must be" in output
     assert run("down", "--data", data) == (0, "stopped 2 nodes\n", "")
 
 
 def test_without_a_cluster_every_command_says_how_to_make_one(run: Run, tmp_path: Path) -> None:
     for words in (["down"], ["start", "n1"], ["kill", "n1"], ["status"], ["get", "k"], ["ring"]):
-        status, out, said = run(*words, "--data", tmp_path)
+        status, out, output = run(*words, "--data", tmp_path)
         assert (status, out) == (1, ""), words
         up = f"`kvnode up --data {tmp_path}`"
         seeds = "or pass --seeds HOST:PORT to a command that connects to a running cluster"
-        assert said == f"kvnode: no cluster in {tmp_path}: {up} starts one there, {seeds}\n", words
+        assert output == f"kvnode: no cluster in {tmp_path}: {up} starts one there, {seeds}\n", (
+            words
+        )
 
 
 def test_a_terminal_shows_nodes_becoming_ready(
@@ -331,12 +333,12 @@ def foreground(*words: str) -> Iterator[subprocess.Popen[str]]:
 def until(child: subprocess.Popen[str], end: str) -> str:
     """Read lines until one contains `end`, and fail if the output ends first."""
     assert child.stdout is not None
-    said = ""
+    reported = ""
     for line in child.stdout:
-        said += line
+        reported += line
         if end in line:
-            return said
-    raise AssertionError(said)
+            return reported
+    raise AssertionError(reported)
 
 
 @pytest.mark.slow
@@ -383,8 +385,8 @@ def test_no_node_outlives_a_command_that_fails(
     run: Run, up: tuple[str, ...], data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(program, "_show_nodes", lambda *_: 1 // 0)
-    status, _, said = run(*up, "--nodes", "2")
-    assert (status, "ZeroDivisionError" in said) == (1, True)
+    status, _, output = run(*up, "--nodes", "2")
+    assert (status, "ZeroDivisionError" in output) == (1, True)
     assert LocalCluster.open(data).running() == ()
 
 

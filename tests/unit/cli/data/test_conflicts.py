@@ -44,17 +44,17 @@ def test_conflicts_of_all_nodes_and_pages_are_listed_once(run: Run) -> None:
 def test_conflicts_reports_an_unknown_keyspace(run: Run) -> None:
     with FakeNode() as node:
         node.topology = topology(node.address)
-        told = run("conflicts", "--seeds", node.address, "--keyspace", "nope")
-    assert told == (1, "", "kvnode: keyspace 'nope' does not exist\n")
+        reported = run("conflicts", "--seeds", node.address, "--keyspace", "nope")
+    assert reported == (1, "", "kvnode: keyspace 'nope' does not exist\n")
 
 
 def test_conflicts_names_a_node_that_did_not_respond(run: Run) -> None:
     with FakeNode(conflicts=[conflict("x", b"a", 1, 2)]) as node:
         node.topology = topology(node.address, f"127.0.0.1:{free_base(1)}")
-        code, out, said = run("conflicts", "--seeds", node.address)
+        code, out, output = run("conflicts", "--seeds", node.address)
     assert code == 1
     assert len(out.splitlines()) == 3
-    assert said == "kvnode: the list may be incomplete: no response from n2\n"
+    assert output == "kvnode: the list may be incomplete: no response from n2\n"
 
 
 def settled(key: bytes, lost: int, *, ms: int = SETTLED_MS, won: int = 1) -> kv_pb2.Conflict:

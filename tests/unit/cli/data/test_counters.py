@@ -30,14 +30,14 @@ WANTED = Namespace(
 def nodes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Each node's response, a number or an error. An entry is removed when its node is called."""
     answers: dict[str, Any] = {}
-    asked: list[kv_pb2.IncrementRequest] = []
+    requested: list[kv_pb2.IncrementRequest] = []
 
     async def answer(address: str, path: str, request: bytes, **_: object) -> bytes:
-        asked.append(kv_pb2.IncrementRequest.FromString(request))
-        said = answers.pop(address)
-        if isinstance(said, Exception):
-            raise said
-        return kv_pb2.IncrementResponse(value=said).SerializeToString()
+        requested.append(kv_pb2.IncrementRequest.FromString(request))
+        reported = answers.pop(address)
+        if isinstance(reported, Exception):
+            raise reported
+        return kv_pb2.IncrementResponse(value=reported).SerializeToString()
 
     def topology(_: object) -> kv_pb2.Topology:
         return kv_pb2.Topology(members=[kv_pb2.Member(address=each) for each in answers])

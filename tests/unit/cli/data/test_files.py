@@ -137,7 +137,7 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("part", "damaged", "told"),
+    ("part", "damaged", "expected"),
     [
         (1, None, ("missing", f"the part at byte {parts.PART_BYTES:,}")),
         (2, bytes(100), ("differ", f"first difference at byte {2 * parts.PART_BYTES:,}")),
@@ -145,7 +145,7 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
     ],
 )
 def test_a_damaged_part_is_found(
-    folder: Path, part: int, damaged: bytes | None, told: tuple[str, str]
+    folder: Path, part: int, damaged: bytes | None, expected: tuple[str, str]
 ) -> None:
     store = Memory()
     (folder / "sub" / "big").write_bytes(b"\1" * BIG)
@@ -157,7 +157,7 @@ def test_a_damaged_part_is_found(
         del store.values[key]
     else:
         store.values[key] = damaged
-    kind, why = told
+    kind, why = expected
     assert listed(worked(Verifier, folder, store)) == {kind: [(b"sub/big", why)]}
 
 

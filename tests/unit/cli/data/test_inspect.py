@@ -47,8 +47,8 @@ def disk(cluster: LocalCluster) -> Path:
 
 
 def test_inspect_prints_the_stored_record(run: Run, disk: Path) -> None:
-    status, out, said = run("inspect", "n1", "k", "--data", disk)
-    assert (status, said) == (0, "")
+    status, out, output = run("inspect", "n1", "k", "--data", disk)
+    assert (status, output) == (0, "")
     lines = out.splitlines()
     assert lines[0].startswith("partition  ")
     assert lines[1] == f"record     {len(record())} bytes"
@@ -62,9 +62,9 @@ def test_inspect_prints_the_stored_record(run: Run, disk: Path) -> None:
 
 def test_inspect_fails_for_a_missing_key(run: Run, disk: Path) -> None:
     for words in (["other"], ["k", "--keyspace", "carts"]):
-        status, out, said = run("inspect", "n1", *words, "--data", disk)
+        status, out, output = run("inspect", "n1", *words, "--data", disk)
         assert (status, out) == (1, "")
-        assert said == "kvnode: key not found on n1's disk\n"
+        assert output == "kvnode: key not found on n1's disk\n"
 
 
 def test_inspect_shows_only_the_current_generation_of_a_keyspace(
@@ -87,25 +87,25 @@ def test_inspect_shows_only_the_current_generation_of_a_keyspace(
 
 
 def test_a_damaged_record_is_not_taken_for_an_absent_one(run: Run, disk: Path) -> None:
-    status, out, said = run("inspect", "n1", "damaged", "--data", disk)
+    status, out, output = run("inspect", "n1", "damaged", "--data", disk)
     assert (status, out) == (1, "")
-    assert said.startswith("kvnode: the record on n1's disk is damaged: ")
+    assert output.startswith("kvnode: the record on n1's disk is damaged: ")
 
 
 def test_inspect_refuses_a_running_node(run: Run, disk: Path, cluster: LocalCluster) -> None:
     cluster.start(["n1"])
-    status, _, said = run("inspect", "n1", "k", "--data", disk)
+    status, _, output = run("inspect", "n1", "k", "--data", disk)
     pid = cluster.pids()["n1"]
     assert status == 1
-    assert said == (
+    assert output == (
         f"kvnode: n1 is running (pid {pid}): use `kvnode get --explain`, "
         f"or stop it first with `kvnode kill n1 --signal TERM --data {disk}`\n"
     )
 
 
 def test_inspect_reports_a_missing_data_directory_and_an_unknown_node(run: Run, disk: Path) -> None:
-    status, _, said = run("inspect", "n2", "k", "--data", disk)
+    status, _, output = run("inspect", "n2", "k", "--data", disk)
     assert status == 1
-    assert "n2" in said
-    assert said.count("\n") == 1
+    assert "n2" in output
+    assert output.count("\n") == 1
     assert run("inspect", "n7", "k", "--data", disk)[0] == 2

@@ -75,10 +75,10 @@ def test_ls_list_and_scan_are_aliases_of_keys(run: Run, fake: Listed) -> None:
 
 def test_an_interrupted_scan_reports_its_progress_and_cursor(run: Run, fake: Listed) -> None:
     fake.ends_after = 2
-    status, out, said = run("keys", *SEEDS, "--in", "room")
+    status, out, output = run("keys", *SEEDS, "--in", "room")
     assert (status, out) == (130, "a\nb\\n\n")
-    assert "interrupted after 2 keys" in said
-    assert "--cursor behind2" in said
+    assert "interrupted after 2 keys" in output
+    assert "--cursor behind2" in output
     assert run("count", *SEEDS)[::2] == (130, "kvnode: interrupted after 2 keys\n")
 
 
@@ -86,9 +86,9 @@ def test_limit_ends_a_scan_and_prints_a_cursor_if_more_keys_may_exist(
     run: Run, fake: Listed
 ) -> None:
     assert run("keys", *SEEDS, "--limit", "3") == (0, "a\nb\\n\n\\xff\n", "")
-    status, out, said = run("keys", *SEEDS, "--limit", "1")
+    status, out, output = run("keys", *SEEDS, "--limit", "1")
     assert (status, out) == (0, "a\n")
-    assert "--cursor behind1" in said
+    assert "--cursor behind1" in output
 
 
 def test_count_prints_only_the_number(run: Run, fake: Listed, on_terminal: OnTerminal) -> None:
@@ -99,8 +99,8 @@ def test_count_prints_only_the_number(run: Run, fake: Listed, on_terminal: OnTer
 @pytest.mark.parametrize("command", ["keys", "count", "collections"])
 def test_a_wildcard_that_matches_nothing_is_explained(run, fake, command):
     fake.keys, fake.count = lambda **_: iter(()), lambda **_: 0
-    status, _, said = run(command, "user:*", *SEEDS)
-    assert (status, "not a pattern" in said, said.endswith("prefix user:\n")) == (0, True, True)
+    status, _, output = run(command, "user:*", *SEEDS)
+    assert (status, "not a pattern" in output, output.endswith("prefix user:\n")) == (0, True, True)
 
 
 def test_a_wildcard_character_in_real_keys_is_not_explained(run, fake):
@@ -112,11 +112,11 @@ def test_a_slow_search_for_collections_is_abandoned(run, fake, monkeypatch):
     released = threading.Event()
     fake.count, fake.collections = lambda **_: 0, lambda *_, **__: released.wait() and iter(())
     try:
-        status, out, said = run("count", *SEEDS, "--keyspace", "carts")
+        status, out, output = run("count", *SEEDS, "--keyspace", "carts")
     finally:
         released.set()
     assert (status, out) == (0, "0\n")
-    assert "`kvnode collections --keyspace carts --seeds a:1,b:2`" in said
+    assert "`kvnode collections --keyspace carts --seeds a:1,b:2`" in output
 
 
 def test_a_refused_search_for_collections_does_not_fail_the_command(run, fake):

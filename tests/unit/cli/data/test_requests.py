@@ -150,8 +150,8 @@ def test_put_raw_stores_the_argument_literally(run: Run, fake: Fake) -> None:
 
 def test_an_endless_file_is_refused(run: Run, fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_INPUT_MAX", 1000)
-    status, _, said = run("put", "k", "@/dev/zero", *SEEDS)
-    assert (status, said) == (
+    status, _, output = run("put", "k", "@/dev/zero", *SEEDS)
+    assert (status, output) == (
         1, "kvnode: /dev/zero is larger than 1.0 kB: `kvnode load` stores large files\n",
     )  # fmt: skip
 
@@ -172,9 +172,9 @@ def siblings(*values: bytes | None) -> tuple[kvclient.Sibling, ...]:
 
 def test_get_fails_if_a_key_has_several_sibling_values(run: Run, fake: Fake) -> None:
     fake.error = kvclient.MultipleValues((b"a", b"b"), b"")
-    status, out, said = run("get", "k", *SEEDS)
+    status, out, output = run("get", "k", *SEEDS)
     assert (status, out) == (1, "")
-    assert said.startswith("kvnode: 2 concurrent values")
+    assert output.startswith("kvnode: 2 concurrent values")
 
 
 def test_explain_shows_replicas_votes_and_the_rule(run: Run, fake: Fake) -> None:

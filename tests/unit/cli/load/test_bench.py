@@ -93,7 +93,7 @@ def test_only_selects_the_load_phase_or_the_run_phase() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "reported"),
     [
         (["--workload", "putt"], "unknown workload 'putt': did you mean 'put'?"),
         (["--workload", "g"], "unknown workload 'g': choose from a, b, c, d, e, f, put, get"),
@@ -103,10 +103,10 @@ def test_only_selects_the_load_phase_or_the_run_phase() -> None:
         (["--value-bytes", "0"], "expected a size from 1 to 16MiB"),
     ],
 )
-def test_invalid_bench_options_are_usage_errors(flags: list[str], said: str) -> None:
+def test_invalid_bench_options_are_usage_errors(flags: list[str], reported: str) -> None:
     with pytest.raises(UsageError) as refused:
         plan(*flags)
-    assert said in str(refused.value)
+    assert reported in str(refused.value)
 
 
 def test_bench_reports_an_unreachable_cluster_before_the_load_starts(

@@ -110,7 +110,7 @@ def test_killing_one_of_one_or_two_nodes_requires_the_hard_option(nodes: str) ->
 
 
 @pytest.mark.parametrize(
-    ("flags", "told"),
+    ("flags", "expected"),
     [
         (["--faults", "kil"], "did you mean 'kill'?"),
         (["--faults", "zzz"], "choose from kill, pause"),
@@ -124,12 +124,12 @@ def test_killing_one_of_one_or_two_nodes_requires_the_hard_option(nodes: str) ->
     ],
 )
 def test_invalid_chaos_options_are_usage_errors(
-    flags: list[str], told: str, capsys: pytest.CaptureFixture[str]
+    flags: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["chaos", *flags]) == 2
-    said = capsys.readouterr()
-    assert told in said.err
-    assert said.out == ""
+    output = capsys.readouterr()
+    assert expected in output.err
+    assert output.out == ""
 
 
 def test_a_missing_or_invalid_schedule_is_reported_in_one_line(
@@ -175,9 +175,9 @@ def test_a_consistent_history_passes_the_check(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["chaos", "--judge", written(tmp_path, SOUND)]) == 0
-    said = capsys.readouterr().out.splitlines()
-    assert said[:3] == ["operations\t2", "failed\t0", "worst latency\t2 ms"]
-    assert said[-1] == "verdict\tsound"
+    output = capsys.readouterr().out.splitlines()
+    assert output[:3] == ["operations\t2", "failed\t0", "worst latency\t2 ms"]
+    assert output[-1] == "verdict\tsound"
 
 
 def test_a_history_with_a_lost_write_fails_the_check(
@@ -185,10 +185,10 @@ def test_a_history_with_a_lost_write_fails_the_check(
 ) -> None:
     lost = [*SOUND[:-1], {**SOUND[-1], "value": None}]
     assert main(["chaos", "--judge", written(tmp_path, lost)]) == 1
-    said = capsys.readouterr().out.splitlines()
-    assert "lost acknowledged writes\t1" in said
-    assert said[-2] == "verdict\tNOT SOUND"
-    assert said[-1].startswith("lost acknowledged write: default/k, operation 1")
+    output = capsys.readouterr().out.splitlines()
+    assert "lost acknowledged writes\t1" in output
+    assert output[-2] == "verdict\tNOT SOUND"
+    assert output[-1].startswith("lost acknowledged write: default/k, operation 1")
 
 
 @pytest.mark.parametrize(
@@ -201,9 +201,9 @@ def test_a_history_whose_end_is_missing_is_not_complete(
 ) -> None:
     left = [line for number, line in enumerate(SOUND) if number not in without]
     assert main(["chaos", "--judge", written(tmp_path, left)]) == 1
-    said = capsys.readouterr().out.splitlines()
-    assert f"keys left unread\t{unread}" in said
-    assert said[-1] == "verdict\tNOT COMPLETE"
+    output = capsys.readouterr().out.splitlines()
+    assert f"keys left unread\t{unread}" in output
+    assert output[-1] == "verdict\tNOT COMPLETE"
 
 
 def test_a_malformed_history_is_reported_in_one_line(

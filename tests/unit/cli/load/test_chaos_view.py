@@ -83,11 +83,11 @@ def test_a_pipe_gets_faults_immediately_and_load_progress_periodically(
 
 
 def test_the_recent_worst_latency_is_reset_after_each_line() -> None:
-    time, told = Time(), tally(10)
+    time, reported = Time(), tally(10)
     lines = Lines(time, every_s=5)
     time.now += 5
-    lines.on_tick(told)
-    assert (told.latest_worst_ms, told.worst_ms) == (0.0, 7.0)
+    lines.on_tick(reported)
+    assert (reported.latest_worst_ms, reported.worst_ms) == (0.0, 7.0)
 
 
 class Live:
@@ -178,10 +178,12 @@ def test_a_successful_run_prints_its_full_summary(capsys: pytest.CaptureFixture[
 def test_a_run_that_never_converged_is_not_complete(capsys: pytest.CaptureFixture[str]) -> None:
     outcome = Outcome(replace(verdict(), unread=None), None, ())
     show_outcome(outcome, Load())
-    said = capsys.readouterr().out.splitlines()
-    assert "keys left unread\tall: the run was cut short, or the replicas did not converge" in said
-    assert "converged\tnot in time" in said
-    assert said[-1] == "verdict\tNOT COMPLETE"
+    output = capsys.readouterr().out.splitlines()
+    assert (
+        "keys left unread\tall: the run was cut short, or the replicas did not converge" in output
+    )
+    assert "converged\tnot in time" in output
+    assert output[-1] == "verdict\tNOT COMPLETE"
     assert not outcome.is_sound
 
 
@@ -189,9 +191,9 @@ def test_faults_that_never_started_are_reported(capsys: pytest.CaptureFixture[st
     outcome = Outcome(verdict(), 0.1, (KILL,), (HALVES,))
     show_outcome(outcome, Load(), is_tried=False)
     show_outcome(outcome, Load())
-    said = capsys.readouterr().out.splitlines()
-    assert said.count("faults\t1 kill; 1 of 2 never began") == 2
-    assert [line for line in said if "verdict" in line] == [
+    output = capsys.readouterr().out.splitlines()
+    assert output.count("faults\t1 kill; 1 of 2 never began") == 2
+    assert [line for line in output if "verdict" in line] == [
         "verdict\tNOT COMPLETE", "verdict\tsound",
     ]  # fmt: skip
 
@@ -201,9 +203,9 @@ def test_unread_keys_are_reported_and_make_the_run_incomplete(
 ) -> None:
     outcome = Outcome(replace(verdict(), unread=1_200), 0.1, ())
     show_outcome(outcome, Load())
-    said = capsys.readouterr().out.splitlines()
-    assert "keys left unread\t1,200" in said
-    assert said[-1] == "verdict\tNOT COMPLETE"
+    output = capsys.readouterr().out.splitlines()
+    assert "keys left unread\t1,200" in output
+    assert output[-1] == "verdict\tNOT COMPLETE"
     assert not outcome.is_sound
 
 
@@ -219,13 +221,13 @@ def test_findings_are_escaped_and_limited_in_number(
 ) -> None:
     monkeypatch.setattr(terminal, "is_terminal", lambda: True)
     show_verdict(verdict(*[LOST] * (FINDINGS_SHOWN + 2)))
-    said = capsys.readouterr().out.splitlines()
-    assert "\x1b" not in "".join(said)
-    assert said[-1] == "and 2 more"
-    assert said[-2] == (
+    output = capsys.readouterr().out.splitlines()
+    assert "\x1b" not in "".join(output)
+    assert output[-1] == "and 2 more"
+    assert output[-2] == (
         r"lost acknowledged write: default/k\x1b[2J, operation 7: 3.1 was read after operation 3"
     )
-    assert said[:2] == [
+    assert output[:2] == [
         "operations                         1,236",
         "failed                             2 (2 Uncertain)",
     ]  # fmt: skip

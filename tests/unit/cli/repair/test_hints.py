@@ -34,10 +34,10 @@ class FakeResponses:
 
 
 @contextmanager
-def nodes(*asked: FakeResponses, dead: int = 0) -> Iterator[str]:
+def nodes(*requested: FakeResponses, dead: int = 0) -> Iterator[str]:
     """Run fake nodes and yield the seeds. `dead` further members do not listen."""
     with ExitStack() as stack:
-        running = [stack.enter_context(FakeNode(more=each.more())) for each in asked]
+        running = [stack.enter_context(FakeNode(more=each.more())) for each in requested]
         ports = [free_base(1) for _ in range(dead)]
         addresses = [node.address for node in running] + [f"127.0.0.1:{p}" for p in ports]
         members = [
@@ -64,8 +64,8 @@ def test_hints_lists_every_node_including_dead_ones(run: Run) -> None:
              dropped=[kv_pb2.HintsDropped(why="aged", count=3)])
     )  # fmt: skip
     with nodes(one, FakeResponses(), dead=1) as seeds:
-        code, out, said = run("hints", "--seeds", seeds)
-    assert (code, said) == (0, "")
+        code, out, output = run("hints", "--seeds", seeds)
+    assert (code, output) == (0, "")
     header, first, second, third = (line.split("\t") for line in out.splitlines())
     assert header == [
         "node", "for", "pending", "bytes", "oldest", "delivered", "dropped", "refused"
@@ -100,9 +100,9 @@ def test_hints_prints_a_total_on_a_terminal(run: Run, on_terminal: OnTerminal) -
 
 def test_hints_and_wait_converged_report_an_unreachable_cluster(run: Run) -> None:
     for command in ("hints", "wait-converged"):
-        code, _, said = run(command, "--seeds", f"127.0.0.1:{free_base(1)}")
+        code, _, output = run(command, "--seeds", f"127.0.0.1:{free_base(1)}")
         assert code == 1
-        assert "no node answers" in said
+        assert "no node answers" in output
 
 
 def test_wait_converged_prints_the_elapsed_time(run: Run) -> None:
@@ -116,13 +116,13 @@ def test_wait_converged_prints_the_elapsed_time(run: Run) -> None:
 
 def test_wait_converged_reports_the_outstanding_work_on_timeout(run: Run) -> None:
     with nodes(FakeResponses(kept("n2", 200), root=1), FakeResponses(root=2), dead=1) as seeds:
-        code, out, said = run("wait-converged", "--seeds", seeds, "--timeout", "0.5")
+        code, out, output = run("wait-converged", "--seeds", seeds, "--timeout", "0.5")
     assert (code, out) == (1, "")
-    assert said.count("\n") == 1
-    assert "not converged within 0.5 s" in said
-    assert "no answer from n3" in said
-    assert "n1 keeps hints: 200 for n2" in said
-    assert "2 partitions differ: 0 (n1 | n2), 1 (n1 | n2)" in said
+    assert output.count("\n") == 1
+    assert "not converged within 0.5 s" in output
+    assert "no answer from n3" in output
+    assert "n1 keeps hints: 200 for n2" in output
+    assert "2 partitions differ: 0 (n1 | n2), 1 (n1 | n2)" in output
 
 
 def test_convergence_progress_is_printed_periodically_in_a_pipe(

@@ -15,11 +15,11 @@ Response = kv_pb2.WhyNotReapedResponse
 
 
 @contextmanager
-def owners(*said: Response, dead: int = 0) -> Iterator[str]:
+def owners(*reported: Response, dead: int = 0) -> Iterator[str]:
     with ExitStack() as stack:
         nodes = [
             stack.enter_context(FakeNode(more={"WhyNotReaped": lambda _, one=one: one}))  # type: ignore[misc]
-            for one in said
+            for one in reported
         ]
         gone = [f"127.0.0.1:{free_base(1)}" for _ in range(dead)]
         for node in nodes:

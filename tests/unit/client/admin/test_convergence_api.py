@@ -99,13 +99,13 @@ def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
 ) -> None:
     for node in cluster.nodes:
         node.convergence = [response(node, hints=7)]
-    asked = Known.call_members
+    requested = Known.call_members
     rounds = 0
 
     async def ask_once(self: Known, *what: Any) -> dict[str, Any]:
         nonlocal rounds
         rounds += 1
-        answers = await asked(self, *what)
+        answers = await requested(self, *what)
         return answers if rounds == 1 else dict.fromkeys(answers)
 
     monkeypatch.setattr(Known, "call_members", ask_once)

@@ -33,17 +33,17 @@ def test_plan_returns_the_estimates_and_changes_nothing(
 def test_change_sends_the_epoch_of_its_plan(db: kvclient.Client, cluster: FakeCluster) -> None:
     plan = db.plan("remove n2 and add n6 h:1")
     db.change(pickle.loads(pickle.dumps(plan)))
-    ((asked,),) = [node.changes for node in cluster.nodes if node.changes]
-    assert asked.epoch == 1
-    assert [each.WhichOneof("what") for each in asked.changes] == ["remove_node", "add_node"]
+    ((requested,),) = [node.changes for node in cluster.nodes if node.changes]
+    assert requested.epoch == 1
+    assert [each.WhichOneof("what") for each in requested.changes] == ["remove_node", "add_node"]
 
 
 def test_a_change_without_a_plan_applies_to_any_epoch(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.change("transfers --pause")
-    ((asked,),) = [node.changes for node in cluster.nodes if node.changes]
-    assert (asked.epoch, asked.changes[0].transfers) == (0, pb.TRANSFERS_PAUSE)
+    ((requested,),) = [node.changes for node in cluster.nodes if node.changes]
+    assert (requested.epoch, requested.changes[0].transfers) == (0, pb.TRANSFERS_PAUSE)
 
 
 @pytest.mark.parametrize("wanted", [7, None, ["remove n2"]])
@@ -66,9 +66,9 @@ def test_an_impossible_change_raises_the_nodes_message(
 ) -> None:
     for node in cluster.nodes:
         node.on_change = lambda _: (code, "there is no n9")
-    for ask in (db.plan, db.change):
+    for request in (db.plan, db.change):
         with pytest.raises(kvclient.InvalidRequest, match="there is no n9"):
-            ask("remove n9")
+            request("remove n9")
 
 
 def test_transfers_reports_progress_and_what_blocks_it(

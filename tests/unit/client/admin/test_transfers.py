@@ -34,17 +34,17 @@ def test_a_stable_topology_has_no_transfers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stage", "told"),
+    ("stage", "expected"),
     [
         ("filling", "keyspace carts filling (n = 3 -> 5, w = 2 -> 3)"),
         ("handing over", "keyspace carts handing over (n = 5 -> 3, w = 3 -> 2)"),
     ],
 )
-def test_a_change_of_n_r_or_w_is_reported_with_its_stage(stage: str, told: str) -> None:
+def test_a_change_of_n_r_or_w_is_reported_with_its_stage(stage: str, expected: str) -> None:
     numbers = pb.KeyspaceNumbers(n=5, r=2, w=3)
     carts = pb.Keyspace(name="carts", n=3, r=2, w=2, other=numbers, stage=stage)
     found = transfers_of(topology(keyspaces=[carts, pb.Keyspace(name="default", n=3)]))
-    assert (found.is_over, str(found)) == (False, told)
+    assert (found.is_over, str(found)) == (False, expected)
     assert transfers_of(topology(keyspaces=[pb.Keyspace(name="default", n=3)])).is_over
 
 

@@ -420,8 +420,8 @@ def test_many_threads_share_the_streams(db: kvclient.Client) -> None:
 @pytest.mark.parametrize(
     "silent",
     [
-        lambda db: [node for node, said in db.status(timeout=5).items() if said is None],
-        lambda db: [node for node, said in db.hints(timeout=5).items() if said is None],
+        lambda db: [node for node, reported in db.status(timeout=5).items() if reported is None],
+        lambda db: [node for node, reported in db.hints(timeout=5).items() if reported is None],
         lambda db: db.convergence(timeout=5).silent,
         lambda db: [] if db.conflicts(timeout=5) else db.topology.members,
     ],

@@ -15,12 +15,16 @@ ENTRIES = [(name, b"%d" % n) for at, name in enumerate(NAMES) for n in range(1 +
 PAGE = 3
 
 
-def answer(asked, *, is_old):
+def answer(requested, *, is_old):
     """Return a page as a node does. A cursor is an index into ENTRIES."""
-    rest = list(range(int(asked.cursor or 0), len(ENTRIES)))
-    if asked.collection:
-        assert (asked.what, asked.prefix, asked.with_entries) == (pb.LIST_ITEMS, b"", False)
-        rest = [at for at in rest if ENTRIES[at][0] == asked.collection]
+    rest = list(range(int(requested.cursor or 0), len(ENTRIES)))
+    if requested.collection:
+        assert (requested.what, requested.prefix, requested.with_entries) == (
+            pb.LIST_ITEMS,
+            b"",
+            False,
+        )
+        rest = [at for at in rest if ENTRIES[at][0] == requested.collection]
         rows = [pb.ListEntry(key=ENTRIES[at][1]) for at in rest[:PAGE]]
         rest = rest[PAGE:]
     elif is_old:
@@ -28,23 +32,23 @@ def answer(asked, *, is_old):
         rows = [pb.ListEntry(key=name) for name in names]
         rest = [at for at in rest if ENTRIES[at][0] not in names]
     else:
-        assert asked.with_entries
+        assert requested.with_entries
         rows = [pb.ListEntry(collection=ENTRIES[at][0], key=ENTRIES[at][1]) for at in rest[:PAGE]]
         rest = rest[PAGE:]
     return pb.ListResponse(entries=rows, next=b"%d" % rest[0] if rest else b"")
 
 
 def begin(cursor=None):
-    asked = pb.ListRequest(keyspace="default", prefix=b"room", what=pb.LIST_COLLECTIONS)
-    return EntryPosition(asked, cursor=cursor)
+    request = pb.ListRequest(keyspace="default", prefix=b"room", what=pb.LIST_COLLECTIONS)
+    return EntryPosition(request, cursor=cursor)
 
 
 def entries(position, ages):
     while True:
         if (entry := position.next_entry()) is not None:
             yield entry.collection, entry.key
-        elif (asked := position.next_request()) is not None:
-            position.accept_page(answer(asked, is_old=next(ages)))
+        elif (requested := position.next_request()) is not None:
+            position.accept_page(answer(requested, is_old=next(ages)))
         else:
             return
 

@@ -19,14 +19,16 @@ NAMES = [b"%03d" % number for number in range(10)]
 ROOM = b"room"
 
 
-def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) -> pb.ListResponse:
+def page_of(
+    requested: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3
+) -> pb.ListResponse:
     """Return a page as a node would. The cursor is the first key of the page."""
-    if asked.collection:
-        ordered = sorted(names, reverse=asked.reverse)
+    if requested.collection:
+        ordered = sorted(names, reverse=requested.reverse)
     else:
-        ordered = sorted(names, key=lambda name: token(asked.keyspace, name))
-    at = ordered.index(asked.cursor) if asked.cursor else 0
-    end = at + min(asked.limit or most, most)
+        ordered = sorted(names, key=lambda name: token(requested.keyspace, name))
+    at = ordered.index(requested.cursor) if requested.cursor else 0
+    end = at + min(requested.limit or most, most)
     rows = [pb.ListEntry(key=name, value=b"v" + name) for name in ordered[at:end]]
     return pb.ListResponse(entries=rows, count=len(rows), next=b"".join(ordered[end : end + 1]))
 
@@ -37,8 +39,8 @@ def walked(position: ScanPosition, count: int | None = None, most: int = 3) -> I
         if entry is not None:
             yield entry.key
             count = None if count is None else count - 1
-        elif (asked := position.next_request()) is not None:
-            position.accept_page(page_of(asked, most=most))
+        elif (requested := position.next_request()) is not None:
+            position.accept_page(page_of(requested, most=most))
         else:
             return
 
@@ -47,8 +49,8 @@ def walked(position: ScanPosition, count: int | None = None, most: int = 3) -> I
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_can_be_resumed_from_the_cursor_of_any_row(collection: bytes, reverse: bool) -> None:
     def begun(cursor: str | None = None) -> ScanPosition:
-        asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
-        return ScanPosition(asked, limit=None, cursor=cursor)
+        request = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
+        return ScanPosition(request, limit=None, cursor=cursor)
 
     whole = list(walked(begun()))
     assert sorted(whole) == NAMES
@@ -63,8 +65,8 @@ def test_a_scan_can_be_resumed_from_the_cursor_of_any_row(collection: bytes, rev
 @pytest.mark.parametrize(("collection", "reverse"), [(b"", False), (ROOM, False), (ROOM, True)])
 def test_a_resumed_listing_repeats_no_row_when_its_pages_are_shorter(collection, reverse):
     def begun(cursor=None):
-        asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
-        return ScanPosition(asked, limit=None, cursor=cursor)
+        request = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
+        return ScanPosition(request, limit=None, cursor=cursor)
 
     whole, first = list(walked(begun())), begun()
     assert list(walked(first, 7, most=9)) == whole[:7]
@@ -87,10 +89,10 @@ def db(cluster: FakeCluster) -> Iterator[kvclient.Client]:
 def test_a_range_requests_no_more_rows_than_its_limit(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
-    asked: list[tuple[int, bytes]] = []
+    requested: list[tuple[int, bytes]] = []
 
     def listed(request: pb.ListRequest) -> pb.ListResponse:
-        asked.append((request.limit, request.start))
+        requested.append((request.limit, request.start))
         return page_of(request)
 
     for node in cluster.nodes:
@@ -98,7 +100,7 @@ def test_a_range_requests_no_more_rows_than_its_limit(
     room = db.collection(ROOM)
     items = [(name, b"v" + name) for name in NAMES[:4]]
     assert list(room.range("000", limit=4)) == items
-    assert asked == [(4, b"000"), (1, b"000")]
+    assert requested == [(4, b"000"), (1, b"000")]
     assert list(room.range(limit=0)) == []
     assert list(itertools.islice(db.keys(), 2))
     assert db.count() == room.count() == 10
@@ -187,7 +189,7 @@ def test_continuing_a_listing_or_taking_chunks_of_its_iterator_does_not_warn(db)
 
 def test_a_view_continues_a_listing_after_a_key_that_is_not_text(db, cluster):
     for node in cluster.nodes:
-        node.on_list = lambda asked: page_of(asked, [b"a", b"b\xff", b"c"])
+        node.on_list = lambda requested: page_of(requested, [b"a", b"b\xff", b"c"])
     listing = db.collection(ROOM).as_text().keys()
     assert next(listing) == "a"
     with pytest.raises(kvclient.DecodeError) as raised:

@@ -306,18 +306,18 @@ def test_uncertain_put_counts_as_overload_only_if_a_replica_refused(answer: str)
 def test_nodes_on_the_failed_coordinators_side_are_tried_last() -> None:
     bench = Bench(count=5, n=3, bounds=Bounds(hedge_burst=0.0))
     operation = bench.get()
-    asked = []
-    said = {"n2": "record", "n3": "unreached", "n4": "keeps nothing", "n5": "pending"}
-    replies = tuple(Reply(node, answer, 1.0) for node, answer in said.items())
+    requested = []
+    reported = {"n2": "record", "n3": "unreached", "n4": "keeps nothing", "n5": "pending"}
+    replies = tuple(Reply(node, answer, 1.0) for node, answer in reported.items())
     for _ in range(5):
         connection = bench.holder(operation)
-        asked.append(connection.node)
+        requested.append(connection.node)
         assert connection.take() == [operation]
         del connection.unanswered[operation.id]
         refusal = Refusal(Code.UNAVAILABLE, "too few", replies=replies)
         bench.engine.on_refusal(connection, operation, refusal, bench.now)
         bench.advance(0.4, heard=tuple(bench.connections))
-    assert asked == ["n1", "n3", "n5", "n2", "n4"]
+    assert requested == ["n1", "n3", "n5", "n2", "n4"]
     assert bench.holder(operation).node == "n1", "all were asked: from the beginning"
 
 

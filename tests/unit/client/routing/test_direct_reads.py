@@ -96,18 +96,18 @@ def test_direct_read_with_r_3_waits_for_three_matching_digests(bench: Bench) -> 
     assert operation.is_done
 
 
-@pytest.mark.parametrize("told", [6, 0])
+@pytest.mark.parametrize("expected", [6, 0])
 @pytest.mark.parametrize("is_value_first", [True, False])
 def test_mismatched_or_missing_digest_falls_back_to_a_coordinated_read(
-    bench: Bench, told: int, is_value_first: bool
+    bench: Bench, expected: int, is_value_first: bool
 ) -> None:
     operation = read(bench)
     first, second, _ = bench.connections
     if is_value_first:
         deliver_value(bench, first, operation, 5)
-        deliver_digest(bench, second, operation, told)
+        deliver_digest(bench, second, operation, expected)
     else:
-        deliver_digest(bench, second, operation, told)
+        deliver_digest(bench, second, operation, expected)
         deliver_value(bench, first, operation, 5)
     assert not operation.is_done
     again = asked(first)
@@ -348,8 +348,8 @@ def deliver_values(bench: Bench, gets: Sequence[Operation], digests: Sequence[in
 
 
 def deliver_digests(bench: Bench, gets: Sequence[Operation], digests: Sequence[int]) -> None:
-    told = [(get.id, digest) for get, digest in zip(gets, digests, strict=True)]
-    bench.engine.on_digests(bench.connections[1], told, bench.now)
+    reported = [(get.id, digest) for get, digest in zip(gets, digests, strict=True)]
+    bench.engine.on_digests(bench.connections[1], reported, bench.now)
     bench.engine._check()
 
 
@@ -366,17 +366,17 @@ def test_batched_direct_reads_complete_together(bench: Bench, is_value_first: bo
     assert not any(connection.unanswered or connection.outbox for connection in bench.connections)
 
 
-@pytest.mark.parametrize("told", [9, 0])
+@pytest.mark.parametrize("expected", [9, 0])
 @pytest.mark.parametrize("is_value_first", [True, False])
 def test_only_the_mismatched_key_of_a_batch_is_coordinated(
-    bench: Bench, told: int, is_value_first: bool
+    bench: Bench, expected: int, is_value_first: bool
 ) -> None:
     gets, waiter = read_together(bench)
     if is_value_first:
         deliver_values(bench, gets, [1, 2, 3, 4])
-        deliver_digests(bench, gets, [1, told, 3, 4])
+        deliver_digests(bench, gets, [1, expected, 3, 4])
     else:
-        deliver_digests(bench, gets, [1, told, 3, 4])
+        deliver_digests(bench, gets, [1, expected, 3, 4])
         deliver_values(bench, gets, [1, 2, 3, 4])
     left = gets.pop(1)
     assert waiter.results == gets

@@ -52,8 +52,8 @@ class Inquiry:
 def answer(witness: Operation, *replicas: dict[str, Any], context: bytes = LEFT) -> None:
     """Complete a verification read with the given replica reports."""
     usual = {"primary": True, "proven": True, "answer": "record"}
-    told = [pb.ReplicaReport(**{**usual, **each}) for each in replicas]
-    witness.seen, witness.detail = context, pb.Detail(explain=pb.Explain(replicas=told))
+    reported = [pb.ReplicaReport(**{**usual, **each}) for each in replicas]
+    witness.seen, witness.detail = context, pb.Detail(explain=pb.Explain(replicas=reported))
     assert witness.waiter is not None
     witness.waiter.set_result(witness)
 

@@ -362,10 +362,10 @@ def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
     take = two.take
 
     def forgetful(sender: int, message: PeerMessage, now: Instant, out: Outbox) -> None:
-        heard = (
+        received = (
             message._replace(wants_records=False) if isinstance(message, KeysRequest) else message
         )
-        take(sender, heard, now, out)
+        take(sender, received, now, out)
 
     two.take = forgetful  # type: ignore[method-assign]
     one.lose(P)

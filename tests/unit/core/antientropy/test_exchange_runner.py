@@ -50,8 +50,8 @@ class Ended:
         for number in range(32):
             view = shared(topology, 1, 2, Partition(number))
             assert view is not None
-            heard = PeerClocks(b"", is_proven=True)
-            self.runs.add(ExchangeStart(2, view, b"", 0, heard))
+            received = PeerClocks(b"", is_proven=True)
+            self.runs.add(ExchangeStart(2, view, b"", 0, received))
 
     def _on_end(
         self,
@@ -86,9 +86,9 @@ def test_eight_exchanges_run_concurrently_and_the_rest_are_queued() -> None:
 
 def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_duration() -> None:
     ended = Ended()
-    (ask,) = ended.time(0, is_busy=True)
+    (request,) = ended.time(0, is_busy=True)
     assert ended.time(40_000, is_busy=True) == []
-    ended.runs.on_response(2, HashesResponse(ask.id, False, ()), Instant(50_000), Outbox())
+    ended.runs.on_response(2, HashesResponse(request.id, False, ()), Instant(50_000), Outbox())
     assert len(ended.complete) == 1
     assert ended.time(50_000, is_busy=True) == []
     assert ended.runs.next_wake() == 200_000
@@ -105,11 +105,11 @@ def in_doubt() -> Ended:
     return ended
 
 
-def answer(ended: Ended, ask: PeerMessage, at: int, *, is_last: bool) -> None:
-    assert isinstance(ask, KeysRequest)
-    assert ask.wants_records
-    key = StorageKey(ask.start + b"k")
-    response = KeysResponse(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
+def answer(ended: Ended, request: PeerMessage, at: int, *, is_last: bool) -> None:
+    assert isinstance(request, KeysRequest)
+    assert request.wants_records
+    key = StorageKey(request.start + b"k")
+    response = KeysResponse(request.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
     ended.runs.on_response(2, response, Instant(at), Outbox())
 
 
@@ -117,8 +117,8 @@ def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partition
     ended = in_doubt()
     requests = ended.asked(0)
     assert len(requests) == 8
-    for ask in requests:
-        answer(ended, ask, 100_000, is_last=True)
+    for request in requests:
+        answer(ended, request, 100_000, is_last=True)
     assert len(ended.asked(100_000)) == 16  # no pause: the time was spent on the round trip
 
 
@@ -132,20 +132,20 @@ def test_under_client_load_exchanges_for_an_altered_keyspace_run_concurrently() 
 
 def test_under_client_load_pending_replica_pauses_between_slices_of_large_partitions() -> None:
     ended = in_doubt()
-    for ask in ended.asked(0):
-        answer(ended, ask, 40_000, is_last=False)
+    for request in ended.asked(0):
+        answer(ended, request, 40_000, is_last=False)
     assert ended.asked(40_000) == []
     assert ended.runs.next_wake() == 160_000
-    (ask,) = ended.asked(160_000)
-    answer(ended, ask, 170_000, is_last=False)
+    (request,) = ended.asked(160_000)
+    answer(ended, request, 170_000, is_last=False)
     assert ended.runs.next_wake() == 200_000
     assert len(ended.asked(200_000)) == 1
 
 
 def test_throttle_pause_is_capped_at_one_second_and_ends_with_the_client_load() -> None:
     ended = Ended()
-    (ask,) = ended.time(0, is_busy=True)
-    ended.runs.on_response(2, HashesResponse(ask.id, False, ()), Instant(4_000_000), Outbox())
+    (request,) = ended.time(0, is_busy=True)
+    ended.runs.on_response(2, HashesResponse(request.id, False, ()), Instant(4_000_000), Outbox())
     ended.time(4_000_000, is_busy=True)
     assert ended.runs.next_wake() == 5_000_000
     assert len(ended.time(4_000_001)) == 8
@@ -190,8 +190,8 @@ def test_queued_partition_counts_as_in_progress() -> None:
 
 def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
     ended = Ended()
-    ask = ended.time(0)[0]
-    ended.runs.on_response(2, HashesResponse(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
+    request = ended.time(0)[0]
+    ended.runs.on_response(2, HashesResponse(request.id, True, (1, 2, 3)), Instant(1), Outbox())
     assert ended.complete == {Partition(0): False}
 
 
@@ -231,14 +231,16 @@ def to_a_pause(ended: Ended, at: int) -> int:
     requests = ended.time(at)
     while requests:
         out = Outbox()
-        for ask in requests:
-            if isinstance(ask, HashesRequest):
+        for request in requests:
+            if isinstance(request, HashesRequest):
                 hashes = (1, *(0 for _ in range(31)))
-                ended.runs.on_response(2, HashesResponse(ask.id, True, hashes), Instant(at), out)
+                ended.runs.on_response(
+                    2, HashesResponse(request.id, True, hashes), Instant(at), out
+                )
             else:
-                assert isinstance(ask, KeysRequest)
-                key = StorageKey(ask.start + b"k")
-                response = KeysResponse(ask.id, True, (key,), (7,), is_last=True, covered=b"")
+                assert isinstance(request, KeysRequest)
+                key = StorageKey(request.start + b"k")
+                response = KeysResponse(request.id, True, (key,), (7,), is_last=True, covered=b"")
                 ended.runs.on_response(2, response, Instant(at), out)
                 paused += 1
         for scan in ended.scans + out.scans:
@@ -260,7 +262,7 @@ def test_paused_exchanges_resume_eight_at_a_time() -> None:
     to_a_pause(ended, 0)
     requests = ended.time(GRACE_US)
     assert len(requests) == 8
-    assert all(isinstance(ask, KeysRequest) for ask in requests)
+    assert all(isinstance(request, KeysRequest) for request in requests)
     # The other exchanges are due but do not wake the node. They resume when a slot is free.
     wake = ended.runs.next_wake()
     assert wake is not None
@@ -288,10 +290,10 @@ def test_unexpected_responses_and_scan_results_are_ignored() -> None:
 
 def test_unreadable_local_range_aborts_the_exchange() -> None:
     ended = Ended()
-    ask = ended.time(0)[0]
+    request = ended.time(0)[0]
     out = Outbox()
     ended.runs.on_response(
-        2, HashesResponse(ask.id, True, (1, *(0 for _ in range(31)))), Instant(1), out
+        2, HashesResponse(request.id, True, (1, *(0 for _ in range(31)))), Instant(1), out
     )
     (leaves,) = out.peers[2]
     hashes = (1, *(0 for _ in range(GROUP_LEAVES - 1)))
@@ -320,9 +322,9 @@ def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
 
 def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
-    ask = ended.time(0)[0]
+    request = ended.time(0)[0]
     ended.side.proofs.mark_unproven([Partition(0)])
     out = Outbox()
-    ended.runs.on_response(2, HashesResponse(ask.id, True, tuple(range(32))), Instant(1), out)
+    ended.runs.on_response(2, HashesResponse(request.id, True, tuple(range(32))), Instant(1), out)
     assert ended.complete == {Partition(0): False}
     assert out.peers == {}

@@ -74,12 +74,12 @@ def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> Non
 
 def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
     sides = cluster()
-    former, told = FormerReplica(sides[A].holdings, lambda _: None), []
+    former, reported = FormerReplica(sides[A].holdings, lambda _: None), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
         sides.follow(topology)
         former.search(sides.now)
-        told.append(former.holds_unread)
-    assert told == [False, True, True, True]
+        reported.append(former.holds_unread)
+    assert reported == [False, True, True, True]
 
 
 def test_data_is_never_sent_to_a_non_replica() -> None:

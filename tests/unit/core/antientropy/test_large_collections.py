@@ -34,32 +34,32 @@ def pair() -> tuple[Sides, Side, Side]:
 
 def listed(sides: Sides) -> list[StorageKey]:
     """Return a list that collects the keys of all later key listings."""
-    told: list[StorageKey] = []
+    reported: list[StorageKey] = []
 
     def note(source: int, target: int, message: PeerMessage) -> bool:
         if isinstance(message, KeysResponse) and message.covered and source != target:
-            told.extend(message.keys)
+            reported.extend(message.keys)
         return False
 
     sides.lost = note
-    return told
+    return reported
 
 
 def test_one_difference_in_a_large_collection_lists_few_keys() -> None:
     sides, one, two = pair()
     fill(ENTRIES, one, two)
     two.hold(ENTRIES[4_321], of(ENTRIES[4_321], "b1"))
-    told = listed(sides)
+    reported = listed(sides)
     sides.run(SWEEP_S)
     assert_equal(one, two)
-    assert len(told) < 1_500
+    assert len(reported) < 1_500
     assert one.schedule.progress.narrowed == 1
     # The chunk digests now exist, and writes keep them up to date.
-    told.clear()
+    reported.clear()
     two.hold(ENTRIES[4_321], of(ENTRIES[4_321], "b2"))
     sides.run(SWEEP_S)
     assert_equal(one, two)
-    assert len(told) < 1_500
+    assert len(reported) < 1_500
 
 
 @pytest.mark.slow
@@ -80,10 +80,10 @@ def test_peer_without_chunk_digests_is_compared_by_listing_all_keys(
     fill(ENTRIES[:2_000], one, two)
     two.hold(ENTRIES[1_234], of(ENTRIES[1_234], "b1"))
 
-    def first(_: ExchangeResponder, ask: KeysRequest) -> KeysResponse:
+    def first(_: ExchangeResponder, request: KeysRequest) -> KeysResponse:
         """Respond with a single key, as a 0.1 node does."""
         key = min(two.records)
-        return KeysResponse(ask.id, True, (key,), (1,), is_last=False, covered=key)
+        return KeysResponse(request.id, True, (key,), (1,), is_last=False, covered=key)
 
     monkeypatch.setattr(ExchangeResponder, "_sums", first)
     sides.run(2 * SWEEP_S)

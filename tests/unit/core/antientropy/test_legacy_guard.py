@@ -30,7 +30,7 @@ def guard_for(level: FeatureLevel) -> LegacyGuard:
 def refused(requests: list[KeysRequest], level: FeatureLevel = FeatureLevel.V0_2) -> list[int]:
     """Return the positions of the refused requests, counted from 1."""
     guard = guard_for(level)
-    return [number for number, ask in enumerate(requests, 1) if guard.must_refuse(2, ask)]
+    return [number for number, request in enumerate(requests, 1) if guard.must_refuse(2, request)]
 
 
 def test_the_sixteenth_page_of_a_collection_is_refused_in_every_exchange() -> None:
@@ -49,20 +49,22 @@ def test_recheck_between_two_pages_does_not_reset_the_page_count() -> None:
 
 def test_upgraded_peers_and_streaming_requests_are_never_refused() -> None:
     assert refused(listing(20), FeatureLevel.V0_3) == []
-    assert refused([ask._replace(wants_records=True) for ask in listing(20)]) == []
+    assert refused([request._replace(wants_records=True) for request in listing(20)]) == []
 
 
 def test_pages_are_counted_separately_for_each_peer() -> None:
     guard = guard_for(FeatureLevel.V0_2)
-    assert not any(guard.must_refuse(peer, ask) for ask in listing(15) for peer in (2, 3))
+    assert not any(guard.must_refuse(peer, request) for request in listing(15) for peer in (2, 3))
 
 
 def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> None:
     side = Sides(three_owners(nodes=2))[1]
     side.peer_levels.record(2, FeatureLevel.V0_2)
     answers, out = side.answers, Outbox()
-    for ask in listing(16) * 2:
-        answers.on_request(2, ask, tick(out=out))
+    for request in listing(16) * 2:
+        answers.on_request(2, request, tick(out=out))
     assert len(out.scans) == 30
-    assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(KeysResponse, False)] * 2
+    assert [(type(response), response.is_known) for response in out.peers[2]] == [
+        (KeysResponse, False)
+    ] * 2
     assert len(answers.alarms) == 1

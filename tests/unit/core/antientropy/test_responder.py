@@ -35,10 +35,10 @@ def one() -> Side:
 
 
 def asked(
-    side: Side, ask: ExchangeRequest, asker: int = ASKER
+    side: Side, request: ExchangeRequest, asker: int = ASKER
 ) -> tuple[list[ExchangeResponse], Outbox]:
     out = Outbox()
-    side.answers.on_request(asker, ask, tick(out=out))
+    side.answers.on_request(asker, request, tick(out=out))
     messages = [*out.peers.get(asker, ()), *out.held_peers.get(asker, ())]
     assert all(isinstance(each, RootsResponse | HashesResponse | KeysResponse) for each in messages)
     return messages, out
@@ -51,11 +51,11 @@ def line(side: Side, **changes: object) -> PartitionRoot:
 
 
 def compared(side: Side, summary: PartitionRoot) -> tuple[RootComparison, bytes]:
-    (told,), _ = asked(side, RootsRequest(9, (summary,)))
-    assert isinstance(told, RootsResponse)
-    assert told.id == 9
-    assert told.answers[0].partition == summary.partition
-    return told.answers[0].verdict, told.answers[0].report
+    (reported,), _ = asked(side, RootsRequest(9, (summary,)))
+    assert isinstance(reported, RootsResponse)
+    assert reported.id == 9
+    assert reported.answers[0].partition == summary.partition
+    return reported.answers[0].verdict, reported.answers[0].report
 
 
 def filled() -> Side:
@@ -89,9 +89,9 @@ def test_response_reports_whether_the_responder_is_proven() -> None:
     for is_proven in (True, False):
         if not is_proven:
             side.proofs.mark_unproven([P])
-        (told,), _ = asked(side, RootsRequest(9, (line(side),)))
-        assert isinstance(told, RootsResponse)
-        assert told.answers[0].is_proven is is_proven
+        (reported,), _ = asked(side, RootsRequest(9, (line(side),)))
+        assert isinstance(reported, RootsResponse)
+        assert reported.answers[0].is_proven is is_proven
 
 
 def test_node_clock_is_sent_only_once_it_is_durable() -> None:
@@ -112,11 +112,11 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
     """The requester may still have data that this replica lacks."""
     side = filled()
     for root, verdict in ((line(side).root, RootComparison.SAME), (5, RootComparison.DIFFER)):
-        (told,), _ = asked(
+        (reported,), _ = asked(
             side, RootsRequest(9, (PartitionRoot(P, root, 0, is_proven=True),)), asker=7
         )
-        assert isinstance(told, RootsResponse)
-        assert told.answers[0][1:] == (verdict, True, b"")
+        assert isinstance(reported, RootsResponse)
+        assert reported.answers[0][1:] == (verdict, True, b"")
     before = side.node_clock.report(P)
     other = one()
     other.node_clock.add(P, dot("b1"))
@@ -128,11 +128,11 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
 def test_two_non_replicas_do_not_compare() -> None:
     sides = Sides(three_owners(Keyspace(name="default", n=1, r=1, w=1)))
     here, there = sorted({1, 2, 3} - {*sides.topology.owner_numbers[P]})
-    (told,), _ = asked(
+    (reported,), _ = asked(
         sides[here], RootsRequest(9, (PartitionRoot(P, 0, 0, is_proven=True),)), asker=there
     )
-    assert isinstance(told, RootsResponse)
-    assert told.answers[0].verdict is RootComparison.NOT_NOW
+    assert isinstance(reported, RootsResponse)
+    assert reported.answers[0].verdict is RootComparison.NOT_NOW
 
 
 def test_unknown_trees_are_not_compared() -> None:
@@ -144,43 +144,43 @@ def test_unknown_trees_are_not_compared() -> None:
 
 def test_group_and_leaf_hashes_are_returned_in_request_order() -> None:
     side = filled()
-    (told,), _ = asked(side, HashesRequest(9, P, ()))
-    assert told == HashesResponse(9, is_known=True, hashes=tuple(side.trees.groups(P, 2)))
-    (told,), _ = asked(side, HashesRequest(9, P, (3, 1)))
+    (reported,), _ = asked(side, HashesRequest(9, P, ()))
+    assert reported == HashesResponse(9, is_known=True, hashes=tuple(side.trees.groups(P, 2)))
+    (reported,), _ = asked(side, HashesRequest(9, P, (3, 1)))
     leaves = side.trees.leaves(P, 2, 0, LEAVES)
     expected = [
         *leaves[3 * GROUP_LEAVES : 4 * GROUP_LEAVES],
         *leaves[GROUP_LEAVES : 2 * GROUP_LEAVES],
     ]
-    assert told == HashesResponse(9, is_known=True, hashes=tuple(expected))
+    assert reported == HashesResponse(9, is_known=True, hashes=tuple(expected))
 
 
 @pytest.mark.parametrize("groups", [(0,) * (GROUPS + 1), (GROUPS,)])
 def test_request_for_invalid_groups_is_refused(groups: tuple[int, ...]) -> None:
-    (told,), _ = asked(filled(), HashesRequest(9, P, groups))
-    assert told == HashesResponse(9, is_known=False, hashes=())
+    (reported,), _ = asked(filled(), HashesRequest(9, P, groups))
+    assert reported == HashesResponse(9, is_known=False, hashes=())
 
 
-def listed(side: Side, ask: KeysRequest) -> tuple[Scan, KeysResponse]:
-    _, out = asked(side, ask)
+def listed(side: Side, request: KeysRequest) -> tuple[Scan, KeysResponse]:
+    _, out = asked(side, request)
     (scan,) = out.scans
     assert side.registry.owner_of(scan.id) is side.answers
     assert scan.family is Family.RECORDS
     out = Outbox()
     side.answers.on_scanned(Scanned(scan.id, side.scan(scan)), tick(out=out))
-    (told,) = out.peers[ASKER]
-    assert isinstance(told, KeysResponse)
-    return scan, told
+    (reported,) = out.peers[ASKER]
+    assert isinstance(reported, KeysResponse)
+    return scan, reported
 
 
 def test_key_listing_returns_keys_and_fingerprints_page_by_page() -> None:
     side = filled()
     keys = sorted(side.records)
-    _, told = listed(side, KeysRequest(9, P, b"", b"", 4))
-    assert (told.keys, told.is_last, told.covered) == (tuple(keys[:4]), False, keys[3])
-    assert told.hashes == tuple(fingerprint(key, side.records[key]) for key in keys[:4])
-    _, told = listed(side, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
-    assert (told.keys, told.is_last) == (tuple(keys[4:]), True)
+    _, reported = listed(side, KeysRequest(9, P, b"", b"", 4))
+    assert (reported.keys, reported.is_last, reported.covered) == (tuple(keys[:4]), False, keys[3])
+    assert reported.hashes == tuple(fingerprint(key, side.records[key]) for key in keys[:4])
+    _, reported = listed(side, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
+    assert (reported.keys, reported.is_last) == (tuple(keys[4:]), True)
     assert side.answers.in_flight == 0
 
 
@@ -190,9 +190,9 @@ def test_streamed_records_are_sent_as_stored_and_only_once_durable() -> None:
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4, wants_records=True))
     later = Outbox()
     side.answers.on_scanned(Scanned(out.scans[0].id, side.scan(out.scans[0])), tick(out=later))
-    (told,) = later.held_peers[ASKER]
+    (reported,) = later.held_peers[ASKER]
     records = tuple(side.records[key] for key in keys[:4])
-    assert told == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
+    assert reported == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
 
 
 def test_key_listing_stays_within_the_partition() -> None:
@@ -213,9 +213,9 @@ def test_unreadable_range_is_reported_as_unknown() -> None:
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4))
     later = Outbox()
     side.answers.on_scanned(Scanned(out.scans[0].id, None), tick(out=later))
-    (told,) = later.peers[ASKER]
-    assert isinstance(told, KeysResponse)
-    assert not told.is_known
+    (reported,) = later.peers[ASKER]
+    assert isinstance(reported, KeysResponse)
+    assert not reported.is_known
 
 
 def test_concurrent_scans_for_peers_are_bounded() -> None:
@@ -245,9 +245,9 @@ def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison()
     asked(wiped, over)
     assert wiped.node_clock.report(P) == b""
     assert wiped.peer_clocks == {}
-    (told,), _ = asked(wiped, RootsRequest(10, (line(other),)))
+    (reported,), _ = asked(wiped, RootsRequest(10, (line(other),)))
     asked(wiped, over)  # The node has answered a different request since.
-    assert isinstance(told, RootsResponse)
+    assert isinstance(reported, RootsResponse)
     assert wiped.node_clock.report(P) == b""
 
 
@@ -279,9 +279,9 @@ def test_key_listing_omits_keys_that_the_requester_does_not_replicate() -> None:
         side.hold(key, record(version("a1", key=key)))
     _, out = asked(side, KeysRequest(9, P, b"", b"", 10), asker=third)
     side.on_scanned(out.scans[0], sides.now, out)
-    (told,) = out.peers[third]
-    assert isinstance(told, KeysResponse)
-    assert told.keys == (keys_of(0, 1)[0],)
+    (reported,) = out.peers[third]
+    assert isinstance(reported, KeysResponse)
+    assert reported.keys == (keys_of(0, 1)[0],)
 
 
 def test_unrequested_scan_result_is_ignored() -> None:

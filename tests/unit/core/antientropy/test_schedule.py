@@ -221,10 +221,10 @@ class Asking:
         self.schedule.on_time(tick(self.now, out))
         return [each for each in out.held_peers.get(2, []) if isinstance(each, RootsRequest)]
 
-    def tell(self, ask: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
+    def tell(self, request: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
         out = Outbox()
         self.schedule.on_response(
-            2, RootsResponse(ask.id, answers, epoch=epoch), tick(self.now, out)
+            2, RootsResponse(request.id, answers, epoch=epoch), tick(self.now, out)
         )
         return out
 
@@ -241,10 +241,10 @@ def test_comparison_made_under_a_different_topology_does_not_complete(
 ) -> None:
     """The nodes may disagree on which data they share. Epoch 0 means that the peer sent none."""
     asking = Asking()
-    (ask,) = asking.requests()
+    (request,) = asking.requests()
     asking.topology = replace(asking.topology, epoch=2)
     asking.changed = {1: frozenset({P})}
-    asking.tell(ask, answer(), epoch=epoch)
+    asking.tell(request, answer(), epoch=epoch)
     assert asking.schedule.progress.line(2, P).completed == completed
 
 
@@ -256,23 +256,23 @@ def test_round_with_several_batches_of_partitions_continues_without_a_pause() ->
     (second,) = asking.requests()
     asking.tell(second)
     assert asking.requests() == []
-    partitions = [line.partition for ask in (first, second) for line in ask.lines]
+    partitions = [line.partition for request in (first, second) for line in request.lines]
     assert partitions == list(range(64))
 
 
 def test_results_for_unrequested_partitions_are_ignored() -> None:
     asking = Asking()
-    (ask,) = asking.requests()
-    asking.tell(ask, answer(partition=Partition(63)), answer(), answer())
-    told = {partition: line.completed for _, partition, line in asking.schedule.progress}
-    assert told == {P: 1}
+    (request,) = asking.requests()
+    asking.tell(request, answer(partition=Partition(63)), answer(), answer())
+    reported = {partition: line.completed for _, partition, line in asking.schedule.progress}
+    assert reported == {P: 1}
 
 
 def test_partition_that_became_unproven_after_the_request_is_not_completed() -> None:
     asking = Asking()
-    (ask,) = asking.requests()
+    (request,) = asking.requests()
     asking.side.proofs.mark_unproven([P])
-    asking.tell(ask, answer())
+    asking.tell(request, answer())
     assert asking.schedule.progress.line(2, P).completed == 0
     assert not asking.side.proofs.is_proven(P)
 
@@ -280,22 +280,22 @@ def test_partition_that_became_unproven_after_the_request_is_not_completed() -> 
 def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven() -> None:
     """Otherwise a pending replica would receive its data twice: streamed, and key by key."""
     asking = Asking()
-    (ask,) = asking.requests()
+    (request,) = asking.requests()
     lacking = answer(RootComparison.DIFFER)._replace(is_proven=False)
-    asking.tell(ask, lacking)
+    asking.tell(request, lacking)
     assert asking.schedule.exchanges.in_flight == 0
     asking.tell(*asking.requests())  # the remaining partitions
     asking.side.proofs.mark_unproven([P])
     asking.schedule.kick(asking.now)
-    (ask,) = asking.requests()
-    asking.tell(ask, lacking)
+    (request,) = asking.requests()
+    asking.tell(request, lacking)
     assert asking.schedule.exchanges.in_flight == 1
 
 
 def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -> None:
     asking = Asking()
-    (ask,) = asking.requests()
-    out = asking.tell(ask, answer(RootComparison.FLOORS, report=b"nonsense"))
+    (request,) = asking.requests()
+    out = asking.tell(request, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
     assert asking.side.node_clock.report(P) == b""
@@ -348,24 +348,24 @@ def test_unproven_node_does_not_wait_for_hints() -> None:
 
 def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
     """Start streaming to D, and return a list that collects the nodes it requests records from."""
-    asked: list[int] = []
+    requested: list[int] = []
 
     def is_lost(source: int, target: int, message: object) -> bool:
         if source == D and isinstance(message, KeysRequest) and message.wants_records:
-            asked.append(target)
+            requested.append(target)
         return source == silent
 
     sides.lost = is_lost
     sides.follow(FILLING)
-    return asked
+    return requested
 
 
 def test_pending_replica_streams_from_the_node_it_replaces_even_if_others_answer_first() -> None:
     sides = cluster(B, C, D)
     sides.link(A, D)
-    asked = asked_for_records(sides)
+    requested = asked_for_records(sides)
     sides.run(1)
-    assert {*asked} == {A}
+    assert {*requested} == {A}
     assert sides[D].proofs.is_proven(P)
 
 
@@ -378,9 +378,9 @@ def test_pending_replica_does_not_wait_for_a_predecessor_that_is_down() -> None:
 
 def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() -> None:
     sides = cluster(A, B, C, D)
-    asked = asked_for_records(sides, silent=A)
+    requested = asked_for_records(sides, silent=A)
     sides.run(SOURCE_US / 1e6 - 0.5)
-    assert asked == []
+    assert requested == []
     sides.run(2)
     assert sides[D].records == sides[A].records
     assert sides[D].proofs.is_proven(P)

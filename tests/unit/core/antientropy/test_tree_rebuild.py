@@ -34,9 +34,9 @@ def begin() -> tuple[HashTrees, TreeRebuild]:
 
 
 def slice_of(
-    records: dict[StorageKey, bytes], asked: tuple[bytes, bytes | None], limit: int
+    records: dict[StorageKey, bytes], requested: tuple[bytes, bytes | None], limit: int
 ) -> list[tuple[bytes, bytes]]:
-    start, end = asked
+    start, end = requested
     found: list[tuple[bytes, bytes]] = [
         (key, data)
         for key, data in sorted(records.items())
@@ -77,10 +77,10 @@ def test_writes_before_within_and_after_the_current_slice_are_counted_once() -> 
     change(1, "b1")  # The slice was read earlier, so it has the old version.
     regrowth.on_slice(pairs, WriteBatch(), is_last=False)
     change(0, "b2")  # already scanned
-    asked = regrowth.next_range()
+    requested = regrowth.next_range()
     change(4, "b3")  # The slice is read later, so it has this version.
     change(1, "b4")
-    regrowth.on_slice(slice_of(records, asked, 3), WriteBatch(), is_last=False)
+    regrowth.on_slice(slice_of(records, requested, 3), WriteBatch(), is_last=False)
     change(len(KEYS) - 1, "b5")  # not yet scanned or requested
     regrowth.on_slice(
         slice_of(records, regrowth.next_range(), len(KEYS)), WriteBatch(), is_last=True

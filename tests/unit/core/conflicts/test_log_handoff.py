@@ -64,7 +64,9 @@ class Members:
         node, part = self.nodes[number], self.parts[number]
         out = node.turn(act, WALL_MS)
         assert not any(
-            told == LoggedResponse(told.id, True) for b in out.peers.values() for told in b
+            reported == LoggedResponse(reported.id, True)
+            for b in out.peers.values()
+            for reported in b
         )
         for scan in out.scans:
             event = Scanned(scan.id, answer_scan(scan, dict(node.family(scan.family))))
@@ -142,9 +144,9 @@ def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -
 
 
 def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
-    members, told = Members({}), []
-    members.deliver = lambda source, target, message: told.append(message)
-    ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))
-    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, ask, tick(out=out)))
-    assert told == [LoggedResponse(7, is_done=False)]
+    members, reported = Members({}), []
+    members.deliver = lambda source, target, message: reported.append(message)
+    request = KeepLosers(7, (encode_entry(ENTRIES[0]),))
+    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_request(1, request, tick(out=out)))
+    assert reported == [LoggedResponse(7, is_done=False)]
     assert members.nodes[LEAVES].log() == []

@@ -47,15 +47,15 @@ class Owned(Settlers):
     def owner(self) -> Owner:
         return self.settler
 
-    def ask(self, ask: Any, *, wall_ms: int = WALL_MS) -> Any:
+    def ask(self, request: Any, *, wall_ms: int = WALL_MS) -> Any:
         out = self.owner.turn(
-            lambda o: self.owner.pruner.on_request(ASKER, ask, tick(out=o, wall_ms=wall_ms)),
+            lambda o: self.owner.pruner.on_request(ASKER, request, tick(out=o, wall_ms=wall_ms)),
             wall_ms,
-            ask.key,
+            request.key,
         )
         assert out.peers == {}, "an answer waits for the log"
         [answer] = out.held_peers[ASKER]
-        assert answer.id == ask.id
+        assert answer.id == request.id
         return answer
 
     def state(self, **changes: Any) -> StateResponse:
@@ -64,8 +64,8 @@ class Owned(Settlers):
         return answer
 
     def log(self, *, wall_ms: int = WALL_MS, **changes: Any) -> bool:
-        ask = LogLosers(6, KEY, self.fence, WALL_MS, dot("a1"), dots("b1", "c1"), "a rule")
-        done: bool = self.ask(ask._replace(**changes), wall_ms=wall_ms).is_done
+        request = LogLosers(6, KEY, self.fence, WALL_MS, dot("a1"), dots("b1", "c1"), "a rule")
+        done: bool = self.ask(request._replace(**changes), wall_ms=wall_ms).is_done
         assert done or self.owner.log() == []
         return done
 
@@ -80,19 +80,22 @@ class Owned(Settlers):
 
 def test_state_response_has_the_actor_and_the_whole_record_with_votes() -> None:
     owned = Owned()
-    told = owned.state()
-    assert told == (5, True, owned.owner.replica.actor, False, encode(KEY, STATE))
+    reported = owned.state()
+    assert reported == (5, True, owned.owner.replica.actor, False, encode(KEY, STATE))
 
 
 def test_state_response_omits_the_record_if_the_digest_matches() -> None:
     owned = Owned()
-    told = owned.state(digest=owned.fence.digest)
-    assert (told.is_known, told.is_same, told.record) == (True, True, b"")
+    reported = owned.state(digest=owned.fence.digest)
+    assert (reported.is_known, reported.is_same, reported.record) == (True, True, b"")
 
 
 def test_state_response_for_an_absent_key_has_no_record() -> None:
-    told = Owned().state(key=encode_key("default", b"2"), digest=digest(b"x"))
-    assert (told.is_known, told.is_same, told.record) in ((True, False, b""), (False, False, b""))
+    reported = Owned().state(key=encode_key("default", b"2"), digest=digest(b"x"))
+    assert (reported.is_known, reported.is_same, reported.record) in (
+        (True, False, b""),
+        (False, False, b""),
+    )
 
 
 def test_votes_change_the_record_digest() -> None:
@@ -202,9 +205,11 @@ def test_losers_are_not_logged_if_the_disk_or_the_log_is_full() -> None:
 
 def test_state_response_goes_only_to_the_requester() -> None:
     owned = Owned()
-    ask = StateRequest(5, KEY, 1, b"")
+    request = StateRequest(5, KEY, 1, b"")
     out = owned.owner.turn(
-        lambda o: owned.owner.pruner.on_request(3, ask, tick(out=o, wall_ms=WALL_MS)), WALL_MS, KEY
+        lambda o: owned.owner.pruner.on_request(3, request, tick(out=o, wall_ms=WALL_MS)),
+        WALL_MS,
+        KEY,
     )
     assert isinstance(out, Outbox)
     assert list(out.held_peers) == [3]

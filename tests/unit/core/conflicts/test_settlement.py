@@ -99,7 +99,9 @@ def test_settlement_ends_if_there_is_no_conflict_or_a_replica_is_unproven() -> N
 
 
 def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
-    fences = {node: ask.fence for node, ask in Talk().log() if isinstance(ask, LogLosers)}
+    fences = {
+        node: request.fence for node, request in Talk().log() if isinstance(request, LogLosers)
+    }
     mine = digest(encode(KEY, BOTH))
     assert fences == {node: Fence(4, 10 + node, mine) for node in OWNERS}
 

@@ -432,12 +432,12 @@ def test_responses_from_non_replicas_or_for_other_conflicts_are_ignored() -> Non
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
     settling, number = settlers.settler.settling, settlers.held[0][2].id
-    for sender, tell in (
+    for sender, response in (
         (9, LoggedResponse(number, True)),
         (SECOND, LoggedResponse(number + 1, True)),
     ):
         for _ in range(3):
-            settling.on_response(sender, tell, tick(settlers.now, wall_ms=settlers.wall_ms))
+            settling.on_response(sender, response, tick(settlers.now, wall_ms=settlers.wall_ms))
     out = Outbox()
     for _ in range(3):  # the same replica three times
         settling.on_response(

@@ -146,11 +146,11 @@ class Keeper:
     def down(self, node: NodeNumber) -> None:
         self.turn(lambda handoff, out: handoff.on_down(node, tick()))
 
-    def hear(self, node: NodeNumber, request: int, status: Status = Status.DONE) -> None:
+    def receive(self, node: NodeNumber, request: int, status: Status = Status.DONE) -> None:
         reply = ReplicaWriteReply(request, status, Encoded(b""))
         self.turn(lambda handoff, out: handoff.on_write_reply(node, reply, tick()))
 
-    def hear_read(
+    def receive_read(
         self,
         node: NodeNumber,
         request: int,
@@ -250,7 +250,7 @@ def test_hint_of_a_dropped_keyspace_is_sent_to_any_reachable_replica() -> None:
     keeper.wait()
     [(node, write)] = keeper.take_writes()
     assert node == 1
-    keeper.hear(node, write.id)
+    keeper.receive(node, write.id)
     assert keeper.store == {}
 
 
@@ -292,9 +292,9 @@ def test_updated_hint_is_sent_while_its_older_state_is_in_flight() -> None:
     keeper.wait(2 * SECOND_US)
     newer = keeper.sent()
     assert decode(KEY, newer.record).versions == NEWER.versions
-    keeper.hear(AWAY, write.id)
+    keeper.receive(AWAY, write.id)
     assert keeper.store
-    keeper.hear(AWAY, newer.id)
+    keeper.receive(AWAY, newer.id)
     assert keeper.store == {}
 
 
@@ -329,7 +329,7 @@ def test_unrequested_scan_result_is_ignored() -> None:
 def test_hint_is_deleted_only_after_the_replica_acknowledges_it() -> None:
     keeper, write = delivering()
     assert keeper.store
-    keeper.hear(AWAY, write.id)
+    keeper.receive(AWAY, write.id)
     assert keeper.store == {}
     assert keeper.hints.ledgers[AWAY].delivered == 1
     assert (keeper.handoff.in_flight, keeper.handoff.next_wake()) == (0, None)
@@ -338,7 +338,7 @@ def test_hint_is_deleted_only_after_the_replica_acknowledges_it() -> None:
 @pytest.mark.parametrize("status", [each for each in Status if each is not Status.DONE])
 def test_refused_hint_is_kept_and_resent_after_a_backoff(status: Status) -> None:
     keeper, write = delivering()
-    keeper.hear(AWAY, write.id, status)
+    keeper.receive(AWAY, write.id, status)
     keeper.wait(SECOND_US // 2)
     assert (len(keeper.store), keeper.writes) == (1, [])
     keeper.wait(SECOND_US // 2)
@@ -354,9 +354,9 @@ def test_hint_with_a_lost_acknowledgement_is_resent_with_a_new_request_id() -> N
     keeper.wait(SECOND_US)
     again = keeper.sent()
     assert again.id != write.id
-    keeper.hear(AWAY, write.id)
+    keeper.receive(AWAY, write.id)
     assert keeper.store
-    keeper.hear(AWAY, again.id)
+    keeper.receive(AWAY, again.id)
     assert keeper.store == {}
 
 
@@ -373,8 +373,8 @@ def test_hint_in_flight_is_resent_after_the_replica_reconnects() -> None:
 
 def test_acknowledgement_from_the_wrong_node_or_request_keeps_the_hint() -> None:
     keeper, write = delivering()
-    keeper.hear(3, write.id)
-    keeper.hear(AWAY, write.id + 1)
+    keeper.receive(3, write.id)
+    keeper.receive(AWAY, write.id + 1)
     assert keeper.store
 
 
@@ -394,9 +394,9 @@ def test_hint_for_a_former_replica_goes_to_all_current_replicas() -> None:
     assert list(writes) == [1, 3, 4]
     assert {write.id for write in writes.values()} == {writes[1].id}
     for node in (3, 1):
-        keeper.hear(node, writes[node].id)
+        keeper.receive(node, writes[node].id)
         assert keeper.store
-    keeper.hear(4, writes[4].id)
+    keeper.receive(4, writes[4].id)
     assert keeper.store == {}
 
 
@@ -452,24 +452,24 @@ def test_damaged_hint_is_dropped_and_counted_with_an_alarm() -> None:
 def test_duplicate_acknowledgement_does_not_count_for_another_target() -> None:
     keeper, writes = rerouted()
     for node in (1, 3, 3, 1):
-        keeper.hear(node, writes[node].id)
+        keeper.receive(node, writes[node].id)
     assert keeper.store
 
 
 def test_acknowledgement_is_discarded_when_its_sender_goes_down() -> None:
     keeper, writes = rerouted()
-    keeper.hear(1, writes[1].id)
+    keeper.receive(1, writes[1].id)
     keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
     for node in (3, 4):
-        keeper.hear(node, writes[node].id)
+        keeper.receive(node, writes[node].id)
     assert keeper.store
 
 
 def test_refusal_by_one_of_several_targets_keeps_the_hint() -> None:
     keeper, writes = rerouted()
-    keeper.hear(1, writes[1].id)
-    keeper.hear(3, writes[3].id, Status.REFUSED_FULL)
-    keeper.hear(4, writes[4].id)
+    keeper.receive(1, writes[1].id)
+    keeper.receive(3, writes[3].id, Status.REFUSED_FULL)
+    keeper.receive(4, writes[4].id)
     assert keeper.store
     keeper.wait(SECOND_US)
     assert [node for node, _ in keeper.writes] == [1, 3, 4]
@@ -506,7 +506,7 @@ def test_window_of_one_still_delivers_under_client_load() -> None:
     for _ in range(10):
         keeper.wait(2 * SECOND_US)
         for node, write in keeper.take_writes():
-            keeper.hear(node, write.id)
+            keeper.receive(node, write.id)
     assert keeper.store == {}
 
 
@@ -521,7 +521,7 @@ def test_under_client_load_delivery_pauses_three_times_as_long_as_a_slice_took(
     slice_ = keeper.take_writes()
     keeper.now = Instant(keeper.now + 40_000)
     for node, write in slice_:
-        keeper.hear(node, write.id)
+        keeper.receive(node, write.id)
     if rest_us:
         keeper.wait(rest_us - 1)
         assert keeper.writes == []
@@ -537,7 +537,7 @@ def test_pause_after_a_slow_slice_is_capped_at_one_second() -> None:
     slice_ = keeper.take_writes()
     keeper.now = Instant(keeper.now + 9 * SECOND_US)
     for node, write in slice_:
-        keeper.hear(node, write.id)
+        keeper.receive(node, write.id)
     keeper.wait(SECOND_US)
     assert keeper.writes != []
 
@@ -549,10 +549,10 @@ def test_under_client_load_next_slice_waits_for_all_acknowledgements() -> None:
     keeper.wait()
     first, *rest = keeper.take_writes()
     for node, write in rest:
-        keeper.hear(node, write.id)
+        keeper.receive(node, write.id)
     keeper.wait(SECOND_US)
     assert keeper.writes == []
-    keeper.hear(*(first[0], first[1].id))
+    keeper.receive(*(first[0], first[1].id))
     keeper.wait(2 * SECOND_US)
     assert keeper.writes != []
 
@@ -573,7 +573,7 @@ def test_low_hint_rate_does_not_cause_busy_polling() -> None:
     keeper.keep(3)
     keeper.wait(2 * SECOND_US)
     ((node, write),) = keeper.take_writes()
-    keeper.hear(node, write.id)
+    keeper.receive(node, write.id)
     woken = 0
     while not keeper.scans:
         wakes_at = keeper.handoff.next_wake()
@@ -592,7 +592,7 @@ def test_deliveries_per_second_respect_the_rate_limit(is_busy: bool, rate: int) 
     for _ in range(100):
         keeper.wait(10_000)
         for node, write in keeper.take_writes():
-            keeper.hear(node, write.id)
+            keeper.receive(node, write.id)
             delivered += 1
     burst = rate // 20
     assert rate - burst <= delivered <= rate + burst
@@ -640,9 +640,9 @@ def test_hint_is_checked_as_soon_as_it_expires() -> None:
 def test_expired_hint_is_dropped_only_once_w_replicas_cover_it() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
-    keeper.hear_read(1, request, STATE)
+    keeper.receive_read(1, request, STATE)
     assert keeper.store
-    keeper.hear_read(3, request, record(version("b1", ms=9), seen=context("a1", "b1")))
+    keeper.receive_read(3, request, record(version("b1", ms=9), seen=context("a1", "b1")))
     assert keeper.store == {}
     assert (keeper.hints.ledgers[AWAY].aged, keeper.hints.ledgers[AWAY].delivered) == (1, 0)
 
@@ -663,8 +663,8 @@ def test_expired_hint_is_kept_if_a_replica_does_not_cover_it(
 ) -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
-    keeper.hear_read(1, request, STATE)
-    keeper.hear_read(3, request, held, status, data)
+    keeper.receive_read(1, request, STATE)
+    keeper.receive_read(3, request, held, status, data)
     assert keeper.store
     assert keeper.handoff.in_flight == 0
 
@@ -672,17 +672,17 @@ def test_expired_hint_is_kept_if_a_replica_does_not_cover_it(
 def test_duplicate_read_response_does_not_count_for_another_replica() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
-    keeper.hear_read(1, request, STATE)
-    keeper.hear_read(1, request, STATE)
+    keeper.receive_read(1, request, STATE)
+    keeper.receive_read(1, request, STATE)
     assert keeper.store
 
 
 def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
-    keeper.hear_read(1, request, STATE)
+    keeper.receive_read(1, request, STATE)
     keeper.turn(lambda handoff, out: handoff.on_down(1, tick()))
-    keeper.hear_read(3, request, STATE)
+    keeper.receive_read(3, request, STATE)
     assert keeper.store
 
 
@@ -708,8 +708,8 @@ def test_new_write_during_the_expiry_check_keeps_the_hint() -> None:
     request = keeper.reads[0][1].id
     keeper.age_ms = 0
     keeper.keep(state=NEWER)
-    keeper.hear_read(1, request, STATE)
-    keeper.hear_read(3, request, STATE)
+    keeper.receive_read(1, request, STATE)
+    keeper.receive_read(3, request, STATE)
     assert keeper.store
 
 
@@ -728,7 +728,7 @@ def test_unexpired_hint_is_not_checked_against_other_replicas() -> None:
 
 def test_read_response_does_not_acknowledge_a_delivery() -> None:
     keeper, write = delivering()
-    keeper.hear_read(AWAY, write.id, STATE)
+    keeper.receive_read(AWAY, write.id, STATE)
     assert keeper.store
 
 
@@ -791,7 +791,7 @@ def test_all_hints_are_delivered_after_any_history_once_replicas_respond(
             keeper.scan()
         keeper.wait(SECOND_US)
         for node, write in keeper.take_writes():
-            keeper.hear(node, write.id)
+            keeper.receive(node, write.id)
     assert (keeper.store, keeper.handoff.in_flight) == ({}, 0)
     assert keeper.handoff.next_wake() is None
 
@@ -808,7 +808,7 @@ def step(keeper: Keeper, what: str, node: NodeNumber) -> None:
         case "ack" | "refuse" if keeper.writes:
             status = Status.DONE if what == "ack" else Status.REFUSED_LOAD
             sender, write = keeper.writes.pop(0)
-            keeper.hear(sender, write.id, status)
+            keeper.receive(sender, write.id, status)
         case "scan" if keeper.scans:
             keeper.scan()
         case "wait" | "long":
@@ -823,7 +823,7 @@ def test_hurry_resumes_a_paused_hint_scan() -> None:
     keeper = Keeper(up=[AWAY])
     keeper.keep()
     keeper.wait()
-    keeper.hear(AWAY, keeper.writes[-1][1].id, Status.REFUSED_LOAD)
+    keeper.receive(AWAY, keeper.writes[-1][1].id, Status.REFUSED_LOAD)
     keeper.wait()  # The scan reaches the end of the range and pauses.
     sent = len(keeper.writes)
     keeper.turn()
@@ -849,5 +849,5 @@ def test_deliveries_to_other_replicas_continue_when_one_goes_down() -> None:
     sent = dict(keeper.take_writes())
     keeper.down(2)
     assert keeper.handoff.in_flight == 1
-    keeper.hear(3, sent[3].id)
+    keeper.receive(3, sent[3].id)
     assert list(keeper.store) == [hint_key(2, KEY)]

@@ -448,11 +448,11 @@ def test_fallback_neither_stores_nor_returns_data_of_a_dropped_keyspace() -> Non
     fallback = FallbackRig()
     fallback.replica.follow(made)
     slot = fallback.node.owners_of(name)[0]
-    asked = replica_write(state, "b1", key=name, record=encode(name, state), fallback_for=slot)
+    request = replica_write(state, "b1", key=name, record=encode(name, state), fallback_for=slot)
     for known, kept in ((made, 1), (dropped, 0)):
         fallback.replica.follow(known)
         fallback.begin()
-        assert fallback.node.on_write(asked, NOW).status is Status.DONE
+        assert fallback.node.on_write(request, NOW).status is Status.DONE
         read = fallback.node.on_read(ReplicaRead(5, name, at(SECOND_US), b""), NOW)
         assert bool(read.record) is bool(kept)
         fallback.end()

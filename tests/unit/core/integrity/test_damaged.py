@@ -74,8 +74,8 @@ class Rig:
         return [(node, each) for node, queue in out.peers.items() for each in queue]
 
     def read(self) -> Status:
-        asked = ReplicaRead(5, KEY, at(3_600 * SECOND_US), b"")
-        return self.replica.on_read(asked, self.now).status
+        request = ReplicaRead(5, KEY, at(3_600 * SECOND_US), b"")
+        return self.replica.on_read(request, self.now).status
 
     def scanned(self, *pairs: tuple[bytes, bytes]) -> None:
         self.integrity.on_scanned(Scanned(self.scans[-1].id, list(pairs)), self.tick)
@@ -196,8 +196,8 @@ def test_former_replica_recovers_a_damaged_record_from_the_current_replicas() ->
     rig.replica.follow(topology(5))
     other = owned_by(rig.replica.topology, 1, is_owner=False)
     rig.disk = {other: SPOILT}
-    asked = ReplicaRead(5, other, at(SECOND_US), b"")
-    sent = rig.turn(lambda: rig.replica.on_read(asked, rig.now))
+    request = ReplicaRead(5, other, at(SECOND_US), b"")
+    sent = rig.turn(lambda: rig.replica.on_read(request, rig.now))
     topology_now = rig.replica.topology
     partition = partition_of_key(other, topology_now.partition_bits)
     assert [node for node, _ in sent] == [*topology_now.current_replicas(partition, 3)]

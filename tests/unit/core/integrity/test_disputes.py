@@ -6,8 +6,7 @@ import pytest
 
 from kvnode.core.constants import DISPUTED_KEYS_MAX
 from kvnode.core.integrity.disputes import Disputes
-from kvnode.core.integrity.inquiry import REST_US
-from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
+from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (
     Instant,
@@ -146,7 +145,7 @@ def test_dispute_is_retried_until_every_replica_responds() -> None:
     rig.answer(1, record(WRONG))
     rig.answer(2, record(RIGHT))
     assert rig.answer(3, EMPTY, status=Status.ABSTAINED) == {}
-    assert rig.time(PATIENCE_US) == []
+    assert rig.time(TIMEOUT_US) == []
     assert len(rig.time(REST_US)) == 3
     for node in (1, 2):
         assert rig.answer(node, record(WRONG), number=2) == {}

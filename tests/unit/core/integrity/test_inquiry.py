@@ -23,11 +23,11 @@ class Rig:
         )
         self.now = NOW
 
-    def begin(self, asked: Inquiry, out: Outbox) -> Inquiry | None:
-        if asked.key in self.foreign:
+    def begin(self, requested: Inquiry, out: Outbox) -> Inquiry | None:
+        if requested.key in self.foreign:
             return None
-        self.begun.append(asked)
-        return asked
+        self.begun.append(requested)
+        return requested
 
     def add(self, *keys: StorageKey) -> list[bool]:
         return [self.inquiries.add(key, self.now) for key in keys]
@@ -43,12 +43,12 @@ class Rig:
 def test_key_is_not_added_again_while_queued_or_in_flight() -> None:
     rig = Rig()
     assert rig.add(KEYS[0], KEYS[0]) == [True, False]
-    (asked,) = rig.time()
-    assert asked == Inquiry(KEYS[0], TAG | 1, Instant(NOW + TIMEOUT_US), 1)
-    assert rig.inquiries.get(asked.id) is asked
+    (requested,) = rig.time()
+    assert requested == Inquiry(KEYS[0], TAG | 1, Instant(NOW + TIMEOUT_US), 1)
+    assert rig.inquiries.get(requested.id) is requested
     assert rig.add(KEYS[0]) == [False]
-    rig.inquiries.close(asked)
-    assert (rig.inquiries.keys, rig.inquiries.get(asked.id)) == (0, None)
+    rig.inquiries.close(requested)
+    assert (rig.inquiries.keys, rig.inquiries.get(requested.id)) == (0, None)
     assert rig.add(KEYS[0]) == [True]
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.constants import DAMAGED_KEYS_MAX
-from kvnode.core.integrity.inquiry import REST_US
-from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
+from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US
 from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
@@ -42,9 +41,9 @@ class Rig:
         self.now = Instant(self.now + later_us)
         out = Outbox()
         self.recovery.on_time(self.now, out)
-        asked = [(node, message) for node, queue in out.peers.items() for message in queue]
-        reads = [(node, read) for node, read in asked if isinstance(read, ReplicaRead)]
-        assert len(reads) == len(asked)
+        requested = [(node, message) for node, queue in out.peers.items() for message in queue]
+        reads = [(node, read) for node, read in requested if isinstance(read, ReplicaRead)]
+        assert len(reads) == len(requested)
         return reads
 
     def answer(
@@ -94,7 +93,7 @@ def test_after_one_timeout_enough_proven_replicas_suffice_for_recovery() -> None
     rig.answer(2, NEW)
     rig.answer(3, NEW)
     assert rig.put == []
-    assert rig.time(PATIENCE_US) == []
+    assert rig.time(TIMEOUT_US) == []
     assert len(rig.time(REST_US)) == 3
     rig.answer(2, NEW, number=2)
     assert rig.put == []
@@ -109,7 +108,7 @@ def test_record_is_never_recovered_from_too_few_replicas() -> None:
     for number in range(1, 6):
         assert len(rig.time(REST_US)) == 2
         rig.answer(2, NEW, number=number)
-        rig.time(PATIENCE_US)
+        rig.time(TIMEOUT_US)
     assert rig.put == []
     assert rig.recovery.damaged == 1
 
@@ -132,7 +131,7 @@ def test_recovery_is_retried_if_a_replica_abstains_or_refuses(status: Status) ->
     rig.time()
     rig.answer(2, NEW)
     rig.answer(3, EMPTY, status)
-    rig.time(PATIENCE_US)
+    rig.time(TIMEOUT_US)
     assert rig.put == []
     assert len(rig.time(REST_US)) == 2
 
@@ -197,11 +196,11 @@ def test_tracked_and_concurrent_recoveries_are_bounded() -> None:
     rig = Rig()
     keys = [encode_key("default", b"%d" % number) for number in range(DAMAGED_KEYS_MAX + 5)]
     assert [rig.damage(key) for key in keys] == [True] * DAMAGED_KEYS_MAX + [False] * 5
-    asked = rig.time()
-    assert len(asked) == 2 * 16
+    requested = rig.time()
+    assert len(requested) == 2 * 16
     assert rig.recovery.damaged == DAMAGED_KEYS_MAX
-    assert rig.recovery.next_wake() == at(PATIENCE_US)
-    assert len(rig.time(PATIENCE_US)) == 2 * 16
+    assert rig.recovery.next_wake() == at(TIMEOUT_US)
+    assert len(rig.time(TIMEOUT_US)) == 2 * 16
     assert rig.recovery.damaged == DAMAGED_KEYS_MAX
 
 

@@ -13,7 +13,7 @@ from tests.support.heartbeats import MINUTE_US, Pair
 S = 1_000_000
 MS = 1_000
 START = Instant(S)
-LIFE, LATER_LIFE = 7, 8
+INCARNATION, LATER_INCARNATION = 7, 8
 
 
 class Bench:
@@ -32,7 +32,7 @@ class Bench:
         self.changes += [(self.now - START, type(one.event).__name__) for one in changes]
         self.detector.check()
 
-    def open(self, life: int = LIFE) -> None:
+    def open(self, life: int = INCARNATION) -> None:
         self.note(self.detector.on_opened(2, life, self.now))
 
     def lose(self) -> None:
@@ -68,7 +68,7 @@ class Bench:
         return [what for _, what in self.changes]
 
     @property
-    def standing(self) -> PeerState:
+    def peer_state(self) -> PeerState:
         return self.detector.state(2)
 
 
@@ -90,9 +90,9 @@ def bench() -> Bench:
 def test_peer_is_down_until_connected_and_then_immediately_up() -> None:
     bench = Bench()
     bench.run(S)
-    assert (bench.standing, bench.beats) == (PeerState.DOWN, [])
+    assert (bench.peer_state, bench.beats) == (PeerState.DOWN, [])
     bench.open()
-    assert bench.standing is PeerState.UP
+    assert bench.peer_state is PeerState.UP
     assert bench.told == ["PeerUp"]
 
 
@@ -192,24 +192,24 @@ def test_peer_that_announces_shutdown_is_suspect_until_it_reconnects(bench: Benc
     bench.run(S)
     assert bench.told == ["PeerSuspect"]
     bench.lose()
-    bench.open(LATER_LIFE)
+    bench.open(LATER_INCARNATION)
     assert bench.told == ["PeerSuspect", "PeerDown", "PeerUp"]
     bench.note(bench.detector.on_leaving(2, bench.now))
     bench.lose()
     bench.note(bench.detector.on_leaving(2, bench.now))
-    assert bench.standing is PeerState.DOWN
+    assert bench.peer_state is PeerState.DOWN
 
 
 def test_removed_member_is_marked_down_and_forgotten(bench: Bench) -> None:
     bench.note(bench.detector.drop(2, "gone", bench.now))
     assert bench.told == ["PeerDown"]
     detector, now = bench.detector, bench.now
-    assert detector.on_opened(2, LIFE, now) == detector.on_lost(2, "", now) == []
+    assert detector.on_opened(2, INCARNATION, now) == detector.on_lost(2, "", now) == []
     assert detector.on_responses(2, now, has_more=False) == detector.on_echo(2, 1, now) == []
     assert detector.on_leaving(2, now) == []
     assert detector.begin_beat(2, now) == 0
     bench.ask()
-    assert bench.standing is PeerState.DOWN
+    assert bench.peer_state is PeerState.DOWN
     assert detector.poll(now) == ([], [], [])
 
 
@@ -281,7 +281,7 @@ def test_flapping_peer_takes_longer_to_be_marked_up_each_time_up_to_30_seconds(
         bench.run(10 * MS)
         bench.open()
         opened = bench.now
-        while bench.standing is not PeerState.UP:
+        while bench.peer_state is not PeerState.UP:
             bench.run(50 * MS)
         took.append(bench.now - opened)
     needed = [0, 250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000]
@@ -328,7 +328,7 @@ def test_stable_minute_resets_the_flapping_penalty(bench: Bench) -> None:
     bench.lose()
     bench.open()
     bench.run(400 * MS)
-    assert bench.standing is PeerState.UP
+    assert bench.peer_state is PeerState.UP
 
 
 def test_minute_of_downtime_resets_the_flapping_penalty(bench: Bench) -> None:
@@ -340,7 +340,7 @@ def test_minute_of_downtime_resets_the_flapping_penalty(bench: Bench) -> None:
     bench.run(MINUTE_US)
     bench.open()
     bench.run(400 * MS)
-    assert bench.standing is PeerState.UP
+    assert bench.peer_state is PeerState.UP
 
 
 def test_restarted_peer_has_no_flapping_penalty(bench: Bench) -> None:
@@ -348,7 +348,7 @@ def test_restarted_peer_has_no_flapping_penalty(bench: Bench) -> None:
         bench.lose()
         bench.run(100 * MS)
         bench.open(life)
-        assert bench.standing is PeerState.UP
+        assert bench.peer_state is PeerState.UP
 
 
 def test_false_suspicion_doubles_the_suspicion_timeout(bench: Bench) -> None:
@@ -356,10 +356,10 @@ def test_false_suspicion_doubles_the_suspicion_timeout(bench: Bench) -> None:
     for _ in range(3):
         bench.answers = False
         bench.ask()
-        asked = bench.now
-        while bench.standing is PeerState.UP:
+        requested = bench.now
+        while bench.peer_state is PeerState.UP:
             bench.run(5 * MS)
-        noticed.append((bench.now - asked) // MS)
+        noticed.append((bench.now - requested) // MS)
         bench.answers = True
         bench.answer()
         bench.run(5 * S)
@@ -416,7 +416,7 @@ def test_frequently_paused_node_still_detects_a_failed_peer(bench: Bench) -> Non
 def test_busy_node_that_polls_slightly_late_detects_failure_in_time(bench: Bench) -> None:
     bench.answers = False
     begun = bench.now
-    while bench.standing is PeerState.UP:
+    while bench.peer_state is PeerState.UP:
         bench.now = Instant(bench.detector.next_poll() + 45 * MS)
         bench.look()
     assert bench.now - begun <= 2 * S
@@ -469,12 +469,12 @@ def test_failure_is_detected_within_two_seconds_on_a_high_jitter_link(bench: Ben
         number = bench.detector.begin_beat(2, bench.now)
         bench.run(400 * MS if late % 2 else 0)
         bench.note(bench.detector.on_echo(2, number, bench.now))
-    heard = bench.now - START
+    received = bench.now - START
     assert bench.changes == []
     bench.run(2 * S)
     ((at, what),) = bench.changes
     assert what == "PeerDown"
-    assert 1_750 * MS <= at - heard <= 1_850 * MS
+    assert 1_750 * MS <= at - received <= 1_850 * MS
 
 
 @pytest.mark.slow
@@ -497,7 +497,7 @@ def test_state_changes_name_the_peer_and_the_reason(bench: Bench) -> None:
     detector, now = bench.detector, bench.now
     (leaving,) = detector.on_leaving(2, now)
     (lost,) = detector.on_lost(2, "gone", now)
-    (opened,) = detector.on_opened(2, LATER_LIFE, now)
+    (opened,) = detector.on_opened(2, LATER_INCARNATION, now)
     assert leaving == (PeerSuspect(2), "stopping")
     assert lost == (PeerDown(2), "gone")
     assert opened == (PeerUp(2), "heard")

@@ -357,8 +357,8 @@ def test_under_overload_a_light_client_is_served_alongside_a_greedy_one() -> Non
             ops = frame(2, [tick], deadline_us=Instant(now + SECOND_US))
             machine.take(gate.arrive("modest", ops, now))
         answered += machine.step(now, 5 * MS)
-    asked = 200
-    assert sum(session == 2 for session, _ in answered) >= 0.95 * asked
+    requested = 200
+    assert sum(session == 2 for session, _ in answered) >= 0.95 * requested
     assert not [each for each in machine.refused if each[0] == 2]
 
 

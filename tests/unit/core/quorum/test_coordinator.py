@@ -116,7 +116,7 @@ class Desk:
         self.begin(now).on_writes(origin, [put(**changes)])
         self.end()
 
-    def hear_write(
+    def receive_write(
         self,
         node: NodeNumber,
         status: Status = Status.DONE,
@@ -130,7 +130,7 @@ class Desk:
         self.begin(at(10)).on_write_reply(node, reply)
         self.end()
 
-    def hear_read(
+    def receive_read(
         self,
         node: NodeNumber,
         state: Record | None,
@@ -143,7 +143,7 @@ class Desk:
         self.begin(at(10)).on_read_reply(node, reply)
         self.end()
 
-    def hear_forward(self, node: NodeNumber, reply: PutResult | Failure) -> None:
+    def receive_forward(self, node: NodeNumber, reply: PutResult | Failure) -> None:
         self.begin(at(10)).on_forward_reply(node, reply)
         self.end()
 
@@ -209,9 +209,9 @@ def test_local_acknowledgement_waits_for_the_wal_sync() -> None:
 def test_write_succeeds_after_w_acknowledgements_with_a_signed_context() -> None:
     desk = Desk()
     desk.put(seen=context("b4"))
-    desk.hear_write(2)
+    desk.receive_write(2)
     assert desk.answers == []
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     result = desk.result()
     assert (result.id, result.acked, result.newer) == (8, (2, ME), 0)
     assert open_context(CLUSTER_KEY, KEY, result.context) == context("a1", "b4")
@@ -221,9 +221,9 @@ def test_write_succeeds_after_w_acknowledgements_with_a_signed_context() -> None
 def test_response_after_the_operation_completed_is_ignored() -> None:
     desk = Desk()
     desk.put(w=1)
-    desk.hear_write(2)
+    desk.receive_write(2)
     assert desk.answers
-    desk.hear_write(3)
+    desk.receive_write(3)
     assert desk.answers == []
 
 
@@ -234,14 +234,14 @@ def test_sibling_returned_by_a_replica_is_merged_locally_and_reported_as_newer()
     assert isinstance(message, ReplicaWrite)
     mine = decode(KEY, message.record).versions[0]
     state = record(mine, version("b1", ms=9))
-    desk.hear_write(2, state=state)
+    desk.receive_write(2, state=state)
     [repair] = desk.sent(ME)
     assert isinstance(repair, ReplicaWrite)
     assert (repair.kind, repair.record) == (WriteKind.REPAIR, encode(KEY, state))
     assert repair.id == message.id
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     assert desk.answers == []
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     assert desk.result().newer == stamp(9)
     sealed = desk.result().context
     assert open_context(CLUSTER_KEY, KEY, sealed) == Context({}, frozenset((dot("a1"),)))
@@ -250,20 +250,20 @@ def test_sibling_returned_by_a_replica_is_merged_locally_and_reported_as_newer()
 def test_coordinator_does_not_count_towards_w_if_it_cannot_store_returned_state() -> None:
     desk = Desk()
     desk.put()
-    desk.hear_write(ME)
-    desk.hear_write(2, state=record(version("b1", ms=9)))
-    desk.hear_write(ME, Status.REFUSED_FULL)
+    desk.receive_write(ME)
+    desk.receive_write(2, state=record(version("b1", ms=9)))
+    desk.receive_write(ME, Status.REFUSED_FULL)
     assert desk.answers == []
-    desk.hear_write(3)
+    desk.receive_write(3)
     assert desk.result().acked == (ME, 2, 3)
 
 
 def test_an_acknowledgement_whose_record_is_damaged_still_counts() -> None:
     desk = Desk(reachable=(2,))
     desk.put()
-    desk.hear_write(2, data=b"\x01\x02")
+    desk.receive_write(2, data=b"\x01\x02")
     assert desk.sent(ME) == []
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     assert desk.result().acked == (2, ME)
 
 
@@ -276,9 +276,9 @@ def test_refusals_make_a_write_uncertain_once_w_is_out_of_reach(
 ) -> None:
     desk = Desk()
     desk.put()
-    desk.hear_write(2, status)
+    desk.receive_write(2, status)
     assert desk.answers == []
-    desk.hear_write(3, status)
+    desk.receive_write(3, status)
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
     assert [reply.answer for reply in failure.replies].count(answer) == 2
@@ -300,7 +300,7 @@ def test_write_does_not_wait_for_an_unreachable_replica() -> None:
     desk = Desk(reachable=(3,))
     desk.put()
     assert list(desk.out.peers) == [3]
-    desk.hear_write(3, Status.ABSTAINED)
+    desk.receive_write(3, Status.ABSTAINED)
     answers = {reply.node: reply.answer for reply in desk.failure().replies}
     assert answers == {ME: "pending", 2: "unreached", 3: "refused: abstained"}
 
@@ -318,7 +318,7 @@ def test_write_is_uncertain_when_the_connections_to_its_replicas_break() -> None
 def test_losing_a_replica_after_its_acknowledgement_does_not_fail_the_write() -> None:
     desk = Desk()
     desk.put(w=3)
-    desk.hear_write(2)
+    desk.receive_write(2)
     desk.lose(2)
     assert desk.answers == []
     assert desk.desk.in_flight == 1
@@ -340,7 +340,7 @@ def test_a_write_is_uncertain_at_its_deadline_and_not_before() -> None:
 def test_timer_of_a_completed_write_is_released_after_about_a_second() -> None:
     desk = Desk()
     desk.put(w=1, deadline_us=at(600 * SECOND_US))
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     desk.wait(SECOND_US + 150_000)
     assert desk.desk.next_wake() is None
 
@@ -430,7 +430,7 @@ def test_non_replica_forwards_a_write_to_one_replica() -> None:
     assert desk.desk.owns(key, 3) is False
     assert owner != ME
     assert message == put(key=key, id=FIRST_ID + 1)
-    desk.hear_forward(owner, PutResult(FIRST_ID + 1, b"sealed there", (owner,), 7))
+    desk.receive_forward(owner, PutResult(FIRST_ID + 1, b"sealed there", (owner,), 7))
     assert desk.result() == PutResult(8, b"sealed there", (owner,), 7)
     assert desk.desk.in_flight == 0
 
@@ -442,7 +442,7 @@ def test_failure_of_a_forwarded_write_is_returned_unchanged() -> None:
     there = Failure(
         FIRST_ID + 1, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "too few", 0, replies=()
     )
-    desk.hear_forward(owner, there)
+    desk.receive_forward(owner, there)
     assert desk.failure() == there._replace(id=8)
 
 
@@ -458,7 +458,7 @@ def test_write_is_never_forwarded_twice() -> None:
 def test_result_of_a_forwarded_write_goes_to_the_forwarding_node() -> None:
     desk = Desk()
     desk.put(w=1, origin=-3)
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     [message] = desk.out.peers[3]
     assert isinstance(message, PutResult)
     assert desk.out.clients == {}
@@ -552,20 +552,20 @@ def test_response_of_the_wrong_kind_does_not_complete_an_operation(kind: str) ->
     if kind == "get":
         desk.held.clear()
         desk.get()
-        desk.hear_write(2)
+        desk.receive_write(2)
     else:
         desk.put()
-        desk.hear_read(2, None)
-    desk.hear_forward(2, PutResult(FIRST_ID + 1, b"", (), 0))
+        desk.receive_read(2, None)
+    desk.receive_forward(2, PutResult(FIRST_ID + 1, b"", (), 0))
     assert desk.answers == []
     assert desk.desk.in_flight == 1
 
 
 def test_responses_for_an_unknown_operation_are_ignored() -> None:
     desk = Desk()
-    desk.hear_write(2, op_id=9)
-    desk.hear_read(2, None, op_id=9)
-    desk.hear_forward(2, PutResult(9, b"", (), 0))
+    desk.receive_write(2, op_id=9)
+    desk.receive_read(2, None, op_id=9)
+    desk.receive_forward(2, PutResult(9, b"", (), 0))
     assert desk.answers == []
 
 
@@ -578,10 +578,10 @@ def test_read_uses_the_local_record_directly_and_sends_a_request_to_one_replica(
     desk = Desk()
     desk.held[KEY] = encode(KEY, STATE)
     desk.get()
-    [(node, [ask])] = desk.out.peers.items()
+    [(node, [request])] = desk.out.peers.items()
     assert node != ME
-    assert ask == ReplicaRead(FIRST_ID + 1, KEY, at(DEADLINE_US), b"")
-    desk.hear_read(node, STATE)
+    assert request == ReplicaRead(FIRST_ID + 1, KEY, at(DEADLINE_US), b"")
+    desk.receive_read(node, STATE)
     value = desk.value()
     assert (value.id, value.value, value.timestamp) == (7, b"b1", stamp())
     assert (value.confidence, value.detail) == (Confidence.AGREED, None)
@@ -597,8 +597,10 @@ def test_read_of_a_large_local_record_requests_only_metadata_from_other_replicas
     desk = Desk()
     desk.held[KEY] = encode(KEY, record(version("b1", bytes(size))))
     desk.get(explain=explain)
-    asks = [ask for asks in desk.out.peers.values() for ask in asks]
-    assert {ask.metadata_only for ask in asks if isinstance(ask, ReplicaRead)} == {will_do}
+    requests = [request for requests in desk.out.peers.values() for request in requests]
+    assert {request.metadata_only for request in requests if isinstance(request, ReplicaRead)} == {
+        will_do
+    }
 
 
 def test_read_with_r_of_one_completes_within_the_turn() -> None:
@@ -703,7 +705,7 @@ def test_explained_read_reports_every_replica() -> None:
     desk = Desk()
     desk.get(r=1, explain=True)
     for node in list(desk.out.peers):
-        desk.hear_read(node, None)
+        desk.receive_read(node, None)
     detail = desk.value().detail
     assert detail is not None
     assert [each.node for each in detail.replicas] == OWNERS
@@ -713,13 +715,13 @@ def test_stale_replica_is_repaired_before_the_read_returns() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
-    desk.hear_read(node, STATE)
+    desk.receive_read(node, STATE)
     [repair] = desk.sent(ME)
     assert isinstance(repair, ReplicaWrite)
     assert (repair.id, repair.kind) == (FIRST_ID + 1, WriteKind.REPAIR)
     assert decode(KEY, repair.record) == STATE
     assert desk.answers == []
-    desk.hear_write(ME)
+    desk.receive_write(ME)
     assert desk.value().value == b"b1"
 
 
@@ -727,8 +729,8 @@ def test_failed_read_repair_is_reported() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
-    desk.hear_read(node, STATE)
-    desk.hear_write(ME, Status.REFUSED_FULL)
+    desk.receive_read(node, STATE)
+    desk.receive_write(ME, Status.REFUSED_FULL)
     detail = desk.value().detail
     assert detail is not None
     assert detail.repair_failed
@@ -738,7 +740,7 @@ def test_read_returns_if_its_repair_times_out() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
-    desk.hear_read(node, STATE)
+    desk.receive_read(node, STATE)
     desk.wait(60_000)
     assert desk.value().value == b"b1"
 
@@ -789,29 +791,29 @@ def test_slow_read_is_hedged_and_completes_without_the_slow_replica() -> None:
     [slow, other] = [node for node in OWNERS if node != ME]
     for number in range(1, 9):  # Establish the normal latency.
         desk.get()
-        desk.hear_read(slow, STATE, op_id=FIRST_ID + number)
-        desk.hear_write(ME, op_id=FIRST_ID + number)
+        desk.receive_read(slow, STATE, op_id=FIRST_ID + number)
+        desk.receive_write(ME, op_id=FIRST_ID + number)
     desk.get()
     desk.wait(2_000)
     assert desk.out.peers == {}
     desk.wait(10_000)
     assert list(desk.out.peers) == [other]
-    desk.hear_read(other, STATE, op_id=FIRST_ID + 9)
-    desk.hear_write(ME, op_id=FIRST_ID + 9)
+    desk.receive_read(other, STATE, op_id=FIRST_ID + 9)
+    desk.receive_write(ME, op_id=FIRST_ID + 9)
     assert desk.value().value == b"b1"
 
 
 def test_hedged_reads_are_limited_to_a_share_of_all_reads() -> None:
-    desk, asked = Desk(), 0
+    desk, requested = Desk(), 0
     for number in range(1_000):
         start = 200_000 * number
         desk.get(at(start), deadline_us=at(start + 150_000))
         # No replica has responded, so the read is hedged if the budget allows.
         desk.wait(start + 120_000)
-        asked += len(desk.out.peers)
+        requested += len(desk.out.peers)
         desk.wait(start + 190_000)
-    assert 45 <= asked <= 1_000 * desk.limits.hedge_share + 1
-    assert desk.desk.hedges == asked
+    assert 45 <= requested <= 1_000 * desk.limits.hedge_share + 1
+    assert desk.desk.hedges == requested
     assert desk.desk.in_flight == 0
 
 
@@ -831,7 +833,7 @@ def test_operation_ids_wrap_around_and_skip_the_id_of_unawaited_repairs() -> Non
     taken = []
     for _ in range(2):
         desk.get(r=1)
-        [ask] = desk.sent(ME)
-        assert isinstance(ask, ReplicaRead)
-        taken.append(ask.id)
+        [request] = desk.sent(ME)
+        assert isinstance(request, ReplicaRead)
+        taken.append(request.id)
     assert taken == [OPERATION_ID_MAX, 1]

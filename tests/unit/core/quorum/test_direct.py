@@ -65,15 +65,15 @@ class Desk:
 
     def read(self, held: Record | None, **changes: Any) -> GetResult | None:
         """Send a direct read with the current epoch. Return its result, or None if it must wait."""
-        asked = get(epoch=self.replica.topology.epoch)._replace(**changes)
-        self.begin(held, asked.key).on_get(SESSION, asked)
+        request = get(epoch=self.replica.topology.epoch)._replace(**changes)
+        self.begin(held, request.key).on_get(SESSION, request)
         (answer,) = self.out.clients.get(SESSION, [None])
         assert answer is None or isinstance(answer, GetResult)
         return answer
 
     def digest(self, held: Record | None, **changes: Any) -> int:
-        ask = ClientDigest(9, KEY, DEFAULT, self.replica.topology.epoch)._replace(**changes)
-        self.begin(held, ask.key).direct.on_digests(SESSION, [ask])
+        request = ClientDigest(9, KEY, DEFAULT, self.replica.topology.epoch)._replace(**changes)
+        self.begin(held, request.key).direct.on_digests(SESSION, [request])
         (answer,) = self.out.clients[SESSION]
         assert isinstance(answer, DigestResult)
         assert answer.id == 9

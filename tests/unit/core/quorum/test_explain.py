@@ -63,7 +63,7 @@ def report_of(op: ReadOp, node: int) -> ReplicaReport:
     return found
 
 
-def heard(op: ReadOp, node: int, answer: ReplicaReadReply, after_us: int = 250) -> ReadOp:
+def with_replies(op: ReadOp, node: int, answer: ReplicaReadReply, after_us: int = 250) -> ReadOp:
     op.contacted.append(node)
     op.replies.add(node, answer, after_us)
     return op
@@ -118,7 +118,7 @@ def test_counter_is_reported_as_its_merged_value_with_its_expiry() -> None:
 
 
 def test_replica_reports_are_omitted_unless_explain_is_requested() -> None:
-    op = heard(read(explain=False), 1, reply(MERGED))
+    op = with_replies(read(explain=False), 1, reply(MERGED))
     op.repaired.append(2)
     op.repair_failed = True
     assert describe(op, DECISION, MERGED) == Detail(
@@ -133,19 +133,19 @@ def test_replica_reports_are_omitted_unless_explain_is_requested() -> None:
 
 
 def test_responding_replica_is_reported_with_its_versions_and_counted_vote() -> None:
-    op = heard(read(), 2, reply(MERGED))
+    op = with_replies(read(), 2, reply(MERGED))
     assert report_of(op, 2) == ReplicaReport(
         2, "record", 250, (A1, B1), B1, is_proven=True, is_primary=True, checksum="ok"
     )
 
 
 def test_replica_without_a_record_is_reported_as_absent() -> None:
-    report = report_of(heard(read(), 1, reply(None)), 1)
+    report = report_of(with_replies(read(), 1, reply(None)), 1)
     assert (report.answer, report.versions, report.vote) == ("absent", (), A1)
 
 
 def test_unproven_replica_is_reported_as_unproven() -> None:
-    assert report_of(heard(read(), 1, reply(MERGED, Status.UNPROVEN)), 1).is_proven is False
+    assert report_of(with_replies(read(), 1, reply(MERGED, Status.UNPROVEN)), 1).is_proven is False
 
 
 def test_pending_response_is_distinguished_from_a_replica_not_queried() -> None:
@@ -172,12 +172,12 @@ def test_only_damage_is_reported_as_a_failed_checksum(answer: str, checksum: str
 
 
 def test_late_damaged_reply_is_reported_without_versions() -> None:
-    op = heard(read(), 3, ReplicaReadReply(1, Status.DONE, Encoded(b"\x01\x02"), False))
+    op = with_replies(read(), 3, ReplicaReadReply(1, Status.DONE, Encoded(b"\x01\x02"), False))
     assert report_of(op, 3).versions == ()
 
 
 def test_all_replicas_are_reported_in_order() -> None:
-    visible = describe(heard(read(), 2, reply(MERGED)), DECISION, MERGED).replicas
+    visible = describe(with_replies(read(), 2, reply(MERGED)), DECISION, MERGED).replicas
     assert [each.node for each in visible] == [1, 2, 3]
 
 

@@ -18,10 +18,10 @@ KEY = b"#k"
 
 def count(world: Cluster, client: Client, by: int) -> tuple[str | None, bytes]:
     """Increment the counter through a client, and return the outcome and the new value."""
-    heard: list[tuple[str | None, bytes]] = []
-    client.add(KEY, by, then=lambda *told: heard.append(told[-2:]))
-    world.run(10_000_000, until=lambda: bool(heard))
-    return heard[0]
+    received: list[tuple[str | None, bytes]] = []
+    client.add(KEY, by, then=lambda *reported: received.append(reported[-2:]))
+    world.run(10_000_000, until=lambda: bool(received))
+    return received[0]
 
 
 def test_increments_are_refused_while_a_member_does_not_support_counters() -> None:

@@ -135,7 +135,7 @@ class Desk:
         self.begin().on_read_reply(node, ReplicaReadReply(self.last, status, data, False))
         self.end()
 
-    def asked(self, kind: type) -> list[NodeNumber]:
+    def contacted(self, kind: type) -> list[NodeNumber]:
         """Return the nodes that were sent a message of this kind in the last turn."""
         boxes = self.out.peers.items()
         return sorted(node for node, box in boxes if any(isinstance(one, kind) for one in box))
@@ -164,7 +164,7 @@ MINE, MINE_NEW = (ME, 3, 4), (ME, 3, 5)
 
 
 def test_write_during_transfer_goes_to_current_and_pending_replicas() -> None:
-    assert writing(filling(MINE, MINE_NEW)).asked(ReplicaWrite) == [3, 4, 5]
+    assert writing(filling(MINE, MINE_NEW)).contacted(ReplicaWrite) == [3, 4, 5]
 
 
 @pytest.mark.parametrize("enough", [(ME, 3), (ME, 4, 5), (3, 4, 5)])
@@ -241,8 +241,8 @@ def test_current_or_pending_replica_is_never_used_as_a_fallback() -> None:
 
 def test_write_is_forwarded_to_a_pending_replica_if_no_current_one_is_healthy() -> None:
     desk = writing(filling())
-    assert desk.asked(ClientWrite) == [2]
-    assert writing(filling(), away=[2, 3, 4]).asked(ClientWrite) == [5]
+    assert desk.contacted(ClientWrite) == [2]
+    assert writing(filling(), away=[2, 3, 4]).contacted(ClientWrite) == [5]
 
 
 def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() -> None:
@@ -251,7 +251,7 @@ def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() 
     desk.replica.begin({}, frozenset(), WALL_MS)
     desk.desk.on_writes(-3, [put()])
     desk.end()
-    assert desk.asked(ClientWrite) == [ME]
+    assert desk.contacted(ClientWrite) == [ME]
     desk.begin().on_forward_reply(ME, PutResult(desk.last, b"", (ME, 3), 0))
     desk.end()
     assert desk.out.peers[3] == [PutResult(8, b"", (ME, 3), 0)]
@@ -271,7 +271,7 @@ def test_write_in_flight_adds_pending_replicas_and_keeps_its_acknowledgements() 
     desk = writing(settled(MINE), w=3)
     desk.took(ME, 3)
     desk.follow(filling(MINE, MINE_NEW))
-    assert desk.asked(ReplicaWrite) == [4, 5]
+    assert desk.contacted(ReplicaWrite) == [4, 5]
     desk.took(4)
     assert desk.answers == []
     desk.took(5)
@@ -291,7 +291,7 @@ def test_acknowledgement_is_discarded_when_its_replica_starts_a_new_term() -> No
     desk.took(ME, 5)
     again = replace(filling(MINE, MINE_NEW), epoch=4, terms=(OwnerTerm(0, 5, 4),))
     desk.follow(again)
-    assert desk.asked(ReplicaWrite) == [3, 4, 5]
+    assert desk.contacted(ReplicaWrite) == [3, 4, 5]
     desk.took(4)
     assert desk.answers == []
     desk.took(5)
@@ -336,9 +336,9 @@ def test_write_refused_for_a_stale_epoch_is_resent_once_per_epoch() -> None:
     desk.took(ME)
     desk.follow(settled(MINE, 2))
     desk.took(3, status=Status.REFUSED_EPOCH)
-    assert desk.asked(ReplicaWrite) == [3, 4]
+    assert desk.contacted(ReplicaWrite) == [3, 4]
     desk.took(3, status=Status.REFUSED_EPOCH)
-    assert 3 not in desk.asked(ReplicaWrite)
+    assert 3 not in desk.contacted(ReplicaWrite)
     desk.took(4)
     assert desk.acked == (ME, 4)
 
@@ -351,7 +351,7 @@ def test_write_forwarded_under_an_older_topology_is_restarted() -> None:
     desk.begin().on_forward_reply(2, refusal)
     desk.end()
     assert desk.answers == []
-    assert desk.asked(ClientWrite) == [5]
+    assert desk.contacted(ClientWrite) == [5]
 
 
 # ---- reads --------------------------------------------------------------------------------------
@@ -363,7 +363,7 @@ def test_read_during_transfer_queries_only_the_preference_list_that_serves_reads
     for cluster, row in ((filling(), OLD), (handed_over(), NEW)):
         desk = Desk(cluster)
         desk.get(r=3)
-        assert desk.asked(ReplicaRead) == sorted(row)
+        assert desk.contacted(ReplicaRead) == sorted(row)
 
 
 def test_pending_replicas_do_not_count_towards_the_read_quorum() -> None:
@@ -378,10 +378,10 @@ def test_session_read_queries_pending_replicas_if_current_ones_are_stale() -> No
     desk.get(keyspace=STRICT, seen=context("b1"))
     desk.holds(2)
     desk.holds(3)
-    assert desk.asked(ReplicaRead) == [4, 5]
+    assert desk.contacted(ReplicaRead) == [4, 5]
     desk.holds(4)
     desk.holds(5, STATE)
-    for node in desk.asked(ReplicaWrite):
+    for node in desk.contacted(ReplicaWrite):
         desk.took(node)
     [answer] = desk.answers
     assert isinstance(answer, GetResult)
@@ -407,7 +407,7 @@ def test_read_restarts_when_reads_switch_to_the_new_replicas() -> None:
     for node in (2, 3):
         desk.holds(node, STATE)
     desk.follow(handed_over())
-    assert desk.asked(ReplicaRead) == sorted(NEW)
+    assert desk.contacted(ReplicaRead) == sorted(NEW)
     assert desk.last > earlier
     for node in NEW:
         desk.holds(node, STATE)
@@ -420,11 +420,11 @@ def test_read_restarts_if_its_repair_is_refused_for_a_stale_epoch() -> None:
     desk.get()
     desk.holds(2)
     desk.holds(3, STATE)
-    assert desk.asked(ReplicaWrite) == [2]
+    assert desk.contacted(ReplicaWrite) == [2]
     desk.follow(settled(OLD, 2))
     desk.took(2, status=Status.REFUSED_EPOCH)
     assert desk.answers == []
-    assert desk.asked(ReplicaRead) == [2, 3]
+    assert desk.contacted(ReplicaRead) == [2, 3]
 
 
 def test_read_refused_for_a_stale_epoch_is_resent() -> None:
@@ -434,4 +434,4 @@ def test_read_refused_for_a_stale_epoch_is_resent() -> None:
     assert desk.out.peers == {}
     desk.holds(2, status=Status.REFUSED_EPOCH)
     assert desk.answers == []
-    assert desk.asked(ReplicaRead) == [2, 3]
+    assert desk.contacted(ReplicaRead) == [2, 3]

@@ -93,7 +93,7 @@ class Desk:
     def write(self, requests: Sequence[ClientWrite]) -> list[Any]:
         return self.turn(lambda desk: desk.on_writes(SESSION, requests))
 
-    def hear(self, node: int, number: int = FIRST, more: int = 3, **changes: Any) -> list[Any]:
+    def receive(self, node: int, number: int = FIRST, more: int = 3, **changes: Any) -> list[Any]:
         reply = ReplicaWriteReply(number, Status.DONE, Encoded(b""), more)._replace(**changes)
         return self.turn(lambda desk: desk.on_write_reply(node, reply))
 
@@ -106,14 +106,14 @@ def test_batch_is_sent_to_each_replica_and_its_puts_complete_together() -> None:
     assert sent[2] == sent[3]
     assert desk.out.held_peers == {1: [ReplicaWriteReply(FIRST, Status.DONE, Encoded(b""), 3)]}
     assert desk.desk.in_flight == 4
-    assert desk.hear(2) == []
-    results = desk.hear(1)
+    assert desk.receive(2) == []
+    results = desk.receive(1)
     assert [(result.id, result.acked, result.newer) for result in results] == [
         (number, (2, 1), 0) for number in range(4)
     ]
     assert all(result.context for result in results)
     assert desk.desk.in_flight == 0
-    assert desk.hear(3) == []
+    assert desk.receive(3) == []
 
 
 def test_put_that_meets_siblings_shares_the_batch() -> None:
@@ -122,39 +122,39 @@ def test_put_that_meets_siblings_shares_the_batch() -> None:
     desk.write(puts())
     assert [message.id for message in desk.out.peers[2]] == [101, 102, 103, 104]
     assert [message.key for message in desk.out.peers[2]] == KEYS
-    desk.hear(1)
-    assert [bool(result.newer) for result in desk.hear(2)] == [True, False, False, False]
+    desk.receive(1)
+    assert [bool(result.newer) for result in desk.receive(2)] == [True, False, False, False]
 
 
 def test_put_leaves_the_batch_if_a_replica_returns_a_record_for_it() -> None:
     desk = Desk()
     desk.write(puts())
-    desk.hear(1)
+    desk.receive(1)
     newer = record(version("b1", ms=9, key=KEYS[1]), seen=context("a9", "b1"))
-    assert desk.hear(2, FIRST + 1, 0, record=encode(KEYS[1], newer)) == []
-    results = desk.hear(2, FIRST, 0) + desk.hear(2, FIRST + 2, 1)
+    assert desk.receive(2, FIRST + 1, 0, record=encode(KEYS[1], newer)) == []
+    results = desk.receive(2, FIRST, 0) + desk.receive(2, FIRST + 2, 1)
     assert [result.id for result in results] == [0, 2, 3]
-    (late,) = desk.hear(3, FIRST, 3)
+    (late,) = desk.receive(3, FIRST, 3)
     assert late.id == 1
 
 
 def test_refusal_fails_only_the_refused_put_of_a_batch() -> None:
     desk = Desk()
     desk.write(puts())
-    desk.hear(1)
-    desk.hear(3, FIRST, 0, status=Status.REFUSED_INVALID)
-    (failed,) = desk.hear(2, FIRST, 0, status=Status.REFUSED_INVALID)
+    desk.receive(1)
+    desk.receive(3, FIRST, 0, status=Status.REFUSED_INVALID)
+    (failed,) = desk.receive(2, FIRST, 0, status=Status.REFUSED_INVALID)
     assert (failed.id, failed.outcome) == (0, Outcome.UNCERTAIN)
-    assert [result.id for result in desk.hear(2, FIRST + 1, 2)] == [1, 2, 3]
+    assert [result.id for result in desk.receive(2, FIRST + 1, 2)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("event", ["on_peer_down", "on_peer_suspect", "on_peer_up"])
 def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None:
     desk = Desk()
     desk.write(puts())
-    desk.hear(1)
+    desk.receive(1)
     desk.turn(lambda each: getattr(each, event)(3))
-    results = [desk.hear(2, FIRST + number, 0) for number in range(4)]
+    results = [desk.receive(2, FIRST + number, 0) for number in range(4)]
     assert [(result.id, set(result.acked)) for (result,) in results] == [
         (number, {1, 2}) for number in range(4)
     ]
@@ -163,14 +163,14 @@ def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None
 def test_batched_put_needs_pending_replicas_once_its_partition_starts_moving() -> None:
     desk = Desk()
     desk.write(puts())
-    desk.hear(1)
+    desk.receive(1)
     before = desk.replica.topology
     moved, *_ = [partition_of_key(key, before.partition_bits) for key in KEYS]
     moves = Transfer(moved, (4, 5, 6), TransferStage.FILLING, 2)
     after = replace(topology(6), epoch=2, owner_numbers=before.owner_numbers, transfers=(moves,))
     desk.replica.follow(after)
     assert desk.turn(lambda at_desk: at_desk.follow())[0].outcome is Outcome.UNCERTAIN
-    assert [result.id for result in desk.hear(2)] == [1, 2, 3]
+    assert [result.id for result in desk.receive(2)] == [1, 2, 3]
 
 
 def test_unacknowledged_batch_fails_at_its_deadline() -> None:
@@ -194,7 +194,7 @@ def test_each_put_of_a_batch_fails_at_its_own_deadline() -> None:
 def test_both_parts_of_a_partly_acknowledged_batch_fail_at_their_deadline() -> None:
     desk = Desk()
     desk.write(puts())
-    assert desk.hear(2, FIRST + 1, 1) == []
+    assert desk.receive(2, FIRST + 1, 1) == []
     failed = desk.turn(lambda _: None, after_us=6 * SECOND_US)
     assert sorted(result.id for result in failed) == [0, 1, 2, 3]
 
@@ -202,8 +202,8 @@ def test_both_parts_of_a_partly_acknowledged_batch_fail_at_their_deadline() -> N
 def test_refusal_that_claims_a_range_applies_to_its_first_write_only() -> None:
     desk = Desk()
     desk.write(puts())
-    desk.hear(3, status=Status.REFUSED_INVALID)
-    assert [result.id for result in desk.hear(2, status=Status.REFUSED_INVALID)] == [0]
+    desk.receive(3, status=Status.REFUSED_INVALID)
+    assert [result.id for result in desk.receive(2, status=Status.REFUSED_INVALID)] == [0]
 
 
 def test_writes_beyond_the_limit_are_refused_within_one_frame() -> None:
@@ -215,15 +215,15 @@ def test_writes_beyond_the_limit_are_refused_within_one_frame() -> None:
 def test_batched_put_can_be_traced_to_its_session_and_request() -> None:
     desk = Desk()
     desk.write(puts())
-    asked = [desk.desk.origin_of(FIRST + number) for number in range(5)]
-    assert asked == [*((SESSION, number) for number in range(4)), None]
+    requested = [desk.desk.origin_of(FIRST + number) for number in range(5)]
+    assert requested == [*((SESSION, number) for number in range(4)), None]
 
 
 def test_batch_completes_without_a_replica_that_is_down() -> None:
     desk = Desk(away=(3,))
     desk.write(puts())
-    assert desk.hear(1) == []
-    assert [type(result) for result in desk.hear(2)] == [PutResult] * 4
+    assert desk.receive(1) == []
+    assert [type(result) for result in desk.receive(2)] == [PutResult] * 4
 
 
 def test_puts_of_the_same_key_keep_their_order() -> None:
@@ -238,8 +238,8 @@ def test_large_frame_is_replicated_in_several_batches(monkeypatch: pytest.Monkey
     desk = Desk()
     desk.write(puts())
     assert [(ack.id, ack.more) for ack in desk.out.held_peers[1]] == [(FIRST, 2), (FIRST + 3, 0)]
-    desk.hear(1)
-    assert [result.id for result in desk.hear(2)] == [0, 1, 2, 3]
+    desk.receive(1)
+    assert [result.id for result in desk.receive(2)] == [0, 1, 2, 3]
 
 
 def test_ack_range_does_not_count_for_a_read_with_one_of_its_ids(monkeypatch) -> None:
@@ -247,7 +247,7 @@ def test_ack_range_does_not_count_for_a_read_with_one_of_its_ids(monkeypatch) ->
     monkeypatch.setattr(ReadOp, "on_repaired", lambda *arguments: calls.append(arguments))
     desk.write(puts()[:1])
     desk.turn(lambda each: each.on_get(SESSION, get(key=KEYS[1])))
-    desk.hear(2, FIRST, 1)
+    desk.receive(2, FIRST, 1)
     assert calls == []
 
 

@@ -22,14 +22,16 @@ NEW = record(version("b1", ms=2))
 AFTER = record(version("b1", ms=2), seen=context("a1", "b1"))
 
 
-def heard(replies: dict[NodeNumber, Record | None], status: Status = Status.DONE) -> ReadReplies:
+def with_replies(
+    replies: dict[NodeNumber, Record | None], status: Status = Status.DONE
+) -> ReadReplies:
     found = ReadReplies(KEY, OWNERS)
     for node, state in replies.items():
-        hear(found, node, state, status)
+        receive(found, node, state, status)
     return found
 
 
-def hear(
+def receive(
     found: ReadReplies, node: NodeNumber, state: Record | None, status: Status = Status.DONE
 ) -> None:
     data = Encoded(b"") if state is None else encode(KEY, state)
@@ -37,7 +39,7 @@ def hear(
 
 
 def merged(replies: dict[NodeNumber, Record | None]) -> Record:
-    found = heard(replies)
+    found = with_replies(replies)
     found.merge(in_full=False)
     return found.merged
 
@@ -46,20 +48,20 @@ def merged(replies: dict[NodeNumber, Record | None]) -> Record:
 
 
 def test_proven_replicas_and_fallbacks_with_a_hint_count_towards_r() -> None:
-    found = heard({1: OLD, 2: None, 4: OLD})
+    found = with_replies({1: OLD, 2: None, 4: OLD})
     assert (found.usable, found.usable_owners) == (3, 2)
     assert found.at == {1: 10, 2: 20, 4: 40}
 
 
 def test_fallback_without_a_hint_does_not_count() -> None:
-    found = heard({4: None})
+    found = with_replies({4: None})
     assert (found.usable, found.answered) == (0, {})
     assert found.failed == {4: KEEPS_NOTHING}
     assert found.has(4)
 
 
 def test_metadata_reply_resolves_to_the_matching_full_record() -> None:
-    found = heard({1: OLD})
+    found = with_replies({1: OLD})
     for node, state in ((2, OLD), (3, NEW)):
         core = Encoded(metadata_of(encode(KEY, state)))
         found.add(node, ReplicaReadReply(7, Status.DONE, core, False), 10 * node)
@@ -68,20 +70,20 @@ def test_metadata_reply_resolves_to_the_matching_full_record() -> None:
 
 
 def test_reply_of_an_unproven_replica_is_recorded_but_does_not_count() -> None:
-    found = heard({1: OLD}, Status.UNPROVEN)
+    found = with_replies({1: OLD}, Status.UNPROVEN)
     assert (found.usable, found.usable_owners, list(found.answered)) == (0, 0, [1])
 
 
 @pytest.mark.parametrize("node", [1, 4])
 def test_refusal_is_recorded_as_a_failure(node: NodeNumber) -> None:
-    found = heard({node: None}, Status.ABSTAINED)
+    found = with_replies({node: None}, Status.ABSTAINED)
     assert (found.usable, found.answered, found.failed) == (0, {}, {node: "abstained"})
 
 
 def test_node_considered_unreachable_counts_once_it_replies() -> None:
     found = ReadReplies(KEY, OWNERS)
     found.failed[1] = "unreached"
-    hear(found, 1, OLD)
+    receive(found, 1, OLD)
     assert (found.usable, found.failed) == (1, {})
 
 
@@ -91,7 +93,7 @@ def test_no_reply_is_recorded_initially() -> None:
 
 @pytest.mark.parametrize("node", [1, 4])
 def test_a_damaged_reply_turns_into_an_abstention(node: NodeNumber) -> None:
-    found = heard({2: OLD})
+    found = with_replies({2: OLD})
     bad = Encoded(encode(KEY, NEW)[:-1] + b"#")
     found.add(node, ReplicaReadReply(7, Status.DONE, bad, False), 10)
     assert found.usable == 2
@@ -127,25 +129,25 @@ def test_merge_of_absent_replies_is_empty() -> None:
 
 
 def test_replicas_that_differ_from_the_merge_are_stale_but_fallbacks_never_are() -> None:
-    found = heard({1: OLD, 2: None, 3: AFTER, 4: OLD})
+    found = with_replies({1: OLD, 2: None, 3: AFTER, 4: OLD})
     found.merge(in_full=False)
     assert found.stale() == [1, 2]
 
 
 def test_replica_is_stale_if_a_fallback_has_a_newer_version() -> None:
-    found = heard({1: OLD, 4: NEW})
+    found = with_replies({1: OLD, 4: NEW})
     found.merge(in_full=False)
     assert found.stale() == [1]
 
 
 def test_no_replica_is_stale_if_all_replies_match() -> None:
-    found = heard({1: OLD, 2: OLD, 4: OLD})
+    found = with_replies({1: OLD, 2: OLD, 4: OLD})
     found.merge(in_full=False)
     assert found.stale() == []
 
 
 def test_replica_without_the_record_is_stale_even_if_all_others_agree() -> None:
-    found = heard({1: OLD, 2: OLD, 3: None})
+    found = with_replies({1: OLD, 2: OLD, 3: None})
     found.merge(in_full=False)
     assert found.stale() == [3]
 
@@ -154,14 +156,14 @@ def test_replica_without_the_record_is_stale_even_if_all_others_agree() -> None:
 
 
 def test_newer_state_from_a_repaired_replica_is_merged() -> None:
-    found = heard({1: OLD, 2: OLD})
+    found = with_replies({1: OLD, 2: OLD})
     found.merge(in_full=False)
     assert found.learn(encode(KEY, AFTER))
     assert found.merged == AFTER
 
 
 def test_known_or_damaged_state_from_a_repair_is_ignored() -> None:
-    found = heard({1: AFTER})
+    found = with_replies({1: AFTER})
     found.merge(in_full=False)
     assert not found.learn(encode(KEY, OLD))
     assert not found.learn(Encoded(b"\x01garbage"))
@@ -169,7 +171,7 @@ def test_known_or_damaged_state_from_a_repair_is_ignored() -> None:
 
 
 def test_one_replica_that_has_passed_the_watermark_covers_it() -> None:
-    found = heard({1: OLD})
+    found = with_replies({1: OLD})
     assert not found.covers_watermark()
     found.add(2, ReplicaReadReply(7, Status.DONE, Encoded(b""), True), 10)
     assert found.covers_watermark()

@@ -112,7 +112,7 @@ class Desk:
         request = put(**({"key": self.key} | changes))
         self.turn(lambda desk: desk.on_writes(origin, [request]))
 
-    def hear(
+    def receive(
         self, node: NodeNumber, status: Status = Status.DONE, state: Record | None = None
     ) -> None:
         data = Encoded(b"") if state is None else encode(self.key, state)
@@ -226,9 +226,9 @@ def test_coordinating_replica_is_never_also_a_fallback() -> None:
 def test_fallback_acknowledgement_counts_for_its_replica() -> None:
     desk = without(0, 1)
     desk.put(w=2)
-    desk.hear(desk.spare[0])
+    desk.receive(desk.spare[0])
     assert desk.answers == []
-    desk.hear(ME)
+    desk.receive(ME)
     assert desk.acked == (desk.spare[0], ME)
 
 
@@ -237,10 +237,10 @@ def test_replica_and_its_fallback_count_once_towards_w() -> None:
     desk.put(w=2)
     desk.silence(desk.others[0])
     assert desk.slots == {desk.spare[0]: desk.others[0]}
-    desk.hear(desk.spare[0])
-    desk.hear(desk.others[0])
+    desk.receive(desk.spare[0])
+    desk.receive(desk.others[0])
     assert desk.answers == []
-    desk.hear(ME)
+    desk.receive(ME)
     assert set(desk.acked) == {desk.spare[0], desk.others[0], ME}
 
 
@@ -248,8 +248,8 @@ def test_acknowledgement_from_a_suspect_replica_counts() -> None:
     desk = Desk()
     desk.put(w=2)
     desk.silence(desk.others[0])
-    desk.hear(ME)
-    desk.hear(desk.others[0])
+    desk.receive(ME)
+    desk.receive(desk.others[0])
     assert desk.acked == (ME, desk.others[0])
 
 
@@ -263,7 +263,7 @@ def test_already_suspect_replica_gets_the_write_and_a_fallback_immediately() -> 
 def test_replica_that_acknowledged_before_becoming_suspect_gets_no_fallback() -> None:
     desk = Desk()
     desk.put(w=3)
-    desk.hear(desk.others[0])
+    desk.receive(desk.others[0])
     desk.silence(desk.others[0])
     assert desk.slots == {}
 
@@ -291,24 +291,24 @@ def test_reconnected_node_must_acknowledge_the_write_again() -> None:
     desk = without(0)
     desk.put(w=3)
     for node in (desk.others[1], desk.spare[0]):
-        desk.hear(node)
+        desk.receive(node)
         desk.lose(node)
         desk.regain(node)
     assert desk.slots == {desk.spare[0]: desk.others[0]}
-    desk.hear(ME)
+    desk.receive(ME)
     assert desk.answers == []
-    desk.hear(desk.others[1])
-    desk.hear(desk.spare[0])
+    desk.receive(desk.others[1])
+    desk.receive(desk.spare[0])
     assert desk.acked == (ME, desk.others[1], desk.spare[0])
 
 
 def test_write_is_uncertain_if_a_reconnected_replica_refuses_the_resend() -> None:
     desk = Desk()
     desk.put(w=3, key=OURS, keyspace=STRICT)
-    desk.hear(desk.others[0])
+    desk.receive(desk.others[0])
     desk.lose(desk.others[0])
     desk.regain(desk.others[0])
-    desk.hear(desk.others[0], Status.REFUSED_FULL)
+    desk.receive(desk.others[0], Status.REFUSED_FULL)
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
@@ -327,9 +327,9 @@ def test_write_is_not_resent_to_a_reconnected_node_that_had_not_acknowledged() -
 def test_node_specific_refusal_sends_the_write_to_a_fallback(status: Status) -> None:
     desk = Desk()
     desk.put()
-    desk.hear(desk.others[0], status)
+    desk.receive(desk.others[0], status)
     assert desk.slots == {desk.spare[0]: desk.others[0]}
-    desk.hear(desk.spare[0], status)
+    desk.receive(desk.spare[0], status)
     assert desk.slots == {desk.spare[1]: desk.others[0]}
 
 
@@ -339,9 +339,9 @@ def test_node_specific_refusal_sends_the_write_to_a_fallback(status: Status) -> 
 def test_refusal_caused_by_the_write_itself_uses_no_fallback(status: Status) -> None:
     desk = Desk()
     desk.put(w=2)
-    desk.hear(desk.others[0], status)
+    desk.receive(desk.others[0], status)
     assert desk.slots == {}
-    desk.hear(desk.others[1], status)
+    desk.receive(desk.others[1], status)
     assert (desk.slots, desk.failure.outcome) == ({}, Outcome.UNCERTAIN)
 
 
@@ -349,7 +349,7 @@ def test_write_is_uncertain_once_no_replicas_or_fallbacks_remain() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare[1:]])
     desk.put(w=2)
     assert desk.answers == []
-    desk.hear(desk.spare[0], Status.REFUSED_FULL)
+    desk.receive(desk.spare[0], Status.REFUSED_FULL)
     assert (desk.failure.code, desk.failure.outcome) == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
     answers = {reply.node: reply.answer for reply in desk.failure.replies}
     assert answers[desk.spare[0]] == "refused: refused_full"
@@ -376,7 +376,7 @@ def test_strict_write_never_uses_a_fallback(how: str) -> None:
     desk = Desk()
     desk.put(keyspace=STRICT)
     if how == "refuse":
-        desk.hear(desk.others[0], Status.REFUSED_FULL)
+        desk.receive(desk.others[0], Status.REFUSED_FULL)
     else:
         getattr(desk, how)(desk.others[0])
     assert desk.slots == {}
@@ -445,9 +445,9 @@ def test_coordinating_fallback_hints_the_first_replica_and_uses_fallbacks_for_th
     assert desk.slots == dict(zip(desk.spare, desk.owners[1:], strict=False))
     own = ReplicaWriteReply(101, Status.DONE, Encoded(b""))
     assert desk.out.held_peers == {ME: [own]}
-    desk.hear(ME)
+    desk.receive(ME)
     assert desk.answers == []
-    desk.hear(desk.spare[0])
+    desk.receive(desk.spare[0])
     assert desk.acked == (ME, desk.spare[0])
 
 
@@ -456,10 +456,10 @@ def test_coordinating_fallback_also_sends_the_write_to_suspect_replicas() -> Non
     desk = Desk(THEIRS, silent=owners)
     desk.put(w=2)
     assert {node: desk.slots[node] for node in owners} == dict.fromkeys(owners, 0)
-    desk.hear(ME)
-    desk.hear(owners[0])
+    desk.receive(ME)
+    desk.receive(owners[0])
     assert desk.answers == []
-    desk.hear(owners[1])
+    desk.receive(owners[1])
     assert set(desk.acked) == {ME, owners[0], owners[1]}
 
 
@@ -467,7 +467,7 @@ def test_coordinating_fallback_merges_returned_state_into_its_hint() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     desk.put(w=2)
     state = record(version("b1", ms=9, key=THEIRS))
-    desk.hear(desk.spare[0], state=state)
+    desk.receive(desk.spare[0], state=state)
     [merge] = desk.sent(ME)
     assert isinstance(merge, ReplicaWrite)
     assert (merge.kind, merge.fallback_for) == (WriteKind.REPAIR, desk.owners[0])
@@ -477,7 +477,7 @@ def test_coordinating_fallback_merges_returned_state_into_its_hint() -> None:
 def test_coordinating_replica_merges_returned_state_into_its_record() -> None:
     desk = without(0)
     desk.put()
-    desk.hear(desk.spare[0], state=record(version("b1", ms=9, key=OURS)))
+    desk.receive(desk.spare[0], state=record(version("b1", ms=9, key=OURS)))
     [merge] = desk.sent(ME)
     assert isinstance(merge, ReplicaWrite)
     assert merge.fallback_for == 0
@@ -547,9 +547,9 @@ def test_write_is_forwarded_again_with_the_same_id_if_its_target_becomes_suspect
 
 def test_first_result_from_either_forwarding_target_completes_the_write() -> None:
     for place in (0, 1):
-        desk, *asked = passing_on()
-        desk.forwarded(asked[place], PutResult(101, b"c", (asked[place],), 0))
-        assert desk.answers == [PutResult(8, b"c", (asked[place],), 0)]
+        desk, *requested = passing_on()
+        desk.forwarded(requested[place], PutResult(101, b"c", (requested[place],), 0))
+        assert desk.answers == [PutResult(8, b"c", (requested[place],), 0)]
         assert desk.desk.in_flight == 0
 
 
@@ -634,7 +634,7 @@ def left_alone(*silent: int) -> Desk:
     """Return a coordinator whose write lacks one acknowledgement. The given peers are suspect."""
     desk = Desk(cluster=TRIO)
     desk.put(w=2)
-    desk.hear(ME)
+    desk.receive(ME)
     for place in silent:
         desk.silence(desk.others[place])
     return desk
@@ -663,7 +663,7 @@ def test_renewed_suspicion_does_not_extend_the_grace_period() -> None:
 
 def test_suspect_node_that_acknowledges_within_the_grace_period_counts() -> None:
     desk = left_alone(0, 1)
-    desk.hear(desk.others[1])
+    desk.receive(desk.others[1])
     assert desk.acked == (ME, desk.others[1])
 
 
@@ -684,7 +684,7 @@ def test_grace_period_starts_when_the_last_healthy_replica_goes_down() -> None:
 def test_grace_period_starts_immediately_if_all_other_replicas_are_already_suspect() -> None:
     desk = Desk(cluster=TRIO, silent=(2, 3))
     desk.put(w=2)
-    desk.hear(ME)
+    desk.receive(ME)
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
@@ -692,7 +692,7 @@ def test_grace_period_starts_immediately_if_all_other_replicas_are_already_suspe
 def test_write_with_healthy_fallbacks_does_not_fail_early() -> None:
     desk = Desk()
     desk.put(w=2)
-    desk.hear(ME)
+    desk.receive(ME)
     for node in desk.others:
         desk.silence(node)
     desk.turn(lambda _: None, LATE_US)

@@ -75,14 +75,14 @@ class Grave:
             self.node_clock.add(self.partition, dot(name))
         return self
 
-    def hears(self, node: int, *names: str, is_proven: bool = True) -> Grave:
-        told = NodeClock()
+    def receives(self, node: int, *names: str, is_proven: bool = True) -> Grave:
+        reported = NodeClock()
         for name in names:
-            told.add(self.partition, dot(name))
+            reported.add(self.partition, dot(name))
         view = shared(TOPOLOGY, ME, node, self.partition)
         assert view is not None
         self.reaping.proof.on_report(
-            node, view.partition, PeerClocks(told.report(self.partition), is_proven)
+            node, view.partition, PeerClocks(reported.report(self.partition), is_proven)
         )
         return self
 
@@ -165,7 +165,7 @@ ALL = ("a1", "a2", "b1")
 
 
 def ripe(held: Record = DEAD) -> Grave:
-    return Grave(held).sees(*ALL).hears(B, *ALL).hears(C, *ALL)
+    return Grave(held).sees(*ALL).receives(B, *ALL).receives(C, *ALL)
 
 
 def test_tombstone_is_reaped_once_every_replicas_node_clock_covers_it() -> None:
@@ -180,20 +180,20 @@ def test_record_with_a_live_version_is_not_reaped() -> None:
 
 
 def test_replica_that_has_not_reported_blocks_reaping() -> None:
-    node = Grave().sees(*ALL).hears(B, *ALL)
+    node = Grave().sees(*ALL).receives(B, *ALL)
     assert node.walk()
     assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, False, False, ())]
 
 
 def test_node_clock_that_misses_the_dot_or_the_context_blocks_reaping() -> None:
     for names, lack in ((("a1", "b1"), MissingDots(1, 2, 1)), (("a1", "a2"), MissingDots(2, 1, 0))):
-        node = Grave().sees(*ALL).hears(B, *ALL).hears(C, *names)
+        node = Grave().sees(*ALL).receives(B, *ALL).receives(C, *names)
         assert node.walk()
         assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
 
 
 def test_local_node_clock_must_also_cover_the_tombstone() -> None:
-    node = Grave().sees("a1", "a2").hears(B, *ALL).hears(C, *ALL)
+    node = Grave().sees("a1", "a2").receives(B, *ALL).receives(C, *ALL)
     assert node.walk()
     assert node.reaping.proof.obstacles(KEY, DEAD) == [
         ReapBlocker(ME, True, True, (MissingDots(2, 1, 0),))
@@ -210,14 +210,14 @@ def test_local_node_clock_is_checked_without_building_a_report(
 
 
 def test_unproven_replica_blocks_reaping_regardless_of_its_report() -> None:
-    assert Grave().sees(*ALL).hears(B, *ALL).hears(C, *ALL, is_proven=False).walk()
+    assert Grave().sees(*ALL).receives(B, *ALL).receives(C, *ALL, is_proven=False).walk()
     node = ripe()
     node.replica.proofs.mark_unproven([node.partition])
     assert node.walk()
 
 
 def test_latest_report_of_a_replica_replaces_earlier_ones() -> None:
-    assert ripe().hears(C, "a1").walk()
+    assert ripe().receives(C, "a1").walk()
 
 
 def test_replica_change_discards_the_partitions_reports() -> None:
@@ -339,14 +339,16 @@ def test_tombstone_entries_in_the_old_format_are_migrated_and_reaped() -> None:
 
 def test_node_clocks_are_requested_for_partitions_with_due_tombstones() -> None:
     node = Grave().sees(*ALL)
-    told = NodeClock()
+    reported = NodeClock()
     for name in ALL:
-        told.add(node.partition, dot(name))
-    report = told.report(node.partition)
+        reported.add(node.partition, dot(name))
+    report = reported.report(node.partition)
     node.answers = (RootResult(node.partition, RootComparison.DIFFER, True, report),)
     assert not node.walk()
-    assert {line.partition for ask in node.asked for line in ask.lines} >= {node.partition}
-    assert {line.digest for ask in node.asked for line in ask.lines} == {0}, "nothing is compared"
+    assert {line.partition for request in node.asked for line in request.lines} >= {node.partition}
+    assert {line.digest for request in node.asked for line in request.lines} == {0}, (
+        "nothing is compared"
+    )
 
 
 def test_reaper_sends_and_reads_nothing_if_nothing_is_due() -> None:
@@ -358,21 +360,21 @@ def test_reaper_sends_and_reads_nothing_if_nothing_is_due() -> None:
 
 
 def test_blocked_tombstone_is_not_reread_until_the_blocking_node_clock_advances() -> None:
-    node = ripe().hears(C, "a1", "b1")
+    node = ripe().receives(C, "a1", "b1")
     for _ in range(3):
         assert node.walk_again()
     assert node.fetched == 1
-    node.hears(C, *ALL)
+    node.receives(C, *ALL)
     assert not node.walk_again()
     assert node.fetched == 2
 
 
 def test_tombstone_is_not_read_while_a_replica_has_not_reported() -> None:
-    node = Grave().sees(*ALL).hears(B, *ALL)
+    node = Grave().sees(*ALL).receives(B, *ALL)
     assert node.walk()
     assert node.fetched == 0
     assert node.reaping.tombstones == 1
-    assert not node.hears(C, *ALL).walk_again()
+    assert not node.receives(C, *ALL).walk_again()
     assert node.reaping.tombstones == 0
 
 
@@ -461,4 +463,4 @@ def test_report_of_a_replica_that_went_down_is_discarded() -> None:
     node = ripe()
     node.reaping.proof.on_down(C)
     assert node.walk()
-    assert not node.hears(C, *ALL).walk_again()
+    assert not node.receives(C, *ALL).walk_again()

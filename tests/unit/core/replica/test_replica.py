@@ -541,8 +541,8 @@ def test_read_returns_only_metadata_if_the_request_allows_it() -> None:
     state = record(version("b1"), version("c1"))
     owner = Owner().holding(state)
     owner.begin()
-    ask = ReplicaRead(5, KEY, at(1), b"", metadata_only=True)
-    assert owner.replica.on_read(ask, NOW).record == metadata_of(encode(KEY, state))
+    request = ReplicaRead(5, KEY, at(1), b"", metadata_only=True)
+    assert owner.replica.on_read(request, NOW).record == metadata_of(encode(KEY, state))
 
 
 @pytest.mark.parametrize("damage", ["unreadable", "flipped", "cut"])

@@ -130,8 +130,8 @@ def test_recovery_plan_names_the_keyspaces_that_will_refuse_requests(
     topology = born(5, Keyspace(name="default", n=3, **numbers))
     change = Recover(tuple(f"n{number}" for number in range(1, lost + 1)))
     found = plan(topology, [change], view(topology)).warnings
-    told = [each for each in found if "will refuse" in each]
-    assert told == ([NEEDS.format(*words)] if words else [])
+    reported = [each for each in found if "will refuse" in each]
+    assert reported == ([NEEDS.format(*words)] if words else [])
 
 
 def test_plan_warns_that_a_node_alone_in_its_rack_gets_every_partition() -> None:
@@ -179,8 +179,8 @@ def test_estimates_for_one_of_several_keyspaces_are_marked_as_upper_bounds() -> 
 def test_plan_names_an_unreachable_node_that_blocks_a_replication_change() -> None:
     known = replace(view(born()), up=[1, 2, 3, 4])
     found = plan(born(), [AlterKeyspace("default", {"n": 2})], known)
-    told = "n5 is unreachable: keyspace default keeps its n, r and w until it is back"
-    assert told in found.warnings
+    message = "n5 is unreachable: keyspace default keeps its n, r and w until it is back"
+    assert message in found.warnings
 
 
 def test_plan_warns_that_removing_a_lost_node_cancels_a_replication_change() -> None:

@@ -15,7 +15,7 @@ from kvnode.core.ring.types import (
 
 
 @pytest.mark.parametrize(
-    ("state", "weight", "said"),
+    ("state", "weight", "reported"),
     [
         (MemberState.JOINING, 1.0, (False, True, True)),
         (MemberState.JOINED, 1.0, (True, True, True)),
@@ -25,10 +25,10 @@ from kvnode.core.ring.types import (
     ],
 )
 def test_member_state_determines_whether_it_votes_stays_and_owns_partitions(
-    state: MemberState, weight: float, said: tuple[bool, bool, bool]
+    state: MemberState, weight: float, reported: tuple[bool, bool, bool]
 ) -> None:
     member = Member(id=NodeId("n1"), number=1, address="a:1", weight=weight, state=state)
-    assert (member.votes, member.stays, member.owns) == said
+    assert (member.votes, member.stays, member.owns) == reported
 
 
 def test_keyspace_uses_the_greater_n_during_a_replication_change() -> None:

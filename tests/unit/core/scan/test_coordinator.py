@@ -56,11 +56,11 @@ def test_scan_returns_every_key_once_in_storage_order(limit: int) -> None:
 def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
     cluster = ScanCluster(replace_partitions(1_024))
     assert cluster.listed(EVERY) == []
-    asked = [
+    requested = [
         message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
     ]
-    assert len(asked) == 2 * 1_024
-    assert all(ask.id & TAG_MASK == CLIENT_SCAN_TAG for ask in asked)
+    assert len(requested) == 2 * 1_024
+    assert all(request.id & TAG_MASK == CLIENT_SCAN_TAG for request in requested)
 
 
 def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]
@@ -75,7 +75,7 @@ def test_one_replica_sends_the_data_and_the_others_confirm_it(
     what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_old:  # An old node always sends the full response.
-        monkeypatch.setattr("kvnode.core.scan.slices._digest_only", lambda told: told)
+        monkeypatch.setattr("kvnode.core.scan.slices._digest_only", lambda reported: reported)
     cluster = cores()
     listed = cluster.listed(EVERY, what=what)
     assert [row.key for row in listed] == sorted(KEYS)
@@ -216,12 +216,14 @@ def test_node_of_an_older_version_is_recognised_by_its_response_and_reported() -
     cluster.deaf |= {2, 3}
     cluster.page(EVERY)
     for _ in range(2):
-        asked = [
-            (to, ask) for _, to, ask in cluster.sent if to != 1 and isinstance(ask, SliceRequest)
+        requested = [
+            (to, request)
+            for _, to, request in cluster.sent
+            if to != 1 and isinstance(request, SliceRequest)
         ]
-        for node, ask in asked:
+        for node, request in requested:
             keys = KeysResponse(
-                ask.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
+                request.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
             )
             cluster.enqueue(1, BackgroundResponses(node, (keys,)))
         cluster.run()
@@ -238,19 +240,19 @@ def test_entries_come_in_order_from_either_end() -> None:
         key = encode_key("default", other)
         cluster.store(key, record(version("a1", key=key)))
 
-    def told(limit: int = 4_096, **asked: object) -> list[bytes]:
-        span = entries_of(DEFAULT, b"room", **asked)  # type: ignore[arg-type]
+    def reported(limit: int = 4_096, **requested: object) -> list[bytes]:
+        span = entries_of(DEFAULT, b"room", **requested)  # type: ignore[arg-type]
         cluster.page(span, limit=limit)
         page = cluster.answers.pop()
         assert isinstance(page, ListResult)
         return [decode_key(row.key).sort_part for row in page.listed]
 
-    assert told() == entries
-    assert told(is_reverse=True) == entries[::-1]
-    assert told(start=b"1", end=b"2") == entries[100:200]
-    assert told(start=b"1", end=b"2", is_reverse=True, limit=50) == entries[199:149:-1]
-    assert told(prefix=b"29") == entries[290:]
-    assert told(start=b"2", end=b"1") == []
+    assert reported() == entries
+    assert reported(is_reverse=True) == entries[::-1]
+    assert reported(start=b"1", end=b"2") == entries[100:200]
+    assert reported(start=b"1", end=b"2", is_reverse=True, limit=50) == entries[199:149:-1]
+    assert reported(prefix=b"29") == entries[290:]
+    assert reported(start=b"2", end=b"1") == []
     for limit in (3, 128):
         span = entries_of(DEFAULT, b"room", is_reverse=True)
         assert [decode_key(r.key).sort_part for r in cluster.listed(span, limit=limit)] == entries[
@@ -383,8 +385,8 @@ def test_throttle_pause_comes_before_the_page_is_returned() -> None:
 def test_under_client_load_slices_are_smaller() -> None:
     def most(cluster: ScanCluster) -> int:
         cluster.page(EVERY)
-        asks = [ask for _, _, ask in cluster.sent if isinstance(ask, SliceRequest)]
-        return max(ask.limit for ask in asks if not ask.is_digest_only)
+        requests = [request for _, _, request in cluster.sent if isinstance(request, SliceRequest)]
+        return max(request.limit for request in requests if not request.is_digest_only)
 
     assert most(cores()) == SLICE_KEYS
     cluster = cores()

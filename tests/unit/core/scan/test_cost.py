@@ -53,7 +53,7 @@ def sent(cluster, kind):
 
 
 def slices(cluster):
-    return len({ask.id for ask in sent(cluster, SliceRequest)})
+    return len({request.id for request in sent(cluster, SliceRequest)})
 
 
 @both_directions

@@ -82,6 +82,6 @@ def test_differing_records_are_merged_and_damaged_ones_are_never_returned() -> N
         version("b1", key=key),
     )
     assert merge_records([holding(one[:-1]), holding(one)]).records == {key: one}
-    for told in ([holding(one), holding(other[:-1], state=1)], [holding(one[:-1])] * 2):
+    for reported in ([holding(one), holding(other[:-1], state=1)], [holding(one[:-1])] * 2):
         with pytest.raises(DamagedRecord):
-            merge_records(told)
+            merge_records(reported)

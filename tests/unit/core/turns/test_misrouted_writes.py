@@ -42,7 +42,7 @@ def write(number: int, key: StorageKey, *, fallback_for: int = 0) -> ReplicaWrit
     return sent._replace(fallback_for=fallback_for)
 
 
-def heard(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
+def handled(replica: Replica, *writes: ReplicaWrite, epoch: int) -> tuple[list[int], list[int]]:
     """Return the ids of the writes that pass, and of those that are refused."""
     out = Outbox()
     left = reject_misrouted(replica, PeerRequests(2, writes, epoch=epoch), out)
@@ -57,17 +57,17 @@ def test_only_the_misrouted_write_is_refused() -> None:
     writes = [write(1, held), write(2, gone), write(3, KEY), write(4, elsewhere)]
     unasked = write(0, gone)
     for epoch in (0, MADE.epoch - 1, MADE.epoch):
-        assert heard(replica_at(MADE), *writes, unasked, epoch=epoch) == ([1, 3, 4], [2])
+        assert handled(replica_at(MADE), *writes, unasked, epoch=epoch) == ([1, 3, 4], [2])
 
 
 def test_hinted_write_is_not_treated_as_misrouted() -> None:
     kept = write(1, at_place(1), fallback_for=3)
-    assert heard(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
+    assert handled(replica_at(MADE), kept, epoch=MADE.epoch) == ([1], [])
 
 
 def test_write_from_a_newer_epoch_is_accepted_and_counted() -> None:
     replica = replica_at(MADE)
-    assert heard(replica, write(1, at_place(1)), epoch=MADE.epoch + 1) == ([1], [])
+    assert handled(replica, write(1, at_place(1)), epoch=MADE.epoch + 1) == ([1], [])
     assert replica.early == 1
 
 

@@ -52,8 +52,8 @@ def test_expiring_certificate_raises_one_alarm_per_day(authority, caplog, monkey
     assert 9 * 86_400 < certificates.seconds_left() < 10 * 86_400
     for now in (0.0, 3_600.0, 90_000.0):
         certificates.poll(now)
-    told = [each for each in caplog.records if each.levelno == logging.ERROR]
-    assert len(told) == 2
+    reported = [each for each in caplog.records if each.levelno == logging.ERROR]
+    assert len(reported) == 2
     assert "certificate_ends_soon" in caplog.text
     monkeypatch.setattr("kvnode.runtime.access.certificates.datetime", InTwentyDays)
     certificates.poll(200_000.0)

@@ -279,16 +279,16 @@ def restore(store: Store, *conflicts: kv_pb2.Conflict) -> None:
 def test_restored_conflicts_are_listed_as_in_the_original_cluster() -> None:
     old, new = Store(), Store()
     old.settle(b"k", 7)
-    (told,) = old.all()
+    (reported,) = old.all()
     key = encode_key("default", b"k")
     won = version("c5", b"x", 1, key=key)  # restored under a new dot, with its old timestamp
     new.write((Family.RECORDS, key, encode(key, record(won))))
 
-    restore(new, told)
-    restore(new, told)
+    restore(new, reported)
+    restore(new, reported)
 
-    del told.votes[:]
-    assert new.all() == [told]
+    del reported.votes[:]
+    assert new.all() == [reported]
     assert new.log.entries == 1
     assert new.engine.durable == new.engine.written
 
@@ -296,7 +296,7 @@ def test_restored_conflicts_are_listed_as_in_the_original_cluster() -> None:
 def test_restore_rejects_invalid_conflicts_and_a_full_disk() -> None:
     old = Store()
     old.settle(b"k")
-    (told,) = old.all()
+    (reported,) = old.all()
     for name, value, why in (
         ("settled_ms", 0, "must be the time at which a conflict was settled"),
         ("settled_ms", 1 << 60, "must be the time at which a conflict was settled"),
@@ -306,7 +306,7 @@ def test_restore_rejects_invalid_conflicts_and_a_full_disk() -> None:
         ("siblings", [kv_pb2.Sibling(write_id=b"short")], "a write id must have 16 bytes, got 5"),
     ):
         bad = kv_pb2.Conflict()
-        bad.CopyFrom(told)
+        bad.CopyFrom(reported)
         bad.ClearField(name)
         bad.MergeFrom(kv_pb2.Conflict(**{name: value}))
         with pytest.raises(Aborted) as refused:
@@ -317,10 +317,10 @@ def test_restore_rejects_invalid_conflicts_and_a_full_disk() -> None:
     full = Store()
     full.engine.faults.is_full = True
     with pytest.raises(Aborted) as refused:
-        restore(full, told)
+        restore(full, reported)
     assert refused.value.args[0] is grpc.StatusCode.RESOURCE_EXHAUSTED
     full.engine.faults.is_full = False
-    restore(full, told)
+    restore(full, reported)
     assert (full.log.entries, len(full.all())) == (1, 1)
 
 

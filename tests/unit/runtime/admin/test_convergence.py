@@ -34,15 +34,15 @@ def care(served: Node) -> ConvergenceCalls:
     return ConvergenceCalls(served, validator(served.topology), node_id="n1")
 
 
-def ask(asked: ConvergenceCalls, method: str, request: Any, answer: Any) -> Any:
+def ask(requested: ConvergenceCalls, method: str, request: Any, answer: Any) -> Any:
     return answer.FromString(
-        asyncio.run(_call(asked, method, request.SerializeToString()))  # as gRPC would
+        asyncio.run(_call(requested, method, request.SerializeToString()))  # as gRPC would
     )
 
 
-async def _call(asked: ConvergenceCalls, method: str, data: bytes) -> bytes:
+async def _call(requested: ConvergenceCalls, method: str, data: bytes) -> bytes:
     ended: Any = Ended()
-    return await asked.unary()[method](data, ended)
+    return await requested.unary()[method](data, ended)
 
 
 def keep(served: Node, owner: int, *, at_ms: int = WALL_MS) -> None:

@@ -127,12 +127,12 @@ def test_cluster_json_returns_503_while_the_node_is_starting_or_busy(
     site.readiness.begin("it opens its store")
     assert site.page("/cluster.json") == (503, "it opens its store\n")
 
-    async def tell(epoch: int) -> bytes:
+    async def send_topology(epoch: int) -> bytes:
         if epoch == 7:
             raise TimeoutError
         return b"%d" % epoch
 
-    site.server.cluster_json = tell
+    site.server.cluster_json = send_topology
     assert site.page("/cluster.json") == (200, "-1")
     assert site.page("/cluster.json?epoch=3") == (200, "3")
     assert site.page("/cluster.json?epoch=-1") == (200, "-1")

@@ -19,12 +19,12 @@ OWN = topology().cluster_id
 def meet(
     monkeypatch: pytest.MonkeyPatch, status: kv_pb2.Status | None, node: str = "n4"
 ) -> MemberStatus:
-    async def ask(*_: object, **__: object) -> bytes:
+    async def request(*_: object, **__: object) -> bytes:
         if status is None:
             raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
         return status.SerializeToString()
 
-    monkeypatch.setattr(joining_nodes, "call_unary", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", request)
     return asyncio.run(joining_nodes.meet(HERE, node, topology()))
 
 
@@ -56,19 +56,19 @@ def test_unreachable_existing_member_passes_the_check(monkeypatch: pytest.Monkey
     member = topology().members[0]
     monkeypatch.setattr(joining_nodes, "call_unary", None)
 
-    async def ask(*_: object, **__: object) -> bytes:
+    async def request(*_: object, **__: object) -> bytes:
         raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
 
-    monkeypatch.setattr(joining_nodes, "call_unary", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", request)
     assert asyncio.run(joining_nodes.meet(member.address, member.id, topology())) == MemberStatus(0)
 
 
 def test_a_dead_members_address_is_refused_with_the_way_to_reuse_it(monkeypatch):
     member = topology().members[0]
 
-    async def ask(*_: object, **__: object) -> bytes:
+    async def request(*_: object, **__: object) -> bytes:
         raise StreamEnded(Code.UNAVAILABLE, "connection refused")
 
-    monkeypatch.setattr(joining_nodes, "call_unary", ask)
+    monkeypatch.setattr(joining_nodes, "call_unary", request)
     with pytest.raises(ValueError, match=f"start the new machine as {member.id} with an empty"):
         asyncio.run(joining_nodes.meet(member.address, "n9", topology()))

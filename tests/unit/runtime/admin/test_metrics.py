@@ -20,17 +20,17 @@ def test_latencies_are_a_histogram_by_operation_and_outcome():
     known["put"][ErrorCode.UNAVAILABLE].note(70_000)
     (family,) = text_string_to_metric_families(generate_latest(registry).decode())
     assert (family.name, family.type) == (NAME, "histogram")
-    said = {
+    reported = {
         (one.name.removeprefix(NAME), *sorted(one.labels.items())): one.value
         for one in family.samples
     }
     get, put = ("operation", "get"), ("operation", "put")
     ok, failed = ("outcome", "ok"), ("outcome", "unavailable")
-    buckets = {le: said["_bucket", ("le", le), get, ok] for le in ("0.001", "0.0016", "+Inf")}
+    buckets = {le: reported["_bucket", ("le", le), get, ok] for le in ("0.001", "0.0016", "+Inf")}
     assert buckets == {"0.001": 1, "0.0016": 2, "+Inf": 3}
-    assert (said["_count", get, ok], said["_sum", get, ok]) == (3, 20.002)
-    assert said["_bucket", ("le", "0.1"), put, failed] == 1
-    assert said["_bucket", ("le", "0.063"), put, failed] == 0
+    assert (reported["_count", get, ok], reported["_sum", get, ok]) == (3, 20.002)
+    assert reported["_bucket", ("le", "0.1"), put, failed] == 1
+    assert reported["_bucket", ("le", "0.063"), put, failed] == 0
 
 
 def test_every_error_is_exported_at_zero_before_it_first_happens():

@@ -51,14 +51,14 @@ class Desk:
         return ask(self, method, request, answer)  # type: ignore[arg-type]
 
     def convergence(self, *, kick: bool = False) -> kv_pb2.Convergence:
-        asked = kv_pb2.GetConvergenceRequest(kick=kick)
-        answer: kv_pb2.Convergence = self.ask("GetConvergence", asked, kv_pb2.Convergence)
+        request = kv_pb2.GetConvergenceRequest(kick=kick)
+        answer: kv_pb2.Convergence = self.ask("GetConvergence", request, kv_pb2.Convergence)
         return answer
 
     def why(self, key: bytes = b"k", keyspace: str = "") -> kv_pb2.WhyNotReapedResponse:
-        asked = kv_pb2.WhyNotReapedRequest(key=key, keyspace=keyspace)
+        request = kv_pb2.WhyNotReapedRequest(key=key, keyspace=keyspace)
         answer: kv_pb2.WhyNotReapedResponse = self.ask(
-            "WhyNotReaped", asked, kv_pb2.WhyNotReapedResponse
+            "WhyNotReaped", request, kv_pb2.WhyNotReapedResponse
         )
         return answer
 
@@ -74,8 +74,8 @@ class Desk:
 def test_each_owned_partition_has_a_merkle_root_per_replication_factor() -> None:
     spaces = [Keyspace(name="default"), Keyspace(name="two", n=2, r=1, w=1)]
     desk = Desk(node(topology(3, keyspaces=spaces)))
-    said = desk.convergence()
-    rows = list(zip(said.partition, said.n, said.root, strict=True))
+    reported = desk.convergence()
+    rows = list(zip(reported.partition, reported.n, reported.root, strict=True))
     owners = desk.node.topology.owner_numbers
     assert [(p, n) for p, n, _ in rows] == [
         (p, n) for n in (2, 3) for p, row in enumerate(owners) if 1 in row[:n]
@@ -86,8 +86,8 @@ def test_each_owned_partition_has_a_merkle_root_per_replication_factor() -> None
 def test_a_record_changes_the_root_of_its_partition_alone() -> None:
     desk = Desk()
     desk.node.background.holdings.trees.note(KEY, None, encode(KEY, record(version("a1"))))
-    said = desk.convergence()
-    changed = [p for p, root in zip(said.partition, said.root, strict=True) if root]
+    reported = desk.convergence()
+    changed = [p for p, root in zip(reported.partition, reported.root, strict=True) if root]
     assert changed == [P]
 
 
@@ -97,11 +97,11 @@ def test_convergence_reports_pending_hints_unproven_partitions_and_unknown_trees
     desk.node.hints.ledgers[3] = type(desk.node.hints.ledgers[2])(delivered=9)
     desk.node.background.holdings.proofs.mark_unproven([Partition(3)])
     desk.node.background.holdings.trees.mark_unknown(Partition(5))
-    said = desk.convergence()
-    assert [(each.owner, each.pending) for each in said.hints] == [("n2", 1)]
-    assert list(said.unproven) == [3]
-    assert list(said.unknown) == [5]
-    assert 5 not in said.partition
+    reported = desk.convergence()
+    assert [(each.owner, each.pending) for each in reported.hints] == [("n2", 1)]
+    assert list(reported.unproven) == [3]
+    assert list(reported.unknown) == [5]
+    assert 5 not in reported.partition
 
 
 def test_convergence_starts_anti_entropy_only_with_kick() -> None:
@@ -146,8 +146,8 @@ def test_repair_of_an_invalid_partition_is_rejected_with_the_valid_range() -> No
 
 
 def test_absent_key_has_no_tombstone() -> None:
-    said = Desk().why()
-    assert (said.node, said.owner, said.state) == ("n1", True, "none")
+    reported = Desk().why()
+    assert (reported.node, reported.owner, reported.state) == ("n1", True, "none")
 
 
 def test_a_key_with_a_value_has_nothing_to_reap() -> None:
@@ -159,16 +159,16 @@ def test_a_key_with_a_value_has_nothing_to_reap() -> None:
 def test_non_replica_reports_that_it_does_not_own_the_key() -> None:
     cluster = topology(5)
     stranger = next(n for n in range(1, 6) if n not in cluster.owner_numbers[P][:3])
-    said = Desk(node(cluster, number=stranger)).why()
-    assert (said.owner, said.state) == (False, "")
+    reported = Desk(node(cluster, number=stranger)).why()
+    assert (reported.owner, reported.state) == (False, "")
 
 
 def test_tombstone_waits_for_replicas_without_a_recent_exchange() -> None:
     desk = Desk()
     desk.hold(record(tombstone("a3")))
-    said = desk.why()
-    assert said.state == "waits"
-    waits = {each.node: (each.why, list(each.lacks)) for each in said.waits_for}
+    reported = desk.why()
+    assert reported.state == "waits"
+    waits = {each.node: (each.why, list(each.lacks)) for each in reported.waits_for}
     assert waits["n1"] == (
         "it was missing writes at the last anti-entropy exchange",
         [f"{dot('a3').actor:016x}:3 (at 0)"],

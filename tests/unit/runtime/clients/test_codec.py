@@ -165,8 +165,8 @@ def test_tombstone_sibling_is_encoded_with_all_its_fields() -> None:
 
 
 def test_detail_carries_the_context_for_a_merged_write() -> None:
-    told = detail(merged=b"sealed")
-    assert encode_detail(told, Confidence.VOTED, validator(), 1 << 10).merged == b"sealed"
+    reported = detail(merged=b"sealed")
+    assert encode_detail(reported, Confidence.VOTED, validator(), 1 << 10).merged == b"sealed"
 
 
 def test_node_numbers_are_two_bytes_each_and_an_odd_one_is_ignored() -> None:

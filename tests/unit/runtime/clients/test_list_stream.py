@@ -15,8 +15,8 @@ ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
 async def asked(talk: Talk, *requests: kv_pb2.ListRequest) -> dict[int, kv_pb2.ListResponse]:
     for request in requests:
-        await talk.say(request)
-    pages = [kv_pb2.ListResponse.FromString(await talk.hear()) for _ in requests]
+        await talk.send(request)
+    pages = [kv_pb2.ListResponse.FromString(await talk.receive()) for _ in requests]
     return {page.id: page for page in pages}
 
 
@@ -64,7 +64,7 @@ def test_unparsable_request_ends_the_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Lists")
-            await talk.say(b"\xff\xff")
+            await talk.send(b"\xff\xff")
             code, why = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert "not a kvnode.v1.ListRequest" in why

@@ -79,11 +79,11 @@ def test_invalid_scan_request_is_rejected_with_the_reason(bad: dict[str, Any], w
 def test_collection_entries_are_listed_by_their_entry_key() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     rows = (ListedKey(key, b"v", b"c", 3, 4, 1), ListedKey(entry))
-    told = encode_page(validator(), asked(what=ScanDetail.ITEMS), ListResult(1, rows, 2, b""))
-    assert [each.key for each in told.entries] == [b"k", b"entry"]
-    first = told.entries[0]
+    reported = encode_page(validator(), asked(what=ScanDetail.ITEMS), ListResult(1, rows, 2, b""))
+    assert [each.key for each in reported.entries] == [b"k", b"entry"]
+    first = reported.entries[0]
     assert (first.value, first.context, first.timestamp, first.expires_ms) == (b"v", b"c", 3, 4)
-    assert (first.confidence, told.count) == (1, 2)
+    assert (first.confidence, reported.count) == (1, 2)
 
 
 def test_each_collection_is_listed_once_and_the_cursor_skips_its_rest() -> None:
@@ -96,11 +96,11 @@ def test_each_collection_is_listed_once_and_the_cursor_skips_its_rest() -> None:
     ]
     rows = tuple(map(ListedKey, keys))
 
-    told = encode_page(validator(), request, ListResult(1, rows, 4, keys[-1] + b"\x00"))
+    reported = encode_page(validator(), request, ListResult(1, rows, 4, keys[-1] + b"\x00"))
 
-    assert [each.key for each in told.entries] == [b"room", b"hall"]
-    assert told.count == 2
-    start = asked(what=ScanDetail.COLLECTIONS, cursor=told.next).span.start
+    assert [each.key for each in reported.entries] == [b"room", b"hall"]
+    assert reported.count == 2
+    start = asked(what=ScanDetail.COLLECTIONS, cursor=reported.next).span.start
     assert start == encode_key("default", b"hall")[:-1] + b"\x02"
     assert not encode_page(validator(), request, ListResult(1, rows, 4, b"")).next
     assert encode_page(validator(), request, ListResult(1, rows[:1], 1, keys[0])).next
@@ -113,8 +113,8 @@ def test_listed_records_are_restored_unchanged() -> None:
         ListedKey(key, encode(key, several)),
         ListedKey(entry, encode(entry, record(tombstone("a1")))),
     )
-    told = encode_page(validator(), asked(what=ScanDetail.RECORDS), ListResult(1, rows, 2, b""))
-    request = kv_pb2.RestoreRequest(keyspace="siblings", entries=told.entries)
+    reported = encode_page(validator(), asked(what=ScanDetail.RECORDS), ListResult(1, rows, 2, b""))
+    request = kv_pb2.RestoreRequest(keyspace="siblings", entries=reported.entries)
 
     writes, expired = restored_writes(request, now_ms=WALL_MS)
 

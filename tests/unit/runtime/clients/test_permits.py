@@ -63,13 +63,13 @@ def test_each_operation_of_a_frame_is_authorized_separately():
     ids=str,
 )
 def test_scan_requires_read_permission_for_every_key_it_could_return(words, is_allowed):
-    asked = kv_pb2.ListRequest(**words)
+    request = kv_pb2.ListRequest(**words)
     with calling():
         if is_allowed:
-            list_for_caller(JUDGE, asked, 1_000)
+            list_for_caller(JUDGE, request, 1_000)
         else:
             with pytest.raises(InvalidOperation, match="ada may not read") as caught:
-                list_for_caller(JUDGE, asked, 1_000)
+                list_for_caller(JUDGE, request, 1_000)
             assert caught.value.code is ErrorCode.PERMISSION_DENIED
 
 

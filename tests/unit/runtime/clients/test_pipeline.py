@@ -78,7 +78,7 @@ def test_unary_call_is_rejected_while_the_node_is_at_its_limit() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_running=1, operations_waiting=0) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             while site.engine.written < 2:
                 await turns()
             get: Any = site.channel().unary_unary("/kvnode.v1.KV/Get")
@@ -97,7 +97,7 @@ def test_client_receives_heartbeats_only_while_it_waits_for_a_response() -> None
     async def test() -> None:
         async with Site(ALONE, client_beat_ms=5) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             for _ in range(3):
                 beat = await heard(talk)
                 assert not beat.puts.id
@@ -175,7 +175,7 @@ def test_large_response_is_sent_on_the_paired_bulk_stream() -> None:
             pair = os.urandom(16)
             await asked(stranger, paired(frame(gets=1), os.urandom(16), bulk=True))
             await asked(bulk, paired(frame(puts=1, value=LARGE), pair, bulk=True))
-            await small.say(paired(frame(gets=2), pair))
+            await small.send(paired(frame(gets=2), pair))
             assert list((await heard(bulk)).gets.value) == [LARGE]
             answer = await heard(small)
             assert list(answer.gets.id) == [2]
@@ -400,7 +400,7 @@ def test_pair_id_of_the_wrong_length_ends_the_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(paired(frame(gets=1), b"short"))
+            await talk.send(paired(frame(gets=1), b"short"))
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert text == "the id of a stream pair has 5 bytes; it must have 16"

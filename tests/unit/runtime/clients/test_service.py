@@ -47,13 +47,13 @@ def frame(*, gets: int = 0, puts: int = 0, value: bytes = b"v", epoch: int = 1) 
     return request
 
 
-async def heard(talk: Talk) -> kv_pb2.PipelineResponse:
-    return kv_pb2.PipelineResponse.FromString(await talk.hear())
+async def next_response(talk: Talk) -> kv_pb2.PipelineResponse:
+    return kv_pb2.PipelineResponse.FromString(await talk.receive())
 
 
 async def asked(talk: Talk, request: Any) -> kv_pb2.PipelineResponse:
-    await talk.say(request)
-    return await heard(talk)
+    await talk.send(request)
+    return await next_response(talk)
 
 
 def auto_sync(site: Site) -> None:
@@ -124,7 +124,7 @@ def test_frame_for_another_cluster_is_rejected_and_not_applied() -> None:
             assert (await asked(site.open("KV/Pipeline"), request)).puts.id
             request.cluster_id = b"another cluster!"
             talk = site.open("KV/Pipeline")
-            await talk.say(request)
+            await talk.send(request)
             code, text = await talk.end()
             assert code is grpc.StatusCode.PERMISSION_DENIED
             assert text == f"this node belongs to another cluster ({ALONE.name})"
@@ -140,7 +140,7 @@ def test_invalid_operation_fails_without_affecting_the_rest_of_its_frame() -> No
             request.gets.key[0] = b""
             talk = site.open("KV/Pipeline")
             first = await asked(talk, request)
-            second = first if first.HasField("gets") else await heard(talk)
+            second = first if first.HasField("gets") else await next_response(talk)
             assert [failure.id for failure in first.failures] == [1]
             assert list(second.gets.id) == [2]
             assert stream_of(site).outstanding == 0
@@ -164,7 +164,7 @@ def test_stream_that_changes_its_pair_or_role_is_ended_without_crashing_the_node
             for _ in range(2):  # repeating the same pair is allowed
                 assert (await asked(talk, request)).gets.id
             request.pair, request.bulk = second
-            await talk.say(request)
+            await talk.send(request)
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert text == (
@@ -190,7 +190,7 @@ def test_malformed_frame_ends_only_its_own_stream(data: Any, text: str) -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk, other = site.open("KV/Pipeline"), site.open("KV/Pipeline")
-            await talk.say(data)
+            await talk.send(data)
             code, why = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert text in why
@@ -228,8 +228,8 @@ def test_a_client_of_an_older_epoch_is_sent_the_topology_once() -> None:
 def test_empty_frame_with_an_old_epoch_gets_the_topology_immediately() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
-            told = await asked(site.open("KV/Pipeline"), frame(epoch=0))
-            assert told.topology == encode_topology(ALONE)
+            reported = await asked(site.open("KV/Pipeline"), frame(epoch=0))
+            assert reported.topology == encode_topology(ALONE)
 
     run(test)
 
@@ -257,12 +257,12 @@ def test_client_that_closes_its_side_still_gets_its_responses() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             await talk.call.done_writing()
             while site.engine.written < 2:
                 await turns()
             site.sync()
-            assert list((await heard(talk)).puts.id) == [101]
+            assert list((await next_response(talk)).puts.id) == [101]
             assert (await talk.end())[0] is grpc.StatusCode.OK
             assert site.clients._sessions == {}
 
@@ -273,7 +273,7 @@ def test_operations_beyond_the_per_client_limit_are_rejected() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_per_client=4, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=4))
+            await talk.send(frame(puts=4))
             answer = await asked(talk, frame(gets=2, puts=2))
             assert sorted(failure.id for failure in answer.failures) == [1, 2, 101, 102]
             for failure in answer.failures:
@@ -284,7 +284,7 @@ def test_operations_beyond_the_per_client_limit_are_rejected() -> None:
             assert outcomes[1] == kv_pb2.OUTCOME_NONE
             assert outcomes[101] == kv_pb2.NOT_APPLIED
             auto_sync(site)
-            assert sorted((await heard(talk)).puts.id) == [101, 102, 103, 104]
+            assert sorted((await next_response(talk)).puts.id) == [101, 102, 103, 104]
             assert list((await asked(talk, frame(puts=1))).puts.id) == [101]
 
     run(test)
@@ -295,14 +295,14 @@ def test_bytes_beyond_the_per_client_limit_are_rejected() -> None:
         async with Site(ALONE, client_bytes=1 << 20, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
             large = bytes(600_000)
-            await talk.say(frame(puts=1, value=large))
+            await talk.send(frame(puts=1, value=large))
             answer = await asked(talk, frame(puts=1, value=large))
             assert [failure.code for failure in answer.failures] == [kv_pb2.OVERLOADED]
             assert answer.failures[0].message == (
                 "this client has more than 1,048,576 bytes in flight"
             )
             auto_sync(site)
-            assert list((await heard(talk)).puts.id) == [101]
+            assert list((await next_response(talk)).puts.id) == [101]
             assert list((await asked(talk, frame(puts=1, value=large))).puts.id) == [101]
 
     run(test)
@@ -313,18 +313,18 @@ def test_bytes_beyond_the_limit_for_all_clients_are_rejected() -> None:
         async with Site(ALONE, clients_bytes=1 << 20, client_beat_ms=60_000) as site:
             large = bytes(400_000)
             first, second = site.open("KV/Pipeline"), site.open("KV/Pipeline")
-            await first.say(frame(puts=1, value=large))
+            await first.send(frame(puts=1, value=large))
             while not site.clients.operations:
                 await turns()
             (failure,) = (await asked(second, frame(puts=1, value=large))).failures
             assert (failure.code, failure.outcome) == (kv_pb2.OVERLOADED, kv_pb2.NOT_APPLIED)
             assert failure.message == "clients have nearly 1,048,576 bytes in flight at this node"
             request = kv_pb2.PutRequest(key=b"k", value=large)
-            status, told = await Unary(site).refused("Put", request)
+            status, reported = await Unary(site).refused("Put", request)
             assert status is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert (told.code, told.message) == (failure.code, failure.message)
+            assert (reported.code, reported.message) == (failure.code, failure.message)
             auto_sync(site)
-            assert list((await heard(first)).puts.id) == [101]
+            assert list((await next_response(first)).puts.id) == [101]
             assert list((await asked(second, frame(puts=1, value=large))).puts.id) == [101]
             assert (await Unary(site).call("Put", request)).acked_by
             assert site.clients._requests.free == 1 << 20
@@ -370,7 +370,7 @@ def test_client_that_does_not_read_loses_its_stream_without_affecting_others() -
     async def test() -> None:
         async with Site(ALONE, outbox_bytes=1 << 20) as site:
             slow = site.open("KV/Pipeline")
-            await slow.say(frame(gets=1))
+            await slow.send(frame(gets=1))
             while not site.clients._sessions:
                 await turns()
             stream = stream_of(site)
@@ -381,7 +381,7 @@ def test_client_that_does_not_read_loses_its_stream_without_affecting_others() -
             other = site.open("KV/Pipeline")
             assert list((await asked(other, frame(gets=1))).gets.id) == [1]
             with pytest.raises(grpc.aio.AioRpcError) as failed:
-                while await slow.hear():
+                while await slow.receive():
                     pass  # the client finally reads
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert "this client reads too slowly" in (failed.value.details() or "")
@@ -393,7 +393,7 @@ def test_a_client_that_is_gone_leaves_nothing_behind() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             while site.engine.written < 2:
                 await turns()
             talk.call.cancel()
@@ -411,17 +411,17 @@ def test_draining_node_notifies_clients_and_rejects_new_operations() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             while site.engine.written < 2:
                 await turns()
             site.clients.drain()
-            assert (await heard(talk)).draining
+            assert (await next_response(talk)).draining
             refused = await asked(talk, frame(gets=1))
             assert refused.failures[0].message == "this node is stopping"
             assert refused.failures[0].code == kv_pb2.UNAVAILABLE
             assert not site.clients.is_idle
             site.sync()
-            assert list((await heard(talk)).puts.id) == [101]
+            assert list((await next_response(talk)).puts.id) == [101]
             while not site.clients.is_idle:
                 await turns()
 
@@ -437,7 +437,7 @@ def test_no_frame_is_processed_after_end_streams() -> None:
             site.clients.gate._submit = taken.append
             site.clients.end_streams()
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await talk.say(frame(gets=1))
+                await talk.send(frame(gets=1))
             await talk.end()
             assert taken == []
 
@@ -448,7 +448,7 @@ def test_bug_in_frame_handling_stops_the_node() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.clients.validator.build_get = None  # type: ignore[method-assign, assignment]
-            await site.open("KV/Pipeline").say(frame(gets=1))
+            await site.open("KV/Pipeline").send(frame(gets=1))
             with pytest.raises(TypeError):
                 await site.pump.failed
 
@@ -482,7 +482,7 @@ def test_frame_that_arrived_during_a_process_pause_is_dropped_with_its_stream() 
         async with Site(ALONE) as site:
             site.clients._check_pause = site.clients.end_streams
             talk = site.open("KV/Pipeline")
-            await talk.say(frame(puts=1))
+            await talk.send(frame(puts=1))
             await talk.end()
             assert site.clients.operations == 0
 

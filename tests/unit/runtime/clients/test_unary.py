@@ -30,8 +30,8 @@ def test_unary_calls_put_get_and_delete() -> None:
             assert (got.found, got.value, got.timestamp) == (True, b"v", put.timestamp)
             await unary.call("Delete", kv_pb2.DeleteRequest(key=b"k", context=got.context))
             assert not (await unary.call("Get", kv_pb2.GetRequest(key=b"k"))).found
-            told = await unary.call("Get", kv_pb2.GetRequest(key=b"k", explain=True))
-            assert told.detail.explain.replicas[0].node == "n1"
+            reported = await unary.call("Get", kv_pb2.GetRequest(key=b"k", explain=True))
+            assert reported.detail.explain.replicas[0].node == "n1"
             assert site.clients._sessions == {}
 
     run(test)

@@ -38,20 +38,20 @@ KEYS = [bytes([number]) for number in range(10)]
 
 def test_reads_are_spread_over_threads_and_the_callback_runs_after_all() -> None:
     async def test() -> None:
-        engine, heard = SlowEngine(), threading.Event()
+        engine, received = SlowEngine(), threading.Event()
         readers = DiskReaders(engine, LoopClock(), on_crash=unexpected)
         loop_thread = threading.current_thread()
         on_loop: list[bool] = []
 
         def then() -> None:
             on_loop.append(threading.current_thread() is loop_thread)
-            heard.set()
+            received.set()
 
         readers.warm(KEYS, then)
         assert (readers.waiting, readers.read) == (10, 0)
-        assert not heard.is_set()
+        assert not received.is_set()
         engine.may_read.set()
-        while not heard.is_set():
+        while not received.is_set():
             await turn()
         assert on_loop == [True]
         assert (readers.waiting, readers.read) == (0, 10)
@@ -103,9 +103,9 @@ def test_unexpected_exception_in_a_reader_is_reported() -> None:
     run(test)
 
 
-def unexpected(*told: object) -> None:
+def unexpected(*reported: object) -> None:
     """Fail the test, because this callback must not be called."""
-    pytest.fail(f"told {told}")
+    pytest.fail(f"told {reported}")
 
 
 async def turn() -> None:

@@ -84,8 +84,10 @@ def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
 
 def test_large_records_of_a_partition_transfer_are_staged() -> None:
     small = encode_key("default", b"small")
-    tell = KeysResponse(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
-    event = BackgroundResponses(1, [RootsResponse(2, ()), tell])
+    response = KeysResponse(
+        1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record)
+    )
+    event = BackgroundResponses(1, [RootsResponse(2, ()), response])
     assert has_large([event])
     ((family, key, end),) = ends_of(event, PrefetchKeys([small, KEY], [], []))
     assert (family, key) == (Family.RECORDS, KEY)
@@ -141,17 +143,19 @@ def _plan(events: Sequence[Event]) -> PrefetchKeys:
 @pytest.mark.parametrize("is_cold", [False, True])
 def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bool) -> None:
     async def test() -> None:
-        engine, heard = MemoryEngine(), list[Event]()
+        engine, received = MemoryEngine(), list[Event]()
         engine.faults.cold |= {KEY} if is_cold else set()
-        cold_reads = ColdReads(engine, _plan, LoopClock(), submit=heard.extend, on_crash=unexpected)
+        cold_reads = ColdReads(
+            engine, _plan, LoopClock(), submit=received.extend, on_crash=unexpected
+        )
         small = put("small", key=encode_key("default", b"other"))
         event = ClientOps(SESSION, (), [put(value=LARGE), small])
         now = cold_reads.without_cold([event, PeerUp(2)], _plan([event]).records)
         assert now == [ClientOps(SESSION, (), (small,)), PeerUp(2)]
         assert cold_reads.readers.waiting == 1
-        while not heard:
+        while not received:
             await turns()
-        assert heard == [ClientOps(SESSION, (), (put(value=LARGE),))]
+        assert received == [ClientOps(SESSION, (), (put(value=LARGE),))]
         assert (len(engine.staged), cold_reads.readers.waiting) == (2, 0)
         cold_reads.readers.close()
 
@@ -160,17 +164,17 @@ def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bo
 
 def test_large_hinted_write_is_submitted_after_staging() -> None:
     async def test() -> None:
-        engine, heard = MemoryEngine(), list[Event]()
+        engine, received = MemoryEngine(), list[Event]()
         needs = PrefetchKeys([], [hint_key(3, KEY)], [])
         cold_reads = ColdReads(
-            engine, lambda _: needs, LoopClock(), submit=heard.extend, on_crash=unexpected
+            engine, lambda _: needs, LoopClock(), submit=received.extend, on_crash=unexpected
         )
         event = PeerRequests(1, writes=[sent()._replace(fallback_for=3)])
         assert cold_reads.without_cold([event], []) == []
         assert cold_reads.readers.waiting == 1
-        while not heard:
+        while not received:
             await turns()
-        assert heard == [event]
+        assert received == [event]
         assert {(family, key) for family, key, _ in engine.staged} == {
             (Family.HINTS, hint_key(3, KEY))
         }

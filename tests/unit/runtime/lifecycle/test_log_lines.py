@@ -25,7 +25,7 @@ HEAD = {"time": "2026-12-24T09:00:00.250Z", "level": "INFO"}
 
 
 @pytest.mark.parametrize(
-    ("template", "args", "told"),
+    ("template", "args", "expected"),
     [
         ("partitions_proven", (), {"event": "partitions_proven"}),
         ("faults 5%d", (), {"event": "faults", "text": "5%d"}),
@@ -52,10 +52,10 @@ HEAD = {"time": "2026-12-24T09:00:00.250Z", "level": "INFO"}
         ),
     ],
 )
-def test_json_line_separates_the_event_and_its_fields(template: str, args: tuple, told: dict):
+def test_json_line_separates_the_event_and_its_fields(template: str, args: tuple, expected: dict):
     line = JsonLines().format(record(template, *args))
     assert "\n" not in line
-    assert json.loads(line) == {**HEAD, **told}
+    assert json.loads(line) == {**HEAD, **expected}
 
 
 def test_a_crash_is_one_line_too():
@@ -81,8 +81,8 @@ def test_log_format_applies_to_standard_output_but_not_the_file(
     output.close()
     file.close()
     os.close(writes)
-    with os.fdopen(reads, "rb") as said:
-        assert said.read()[:1] == begins
+    with os.fdopen(reads, "rb") as reported:
+        assert reported.read()[:1] == begins
     assert (tmp_path / "node.log").read_text().endswith("Z WARNING was_away ms=7\n")
 
 

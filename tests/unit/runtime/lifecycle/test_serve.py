@@ -35,11 +35,14 @@ class Failing(Server):
 
 
 @pytest.mark.parametrize(
-    ("durability", "told"),
+    ("durability", "expected"),
     [(Durability.PERIODIC, ("a sync failed: Input/output error",)), (Durability.FSYNC, ())],
 )
 def test_failed_sync_is_recorded_as_damage_only_with_periodic_durability(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: Durability, told: tuple[str, ...]
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    durability: Durability,
+    expected: tuple[str, ...],
 ) -> None:
     def leave(status: int) -> NoReturn:
         raise SystemExit(status)
@@ -50,4 +53,4 @@ def test_failed_sync_is_recorded_as_damage_only_with_periodic_durability(
     folder.store_path.mkdir()
     with contextlib.closing(folder), pytest.raises(SystemExit, match="70"):
         asyncio.run(_run_until_stopped(Failing(durability), folder, ""))
-    assert known_damage(folder.store_path) == told
+    assert known_damage(folder.store_path) == expected

@@ -319,9 +319,9 @@ def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
     async def test() -> None:
         async with Cluster(tmp_path, 1).node() as node:
             monkeypatch.setattr(Pump, "why_late", "the disk gives nothing")
-            told = await page(node, "/ready")
-            assert "503" in told
-            assert "the disk gives nothing" in told
+            reported = await page(node, "/ready")
+            assert "503" in reported
+            assert "the disk gives nothing" in reported
             assert node.server._cluster.status().state == "refusing"
 
     run(test)

@@ -80,8 +80,8 @@ def test_failed_sync_is_damage_only_with_periodic_durability(
     note_damage(store, ["something else"])
     cluster = topology(keyspaces=[DEFAULT, PERIODIC] if periodic else [DEFAULT])
     note_failed_sync(store, cluster, "EIO")
-    told = ("something else", "a sync failed: EIO")
-    assert known_damage(store) == (told if periodic else told[:1])
+    reported = ("something else", "a sync failed: EIO")
+    assert known_damage(store) == (reported if periodic else reported[:1])
 
 
 def test_machine_without_a_boot_id_is_assumed_to_have_rebooted(store: Store) -> None:

@@ -67,15 +67,15 @@ RESPONSES: list[ExchangeResponse] = [
 ]
 
 
-def encoded_requests(*asks: ExchangeRequest) -> peer_pb2.ExchangeAsks:
+def encoded_requests(*requests: ExchangeRequest) -> peer_pb2.ExchangeAsks:
     columns = peer_pb2.ExchangeAsks()
-    encode_exchange_requests(columns, asks)
+    encode_exchange_requests(columns, requests)
     return peer_pb2.ExchangeAsks.FromString(columns.SerializeToString())
 
 
-def encoded_responses(*tells: ExchangeResponse) -> peer_pb2.ExchangeTells:
+def encoded_responses(*responses: ExchangeResponse) -> peer_pb2.ExchangeTells:
     columns = peer_pb2.ExchangeTells()
-    encode_exchange_responses(columns, tells)
+    encode_exchange_responses(columns, responses)
     return peer_pb2.ExchangeTells.FromString(columns.SerializeToString())
 
 
@@ -91,12 +91,15 @@ def test_exchange_response_round_trips(message: ExchangeResponse) -> None:
 
 def test_one_frame_carries_every_kind_of_exchange_message() -> None:
     frame = sent(*REQUESTS, *RESPONSES)
-    asks, tells = codec().background_requests(2, frame), codec().background_responses(2, frame)
-    assert asks is not None
-    assert tells is not None
-    assert (asks.sender, tells.sender) == (2, 2)
-    assert sorted(asks.requests, key=repr) == sorted(REQUESTS, key=repr)
-    assert sorted(tells.responses, key=repr) == sorted(RESPONSES, key=repr)
+    requests, responses = (
+        codec().background_requests(2, frame),
+        codec().background_responses(2, frame),
+    )
+    assert requests is not None
+    assert responses is not None
+    assert (requests.sender, responses.sender) == (2, 2)
+    assert sorted(requests.requests, key=repr) == sorted(REQUESTS, key=repr)
+    assert sorted(responses.responses, key=repr) == sorted(RESPONSES, key=repr)
 
 
 def test_a_frame_without_exchanges_has_none() -> None:
@@ -105,36 +108,36 @@ def test_a_frame_without_exchanges_has_none() -> None:
 
 
 def test_columns_of_different_lengths_are_refused() -> None:
-    asks = encoded_requests(REQUESTS[0])
-    asks.roots[0].node_clock.append(3)
+    requests = encoded_requests(REQUESTS[0])
+    requests.roots[0].node_clock.append(3)
     with pytest.raises(BadExchange):
-        decode_exchange_requests(asks)
-    tells = encoded_responses(RESPONSES[0])
-    del tells.roots[0].report[-1]
+        decode_exchange_requests(requests)
+    responses = encoded_responses(RESPONSES[0])
+    del responses.roots[0].report[-1]
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
-    tells = encoded_responses(RESPONSES[3])
-    tells.keys[0].hash.append(3)
+        decode_exchange_responses(responses)
+    responses = encoded_responses(RESPONSES[3])
+    responses.keys[0].hash.append(3)
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
-    tells = encoded_responses(RESPONSES[5])
-    del tells.keys[0].record[-1]
+        decode_exchange_responses(responses)
+    responses = encoded_responses(RESPONSES[5])
+    del responses.keys[0].record[-1]
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
+        decode_exchange_responses(responses)
 
 
 def test_invalid_storage_key_is_rejected() -> None:
-    tells = encoded_responses(RESPONSES[3])
-    tells.keys[0].key[0] = b"short"
+    responses = encoded_responses(RESPONSES[3])
+    responses.keys[0].key[0] = b"short"
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
+        decode_exchange_responses(responses)
 
 
 def test_unknown_root_comparison_is_rejected() -> None:
-    tells = encoded_responses(RESPONSES[0])
-    tells.roots[0].verdict[0] = 9
+    responses = encoded_responses(RESPONSES[0])
+    responses.roots[0].verdict[0] = 9
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
+        decode_exchange_responses(responses)
 
 
 def test_oversized_hash_list_is_rejected() -> None:

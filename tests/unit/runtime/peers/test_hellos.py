@@ -21,7 +21,7 @@ from kvproto.status import Code, StreamEnded
 from tests.support.headers import new_frame
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run
-from tests.unit.runtime.peers.test_links import LIFE, OtherNode, Rig, pair, read
+from tests.unit.runtime.peers.test_links import PEER_INCARNATION, OtherNode, Rig, pair, read
 
 
 def test_backoff_is_cut_short_once_the_node_has_joined(
@@ -78,7 +78,7 @@ def test_rejection_is_logged_once_and_the_link_keeps_retrying(
             known = rig.other.header.epoch
             assert rig.peer.epoch == known, "who was removed while it was down ends once most know"
             rig.other.hello = peer_pb2.Hello(
-                node="n2", incarnation=LIFE, start_number=1, votes=True
+                node="n2", incarnation=PEER_INCARNATION, start_number=1, votes=True
             )
             await rig.events.next(PeerUp)
 
@@ -115,8 +115,8 @@ def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports_chang
             for _ in range(4):
                 await rig.other.dialled.get()
             hellos = [rig.other.greeted.get_nowait() for _ in range(4)]
-            told = [each.HasField("topology") for each in hellos]
-            assert (told[0], any(told)) == (False, votes)
+            reported = [each.HasField("topology") for each in hellos]
+            assert (reported[0], any(reported)) == (False, votes)
 
     run(test)
 

@@ -40,9 +40,9 @@ def is_proven(identity: NodeIdentity) -> bool:
 
 def meet(one: NodeIdentity, other: NodeIdentity) -> None:
     """Exchange hellos between two nodes."""
-    said = one.hello(other.id)
+    reported = one.hello(other.id)
     answered = other.hello(one.id)
-    other.on_hello(said)
+    other.on_hello(reported)
     one.on_hello(answered)
 
 
@@ -384,12 +384,12 @@ def new(name: str = "n1", **how: Any) -> NodeIdentity:
 
 def link(one: NodeIdentity, other: NodeIdentity) -> None:
     """Exchange hellos, including the topology that the response carries."""
-    said, answer = one.begin_frame(with_topology=False), other.begin_frame(with_topology=False)
-    said.hello.CopyFrom(one.hello(other.id))
-    if other.is_older(said):
+    reported, answer = one.begin_frame(with_topology=False), other.begin_frame(with_topology=False)
+    reported.hello.CopyFrom(one.hello(other.id))
+    if other.is_older(reported):
         answer.topology.CopyFrom(encode_topology(other.topology))
-    other.take(said)
-    other.on_linked(said)
+    other.take(reported)
+    other.on_linked(reported)
     answer.hello.CopyFrom(other.hello(one.id))
     one.take(answer)
     one.on_linked(answer)

@@ -20,9 +20,9 @@ THERE = f"{'b' * 32} box:/copy"
 KNOWN = Incarnation(5, 22, 1_795_000_000_000, HERE)
 
 
-def hello(**said: Any) -> peer_pb2.Hello:
+def hello(**reported: Any) -> peer_pb2.Hello:
     fields: dict[str, Any] = {"incarnation": 33, "start_number": 5, "place": THERE}
-    return peer_pb2.Hello(node="n2", **(fields | said))
+    return peer_pb2.Hello(node="n2", **(fields | reported))
 
 
 @pytest.mark.parametrize("start", [1, 5])
@@ -36,7 +36,7 @@ def test_claim_from_another_place_without_a_higher_start_is_rejected(start: int)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "reported",
     [
         {"start_number": 6},
         {"place": f"{'a' * 32} renamed:/data/n2"},
@@ -46,12 +46,12 @@ def test_claim_from_another_place_without_a_higher_start_is_rejected(start: int)
     ],
     ids=["moved", "restored in its place", "says no place", "itself", "vouched for"],
 )
-def test_move_restart_and_confirmed_restore_are_accepted(said: dict[str, Any]) -> None:
-    assert incarnations.judge("n2", KNOWN, hello(**said)) == ""
+def test_move_restart_and_confirmed_restore_are_accepted(reported: dict[str, Any]) -> None:
+    assert incarnations.judge("n2", KNOWN, hello(**reported)) == ""
 
 
 @pytest.mark.parametrize(
-    ("said", "is_beside", "is_asked"),
+    ("reported", "is_beside", "is_asked"),
     [
         ({"incarnation": 22}, False, False),
         ({"incarnation": 22}, True, True),
@@ -63,9 +63,9 @@ def test_move_restart_and_confirmed_restore_are_accepted(said: dict[str, Any]) -
     ids=["itself", "itself beside", "a restart", "a restart beside", "a move", "a copy"],
 )
 def test_address_is_probed_whenever_the_claimant_may_be_a_copy(
-    said: dict[str, Any], is_beside: bool, is_asked: bool
+    reported: dict[str, Any], is_beside: bool, is_asked: bool
 ) -> None:
-    claim = hello(**said)
+    claim = hello(**reported)
     why = incarnations.question("n2", KNOWN, claim, is_beside=is_beside)
     assert (why is not None) == is_asked
     assert not is_asked or why == incarnations.judge("n2", KNOWN, claim)

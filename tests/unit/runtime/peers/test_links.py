@@ -46,7 +46,7 @@ from tests.support.nodes import free_base
 from tests.unit.core.builders import KEY, topology
 from tests.unit.runtime.builders import Driven, run, turns, validator
 
-LIFE = 22
+PEER_INCARNATION = 22
 
 
 def pair(port: int) -> Topology:
@@ -64,7 +64,7 @@ class OtherNode:
     def __init__(self, port: int, cluster: Topology) -> None:
         self.header = Header(cluster.cluster_id, cluster.epoch, 0)
         self.hello = peer_pb2.Hello(
-            node="n2", incarnation=LIFE, start_number=1, wall_ms=wall_ms(), votes=True
+            node="n2", incarnation=PEER_INCARNATION, start_number=1, wall_ms=wall_ms(), votes=True
         )
         self.heard: asyncio.Queue[tuple[str, peer_pb2.PeerFrame]] = asyncio.Queue()
         self.greeted: asyncio.Queue[peer_pb2.PeerFrame] = asyncio.Queue()
@@ -83,11 +83,11 @@ class OtherNode:
         async with self._writing:  # gRPC allows one write at a time
             await self.streams[kind].write(frame)
 
-    async def say(self, kind: str, *messages: PeerMessage) -> None:
+    async def send(self, kind: str, *messages: PeerMessage) -> None:
         codec = PeerCodec(validator(), now_us)
         await self.write(kind, codec.encode(new_frame(self.header), messages))
 
-    async def tell_time(self, shows_ms: int) -> None:
+    async def send_time(self, shows_ms: int) -> None:
         """Send a heartbeat reply with this wall-clock time."""
         frame = new_frame(self.header)
         frame.heartbeat.reply, frame.heartbeat.wall_ms = True, shows_ms
@@ -117,14 +117,14 @@ class OtherNode:
             self._ends[kind] = asyncio.get_running_loop().create_future()
             await self.greet(kind, stream)
             self.dialled.put_nowait(kind)
-            hearing = asyncio.ensure_future(self._hear(kind, stream))
+            hearing = asyncio.ensure_future(self._receive(kind, stream))
             await asyncio.wait([hearing, self._ends[kind]], return_when=asyncio.FIRST_COMPLETED)
             hearing.cancel()
             raise StreamEnded(Code.ABORTED, "broken")
 
         return method
 
-    async def _hear(self, kind: str, stream: Stream) -> None:
+    async def _receive(self, kind: str, stream: Stream) -> None:
         with suppress(StreamEnded):
             while (data := await stream.read()) is not None:
                 await self._take(kind, parse_frame(data))
@@ -237,7 +237,7 @@ def test_a_peer_is_up_once_both_have_said_hello_and_its_clock_is_noted() -> None
         async with Rig() as rig:
             assert await rig.events.next(PeerUp) == PeerUp(2)
             assert rig.peer.is_up
-            assert rig.identity.known("n2") == (1, LIFE)
+            assert rig.identity.known("n2") == (1, PEER_INCARNATION)
             (clock, *_) = rig.events.of(PeerClock)
             assert clock.node == 2
             assert abs(ahead_ms(clock)) < 10_000
@@ -262,7 +262,7 @@ def test_requests_travel_and_answers_come_back() -> None:
             kind, frame = await rig.other.next_request()
             assert (kind, list(frame.writes.id), list(frame.reads.id)) == ("Link", [1], [2])
             assert rig.peer.in_flight.count == 2
-            await rig.other.say("Link", reply(2))
+            await rig.other.send("Link", reply(2))
             answer = await rig.events.next(PeerReplies)
             assert (answer.sender, [one.id for one in answer.reads]) == (2, [2])
             assert rig.peer.in_flight.count == 1
@@ -279,10 +279,10 @@ def test_large_requests_travel_on_the_bulk_stream_and_are_not_counted_on_the_oth
             assert list(frames["Bulk"].writes.id) == [1]
             assert list(frames["Link"].writes.id) == [2]
             assert rig.peer.in_flight.count == 1
-            await rig.other.say("Link", reply(1))
+            await rig.other.send("Link", reply(1))
             await rig.events.next(PeerReplies)
             assert rig.peer.in_flight.count == 1
-            await rig.other.say("Bulk", reply(2))
+            await rig.other.send("Bulk", reply(2))
             await rig.events.next(PeerReplies)
             assert rig.peer.in_flight.count == 0
 
@@ -331,7 +331,7 @@ def test_frames_that_answer_nothing_do_not_keep_a_peer_up() -> None:
             rig.other.answers_beats = False
             await rig.up()
             while rig.peer.is_up:
-                await rig.other.say("Link")
+                await rig.other.send("Link")
                 await rig.other.heard.get()
             assert rig.events.of(PeerDown)
 
@@ -346,7 +346,7 @@ def test_peer_with_unanswered_requests_is_suspect_until_it_answers() -> None:
             rig.links.send(2, [read(1)])
             assert await rig.events.next(PeerSuspect) == PeerSuspect(2)
             rig.other.answers_beats = True
-            await rig.other.say("Link", reply(1))
+            await rig.other.send("Link", reply(1))
             assert await rig.events.next(PeerResponsive) == PeerResponsive(2)
             assert rig.events.of(PeerDown) == []
 
@@ -374,14 +374,14 @@ def test_peer_clock_is_reported_only_when_its_offset_changes(
             # Freeze this node's clock, because a delay on a busy machine would look like a change.
             monkeypatch.setattr(rig.events.clock, "now_us", lambda: now)
             rig.peer.clock.forget()
-            told = len(rig.events.of(PeerClock))
+            reported = len(rig.events.of(PeerClock))
             for shows in (shown_ms, shown_ms + 70_000):
                 for _ in range(10):
-                    await rig.other.tell_time(shows)
-            await rig.other.say("Link", reply(1))
+                    await rig.other.send_time(shows)
+            await rig.other.send("Link", reply(1))
             await rig.events.next(PeerReplies)
             news = [PeerClock(2, shown_ms, now), PeerClock(2, shown_ms + 70_000, now)]
-            assert rig.events.of(PeerClock)[told:] == news
+            assert rig.events.of(PeerClock)[reported:] == news
 
     run(test)
 

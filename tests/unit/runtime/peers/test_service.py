@@ -32,7 +32,7 @@ from tests.support.headers import Header, new_frame
 from tests.unit.core.builders import KEY, put, record, replica_write, topology, version
 from tests.unit.runtime.builders import Site, Talk, run, turns, validator
 
-OTHERS_LIFE = 22
+PEER_INCARNATION = 22
 
 
 def frame(epoch: int = 1, cluster: bytes = b"c" * 16) -> peer_pb2.PeerFrame:
@@ -40,11 +40,17 @@ def frame(epoch: int = 1, cluster: bytes = b"c" * 16) -> peer_pb2.PeerFrame:
 
 
 def hello(
-    node: str = "n2", life: int = OTHERS_LIFE, start: int = 1, epoch: int = 1, **said: Any
+    node: str = "n2",
+    incarnation: int = PEER_INCARNATION,
+    start: int = 1,
+    epoch: int = 1,
+    **reported: Any,
 ) -> Any:
     first = frame(epoch)
-    said = {"votes": True, **said}
-    first.hello.CopyFrom(peer_pb2.Hello(node=node, incarnation=life, start_number=start, **said))
+    reported = {"votes": True, **reported}
+    first.hello.CopyFrom(
+        peer_pb2.Hello(node=node, incarnation=incarnation, start_number=start, **reported)
+    )
     return first
 
 
@@ -57,16 +63,16 @@ def read(number: int, **changes: Any) -> ReplicaRead:
     return ReplicaRead(number, KEY, deadline, b"")._replace(**changes)
 
 
-async def heard(talk: Talk) -> peer_pb2.PeerFrame:
-    return peer_pb2.PeerFrame.FromString(await talk.hear())
+async def next_response(talk: Talk) -> peer_pb2.PeerFrame:
+    return peer_pb2.PeerFrame.FromString(await talk.receive())
 
 
 async def linked(site: Site, kind: str = "Link", **changes: Any) -> Talk:
     """Open a stream and say hello on it."""
     before = site.peers._streams.get((2, kind))
     talk = site.open(f"Peer/{kind}")
-    await talk.say(hello(**changes))
-    answer = await heard(talk)
+    await talk.send(hello(**changes))
+    answer = await next_response(talk)
     assert not answer.hello.refused, answer.hello.reason
     while site.peers._streams.get((2, kind)) is before:
         await turns()
@@ -74,19 +80,19 @@ async def linked(site: Site, kind: str = "Link", **changes: Any) -> Talk:
 
 
 async def asked(talk: Talk, *messages: PeerMessage, epoch: int = 1) -> peer_pb2.PeerFrame:
-    await talk.say(requests(*messages, epoch=epoch))
-    return await heard(talk)
+    await talk.send(requests(*messages, epoch=epoch))
+    return await next_response(talk)
 
 
 def test_hello_is_answered_with_the_nodes_own_hello() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello())
-            answer = await heard(talk)
+            await talk.send(hello())
+            answer = await next_response(talk)
             assert (answer.hello.node, answer.hello.start_number) == ("n1", 1)
             assert answer.hello.incarnation == site.identity.incarnation
-            assert site.identity.known("n2") == (1, OTHERS_LIFE)
+            assert site.identity.known("n2") == (1, PEER_INCARNATION)
 
     run(test)
 
@@ -109,7 +115,7 @@ def test_malformed_hello_or_foreign_cluster_is_rejected(
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(first)
+            await talk.send(first)
             ended = await talk.end()
             assert ended[0] is code
             assert text in ended[1]
@@ -123,12 +129,12 @@ def test_non_member_is_rejected(first: peer_pb2.PeerFrame) -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(first)
-            answer = await heard(talk)
+            await talk.send(first)
+            answer = await next_response(talk)
             assert answer.hello.refused
             assert not answer.HasField("topology")
-            told = f"{first.hello.node!r} is not a member"
-            assert await talk.end() == (grpc.StatusCode.PERMISSION_DENIED, told)
+            message = f"{first.hello.node!r} is not a member"
+            assert await talk.end() == (grpc.StatusCode.PERMISSION_DENIED, message)
 
     run(test)
 
@@ -139,8 +145,8 @@ def test_new_non_member_is_sent_the_topology() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello("n9", epoch=0))
-            assert (await heard(talk)).topology == encode_topology(site.identity.topology)
+            await talk.send(hello("n9", epoch=0))
+            assert (await next_response(talk)).topology == encode_topology(site.identity.topology)
 
     run(test)
 
@@ -163,14 +169,14 @@ def test_node_without_a_topology_rejects_peer_requests() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("said", ["start_number", "known_start", "claimed_ms"])
-def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(said: str) -> None:
+@pytest.mark.parametrize("reported", ["start_number", "known_start", "claimed_ms"])
+def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(reported: str) -> None:
     async def test() -> None:
         async with Site() as site:
             first = hello(known_incarnation=5)
-            setattr(first.hello, said, (1 << 64) - 1)
+            setattr(first.hello, reported, (1 << 64) - 1)
             talk = site.open("Peer/Link")
-            await talk.say(first)
+            await talk.send(first)
             assert await talk.end() == (
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "the start number or start time in the peer's handshake is out of range",
@@ -185,8 +191,8 @@ def test_peer_that_disagrees_on_ownership_is_rejected_but_may_retry() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello(owners=5))
-            answer = (await heard(talk)).hello
+            await talk.send(hello(owners=5))
+            answer = (await next_response(talk)).hello
             assert (answer.refused, answer.final) == (True, False)
             assert "n1 and n2 disagree on partition ownership" in answer.reason
             await linked(site, owners=digest_of_owners(site.identity.topology))
@@ -202,8 +208,8 @@ def test_old_version_is_rejected_permanently_after_a_topology_change() -> None:
             await linked(site, votes=False)
         async with Site(topology().with_members(topology().members)) as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello(votes=False))
-            answer = await heard(talk)
+            await talk.send(hello(votes=False))
+            answer = await next_response(talk)
             assert (answer.hello.refused, answer.hello.final) == (True, True)
             assert "n2 runs a version of kvnode that is too old for cluster" in answer.hello.reason
             assert not answer.HasField("topology")
@@ -227,12 +233,12 @@ def test_an_acknowledgement_waits_for_the_log() -> None:
         async with Site() as site:
             talk = await linked(site)
             write = replica_write(record(version("a1")), "a1", deadline_us=read(1).deadline_us)
-            await talk.say(requests(write))
+            await talk.send(requests(write))
             answer = await asked(talk, read(9, key=b"\x00" * 8 + KEY[8:]))
             assert list(answer.read_replies.id) == [9]
             assert not answer.HasField("write_replies")
             site.sync()
-            assert list((await heard(talk)).write_replies.id) == [write.id]
+            assert list((await next_response(talk)).write_replies.id) == [write.id]
 
     run(test)
 
@@ -251,10 +257,10 @@ def test_node_with_a_full_store_stops_reading_and_later_answers_every_request() 
             site.engine.write = write  # type: ignore[method-assign]
             talk = await linked(site)
             stored = replica_write(record(version("a1")), "a1", deadline_us=read(1).deadline_us)
-            await talk.say(requests(stored))
+            await talk.send(requests(stored))
             asked = range(1, 2 * INBOX_EVENTS_MAX)
             for number in asked:
-                await talk.say(requests(read(number, key=b"\x00" * 8 + KEY[8:])))
+                await talk.send(requests(read(number, key=b"\x00" * 8 + KEY[8:])))
             while len(site.pump._inbox) < INBOX_EVENTS_MAX:
                 await turns()
             for _ in range(100):
@@ -263,7 +269,7 @@ def test_node_with_a_full_store_stops_reading_and_later_answers_every_request() 
             is_full = False
             found: list[int] = []
             while len(found) < len(asked):
-                found += (await heard(talk)).read_replies.id
+                found += (await next_response(talk)).read_replies.id
             assert found == [*asked]
 
     run(test)
@@ -296,8 +302,8 @@ def test_peer_is_rejected_if_the_node_blocks_during_the_handshake(
 
             monkeypatch.setattr(site.peers, "_greet", greet_and_block)
             talk = site.open("Peer/Link")
-            await talk.say(hello())
-            await talk.hear()
+            await talk.send(hello())
+            await talk.receive()
             assert (await talk.end())[0] is grpc.StatusCode.UNAVAILABLE
             assert site.peers._streams == {}
 
@@ -312,8 +318,8 @@ def test_heartbeat_is_echoed_on_an_idle_stream() -> None:
                 beat = frame()
                 beat.heartbeat.wall_ms = 5
                 beat.heartbeat.seq = number
-                await talk.say(beat)
-                answer = await heard(talk)
+                await talk.send(beat)
+                answer = await next_response(talk)
                 assert (answer.heartbeat.reply, answer.heartbeat.echo) == (True, number)
                 assert answer.heartbeat.wall_ms > 5
                 assert not answer.heartbeat.draining
@@ -327,7 +333,7 @@ def test_draining_node_notifies_its_peers_immediately() -> None:
             talk = await linked(site)
             await linked(site, "Bulk")
             site.peers.drain()
-            answer = await heard(talk)
+            answer = await next_response(talk)
             assert (answer.heartbeat.draining, answer.heartbeat.echo) == (True, 0)
 
     run(test)
@@ -338,8 +344,8 @@ def test_a_request_of_an_older_epoch_is_refused_with_the_topology_attached() -> 
         newer = topology().with_members(topology().members)
         async with Site(newer) as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello())
-            assert (await heard(talk)).topology == encode_topology(newer)
+            await talk.send(hello())
+            assert (await next_response(talk)).topology == encode_topology(newer)
             write = replica_write(record(version("a1")), "a1")
             repair = write._replace(id=0, kind=WriteKind.REPAIR)
             answer = await asked(talk, write, repair, read(6), put(id=7))
@@ -363,7 +369,7 @@ def test_newer_topology_from_a_peer_is_installed_and_its_requests_are_answered()
             talk = await linked(site)
             ahead = frame(2)
             ahead.topology.CopyFrom(encode_topology(newer))
-            await talk.say(ahead)
+            await talk.send(ahead)
             answer = await asked(talk, read(6), epoch=2)
             assert list(answer.read_replies.id) == [6]
             assert site.identity.topology == newer
@@ -378,13 +384,13 @@ def test_second_incarnation_of_a_live_node_is_rejected_on_either_stream() -> Non
             await linked(site, "Bulk")
             for kind in ("Link", "Bulk"):
                 talk = site.open(f"Peer/{kind}")
-                await talk.say(hello(life=33, start=2))
-                answer = await heard(talk)
+                await talk.send(hello(incarnation=33, start=2))
+                answer = await next_response(talk)
                 assert answer.hello.refused
-                assert f"alive as incarnation {OTHERS_LIFE:016x}" in answer.hello.reason
+                assert f"alive as incarnation {PEER_INCARNATION:016x}" in answer.hello.reason
                 assert not answer.hello.final  # the probe got no answer, so the first may be dying
                 assert (await talk.end())[0] is grpc.StatusCode.ALREADY_EXISTS
-            assert site.identity.known("n2") == (1, OTHERS_LIFE)
+            assert site.identity.known("n2") == (1, PEER_INCARNATION)
 
     run(test)
 
@@ -396,8 +402,8 @@ def test_a_silent_bulk_stream_does_not_let_a_copy_in() -> None:
             site.peers._streams[(2, "Bulk")].received_us = Instant(0)
             site.peers._streams[(2, "Link")].received_us = Instant(now_us() + 10_000_000)
             talk = site.open("Peer/Bulk")
-            await talk.say(hello(life=33, start=2))
-            assert (await heard(talk)).hello.refused
+            await talk.send(hello(incarnation=33, start=2))
+            assert (await next_response(talk)).hello.refused
             assert not link.call.done()
 
     run(test)
@@ -409,7 +415,7 @@ def test_new_incarnation_replaces_a_silent_one_and_ends_its_streams() -> None:
             old = [await linked(site), await linked(site, "Bulk")]
             for accepted in site.peers._streams.values():
                 accepted.received_us = Instant(0)
-            await linked(site, life=33, start=2)
+            await linked(site, incarnation=33, start=2)
             for talk in old:
                 await talk.end()
             assert site.identity.known("n2") == (2, 33)
@@ -418,13 +424,13 @@ def test_new_incarnation_replaces_a_silent_one_and_ends_its_streams() -> None:
     run(test)
 
 
-def answering(site: Site, life: int) -> list[tuple[str, str]]:
+def answering(site: Site, incarnation: int) -> list[tuple[str, str]]:
     """Make this incarnation answer every probe, and return the list that records the probes."""
     asked: list[tuple[str, str]] = []
 
     async def who_answers(address: str, node: NodeId) -> int:
         asked.append((address, node))
-        return life
+        return incarnation
 
     site.peers._who_answers = who_answers
     return asked
@@ -436,8 +442,8 @@ HERE, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
 async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
     """Send a hello on a new stream, and return the rejection."""
     talk = site.open("Peer/Link")
-    await talk.say(hello(**claim))
-    answer = await heard(talk)
+    await talk.send(hello(**claim))
+    answer = await next_response(talk)
     assert answer.hello.refused
     assert (await talk.end())[0] is grpc.StatusCode.ALREADY_EXISTS
     return answer.hello
@@ -447,10 +453,10 @@ def test_second_incarnation_is_rejected_permanently_while_the_first_answers() ->
     async def test() -> None:
         async with Site() as site:
             await linked(site, place=HERE)
-            asked = answering(site, OTHERS_LIFE)
-            no = await refused(site, life=33, start=2, place=HERE)
+            asked = answering(site, PEER_INCARNATION)
+            no = await refused(site, incarnation=33, start=2, place=HERE)
             assert no.final
-            assert f"alive as incarnation {OTHERS_LIFE:016x} at box:/n2" in no.reason
+            assert f"alive as incarnation {PEER_INCARNATION:016x} at box:/n2" in no.reason
             member = site.identity.topology.member("n2")
             assert member is not None
             assert asked == [(member.address, "n2")]
@@ -464,10 +470,10 @@ def test_higher_start_from_another_place_is_a_copy_if_the_known_incarnation_answ
     async def test() -> None:
         async with Site() as site:
             site.identity.on_hello(hello(place=HERE).hello)
-            answering(site, OTHERS_LIFE)
-            assert (await refused(site, life=33, start=2, place=THERE)).final
-            assert (await refused(site, life=33, start=2, place=THERE, restored=True)).final
-            assert site.identity.known("n2") == (1, OTHERS_LIFE)
+            answering(site, PEER_INCARNATION)
+            assert (await refused(site, incarnation=33, start=2, place=THERE)).final
+            assert (await refused(site, incarnation=33, start=2, place=THERE, restored=True)).final
+            assert site.identity.known("n2") == (1, PEER_INCARNATION)
 
     run(test)
 
@@ -480,7 +486,7 @@ def test_higher_start_from_another_place_is_a_move_if_the_known_incarnation_is_g
         async with Site() as site:
             site.identity.on_hello(hello(place=HERE).hello)
             answering(site, answers)
-            await linked(site, life=33, start=2, place=THERE)
+            await linked(site, incarnation=33, start=2, place=THERE)
             assert site.identity.known_incarnation("n2").place == THERE
 
     run(test)
@@ -493,13 +499,13 @@ def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> None:
 
     async def test() -> None:
         async with Site(silence_ms=60_000) as site:
-            copy = await linked(site, life=33, start=2, place=THERE)
-            node: dict[str, Any] = {"life": 44, "start": 3, "place": HERE}
+            copy = await linked(site, incarnation=33, start=2, place=THERE)
+            node: dict[str, Any] = {"incarnation": 44, "start": 3, "place": HERE}
             site.identity.on_hello(hello(**node).hello)
             answering(site, 44)
             await linked(site, **node)
             await copy.end()
-            assert (await refused(site, life=33, start=2, place=THERE)).final
+            assert (await refused(site, incarnation=33, start=2, place=THERE)).final
 
     run(test)
 
@@ -509,10 +515,10 @@ def test_copy_of_a_node_that_is_down_is_rejected_unless_restored() -> None:
         async with Site() as site:
             site.identity.on_hello(hello(start=2, place=HERE).hello)
             asked = answering(site, 0)
-            no = await refused(site, life=33, start=2, place=THERE)
+            no = await refused(site, incarnation=33, start=2, place=THERE)
             assert no.final
             assert "last ran at box:/n2 (start 2" in no.reason
-            await linked(site, life=33, start=2, place=THERE, restored=True)
+            await linked(site, incarnation=33, start=2, place=THERE, restored=True)
             assert site.identity.known("n2") == (3, 33)
             assert len(asked) == 2
 
@@ -524,10 +530,10 @@ def test_older_store_in_the_same_place_is_accepted_and_sent_the_known_incarnatio
         async with Site() as site:
             site.identity.on_hello(hello(start=7, place=HERE).hello)
             talk = site.open("Peer/Link")
-            await talk.say(hello(life=33, start=2, place=HERE))
-            answer = (await heard(talk)).hello
+            await talk.send(hello(incarnation=33, start=2, place=HERE))
+            answer = (await next_response(talk)).hello
             assert not answer.refused
-            assert (answer.known_start, answer.known_incarnation) == (7, OTHERS_LIFE)
+            assert (answer.known_start, answer.known_incarnation) == (7, PEER_INCARNATION)
 
     run(test)
 
@@ -547,8 +553,8 @@ def test_peer_that_claims_this_nodes_id_is_rejected() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
-            await talk.say(hello("n1", life=33))
-            answer = await heard(talk)
+            await talk.send(hello("n1", incarnation=33))
+            answer = await next_response(talk)
             assert answer.hello.reason == "n1 is this node's own id, and this node is running"
 
     run(test)
@@ -560,7 +566,7 @@ def test_malformed_frame_ends_the_stream_but_not_the_node() -> None:
             talk = await linked(site)
             broken = frame()
             broken.reads.id.append(1)
-            await talk.say(broken)
+            await talk.send(broken)
             assert (await talk.end())[0] is grpc.StatusCode.INVALID_ARGUMENT
             await linked(site)
             assert not site.pump.failed.done()
@@ -573,7 +579,7 @@ def test_bug_in_frame_handling_stops_the_node() -> None:
         async with Site() as site:
             talk = await linked(site)
             site.peers.codec.requests = None  # type: ignore[method-assign, assignment]
-            await talk.say(requests(read(1)))
+            await talk.send(requests(read(1)))
             with pytest.raises(TypeError):
                 await site.pump.failed
 
@@ -587,8 +593,8 @@ def test_large_replies_travel_on_the_bulk_stream() -> None:
             large = ReplicaReadReply(5, Status.DONE, Encoded(bytes(2_000)), False)
             small = ReplicaWriteReply(6, Status.DONE, Encoded(b""))
             site.peers.reply(2, [large, small])
-            assert list((await heard(bulk)).read_replies.id) == [5]
-            assert list((await heard(link)).write_replies.id) == [6]
+            assert list((await next_response(bulk)).read_replies.id) == [5]
+            assert list((await next_response(link)).write_replies.id) == [6]
 
     run(test)
 
@@ -598,7 +604,7 @@ def test_without_a_bulk_stream_large_replies_travel_with_the_others() -> None:
         async with Site(bulk_bytes=1_024) as site:
             link = await linked(site)
             site.peers.reply(2, [ReplicaReadReply(5, Status.DONE, Encoded(bytes(2_000)), False)])
-            assert list((await heard(link)).read_replies.id) == [5]
+            assert list((await next_response(link)).read_replies.id) == [5]
 
     run(test)
 
@@ -610,7 +616,7 @@ def test_a_large_answer_leaves_nothing_in_flight_on_the_small_stream() -> None:
             in_flight = site.peers._streams[(2, "Link")].in_flight
             in_flight.begin([read(5)], is_bulk=False)
             site.peers.reply(2, [ReplicaReadReply(5, Status.DONE, Encoded(bytes(2_000)), False)])
-            await heard(bulk)
+            await next_response(bulk)
             assert in_flight.count == 0
             assert list((await asked(link, read(6))).read_replies.id) == [6]
 
@@ -625,8 +631,8 @@ def test_both_streams_share_in_flight_requests_in_either_connection_order(
         async with Site() as site:
             talks = {kind: await linked(site, kind) for kind in order}
             in_flight = site.peers._streams[(2, "Bulk")].in_flight
-            await talks["Bulk"].say(requests(read(5)))
-            assert list((await heard(talks["Link"])).read_replies.id) == [5]
+            await talks["Bulk"].send(requests(read(5)))
+            assert list((await next_response(talks["Link"])).read_replies.id) == [5]
             assert in_flight.is_empty
 
     run(test)
@@ -666,7 +672,7 @@ def test_read_reply_that_does_not_fit_the_outbox_is_rejected_and_the_stream_stay
             )
             found: dict[int, int] = {}
             while len(found) < 20:
-                replies = (await heard(talk)).read_replies
+                replies = (await next_response(talk)).read_replies
                 found |= dict(zip(replies.id, replies.status, strict=True))
             assert [found[each] for each in range(1, 21)] == [
                 *[Status.DONE] * 7,
@@ -681,12 +687,12 @@ def test_draining_node_rejects_forwarded_writes_but_serves_replica_requests() ->
         async with Site() as site:
             talk = await linked(site)
             site.peers.drain()
-            assert (await heard(talk)).heartbeat.draining
+            assert (await next_response(talk)).heartbeat.draining
             answer = await asked(talk, put(id=7), read(6))
             (failure,) = answer.forward_failures
             assert (failure.id, failure.message) == (7, "this node is stopping")
             if not answer.HasField("read_replies"):
-                answer = await heard(talk)
+                answer = await next_response(talk)
             assert list(answer.read_replies.id) == [6]
 
     run(test)
@@ -700,7 +706,7 @@ def test_no_frame_is_processed_after_end_streams() -> None:
             before = site.pump.events
             site.peers.end_streams()
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await talk.say(requests(read(6)))
+                await talk.send(requests(read(6)))
             await talk.end()
             assert site.pump.events == before
 
@@ -713,7 +719,7 @@ def test_frame_that_arrived_during_a_process_pause_is_dropped_with_its_stream() 
             talk = await linked(site)
             accepted = site.peers._streams[2, "Link"]
             site.peers._check_pause = site.peers.end_streams
-            await talk.say(requests(read(1)))
+            await talk.send(requests(read(1)))
             await talk.end()
             assert accepted.in_flight.is_empty
 

@@ -68,12 +68,12 @@ def test_settling_responses_round_trip() -> None:
 
 
 def test_settling_messages_round_trip_in_peer_frames() -> None:
-    asks = codec().background_requests(2, sent(*REQUESTS))
-    assert asks is not None
-    assert asks.requests == REQUESTS
-    tells = codec().background_responses(2, sent(*RESPONSES))
-    assert tells is not None
-    assert tells.responses == RESPONSES
+    requests = codec().background_requests(2, sent(*REQUESTS))
+    assert requests is not None
+    assert requests.requests == REQUESTS
+    responses = codec().background_responses(2, sent(*RESPONSES))
+    assert responses is not None
+    assert responses.responses == RESPONSES
     assert codec().background_requests(2, sent(*RESPONSES)) is None
 
 

@@ -58,24 +58,24 @@ RESPONSES: list[ExchangeResponse | SliceResponse] = [
 
 
 def test_slice_messages_round_trip() -> None:
-    asks, tells = peer_pb2.ExchangeAsks(), peer_pb2.ExchangeTells()
-    encode_exchange_requests(asks, REQUESTS)
+    requests, responses = peer_pb2.ExchangeAsks(), peer_pb2.ExchangeTells()
+    encode_exchange_requests(requests, REQUESTS)
     assert (
-        decode_exchange_requests(peer_pb2.ExchangeAsks.FromString(asks.SerializeToString()))
+        decode_exchange_requests(peer_pb2.ExchangeAsks.FromString(requests.SerializeToString()))
         == REQUESTS
     )
-    encode_exchange_responses(tells, RESPONSES)
+    encode_exchange_responses(responses, RESPONSES)
     assert (
-        decode_exchange_responses(peer_pb2.ExchangeTells.FromString(tells.SerializeToString()))
+        decode_exchange_responses(peer_pb2.ExchangeTells.FromString(responses.SerializeToString()))
         == RESPONSES
     )
 
 
 def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
-    asks = peer_pb2.ExchangeAsks()
-    encode_exchange_requests(asks, REQUESTS[1:2])
-    asks.keys[0].ClearField("slice")  # an older node does not know this field
-    assert decode_exchange_requests(asks) == [
+    requests = peer_pb2.ExchangeAsks()
+    encode_exchange_requests(requests, REQUESTS[1:2])
+    requests.keys[0].ClearField("slice")  # an older node does not know this field
+    assert decode_exchange_requests(requests) == [
         KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1)
     ]
 
@@ -92,9 +92,9 @@ def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
     ],
 )
 def test_malformed_slice_is_rejected(bad: dict[str, object]) -> None:
-    tells = peer_pb2.ExchangeTells(slices=[peer_pb2.TellSlice(**bad)])  # type: ignore[arg-type]
+    responses = peer_pb2.ExchangeTells(slices=[peer_pb2.TellSlice(**bad)])  # type: ignore[arg-type]
     with pytest.raises(BadExchange):
-        decode_exchange_responses(tells)
+        decode_exchange_responses(responses)
 
 
 def test_payload_estimate_includes_keys_and_records() -> None:

@@ -28,7 +28,9 @@ def place(topology: Topology, at: int) -> int:
     return topology.owner_numbers[P][at]
 
 
-def heard(each: Comparisons, *peers: int, since: int = 5, is_peer_proven: bool = True) -> bool:
+def compared_with(
+    each: Comparisons, *peers: int, since: int = 5, is_peer_proven: bool = True
+) -> bool:
     for peer in peers:
         each.on_complete(P, peer, since=since, is_peer_proven=is_peer_proven)
     return each.is_done(P)
@@ -44,8 +46,8 @@ def test_each_replica_must_compare_with_enough_peers_to_cover_every_write(at: in
     topology = filling(ReplicationSettings(3, 1, 3))
     me, *others = (place(topology, (at + step) % 3) for step in range(3))
     each = Comparisons(me, topology)
-    assert not heard(each, others[0])
-    assert heard(each, others[1])
+    assert not compared_with(each, others[0])
+    assert compared_with(each, others[1])
 
 
 def test_new_replica_of_a_keyspace_must_compare_with_its_existing_replicas() -> None:
@@ -53,8 +55,8 @@ def test_new_replica_of_a_keyspace_must_compare_with_its_existing_replicas() -> 
     first, second, third = topology.owner_numbers[P]
     each = Comparisons(second, topology)
     assert each.is_pending_replica(P)
-    assert not heard(each, third)
-    assert heard(each, first)
+    assert not compared_with(each, third)
+    assert compared_with(each, first)
     assert not each.is_pending_replica(P)
     assert Comparisons(first, topology).is_done(P), "nobody has what it lacks"
     assert Comparisons(third, topology).is_done(P), "it gets nothing of it"
@@ -63,14 +65,14 @@ def test_new_replica_of_a_keyspace_must_compare_with_its_existing_replicas() -> 
 def test_exchange_started_before_the_change_does_not_count() -> None:
     topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
-    assert not heard(each, place(topology, 1), place(topology, 2), since=0)
-    assert heard(each, place(topology, 1), place(topology, 2))
+    assert not compared_with(each, place(topology, 1), place(topology, 2), since=0)
+    assert compared_with(each, place(topology, 1), place(topology, 2))
 
 
 def test_new_change_restarts_the_comparisons_and_a_finished_one_needs_none() -> None:
     topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
-    assert heard(each, place(topology, 1), place(topology, 2))
+    assert compared_with(each, place(topology, 1), place(topology, 2))
     each.follow(replace(topology, epoch=6))
     assert each.is_done(P), "another epoch of the same stage"
     each.follow(filling(ReplicationSettings(3, 1, 3), since=9))

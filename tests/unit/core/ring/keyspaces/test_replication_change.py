@@ -32,11 +32,11 @@ def view(
 ) -> ClusterView:
     """Return a view in which all nodes have finished comparing, except `lacks` and `away`."""
     here = [member.number for member in topology.members if member.number not in away]
-    told = {
+    reported = {
         number: MemberStatus(topology.epoch, frozenset() if number in lacks else EVERYWHERE)
         for number in here
     }
-    return ClusterView(told, here)
+    return ClusterView(reported, here)
 
 
 def step(topology: Topology, seen: ClusterView | None = None) -> Topology:
@@ -152,9 +152,9 @@ def test_paused_replication_change_keeps_the_old_settings() -> None:
 
 def test_replication_change_and_rebalancing_exclude_each_other() -> None:
     filling = alter(born(), n=5)
-    told = r"default is being altered \(n = 3 becomes 5, r = 2 becomes 3 and w = 2 becomes 3\)"
+    message = r"default is being altered \(n = 3 becomes 5, r = 2 becomes 3 and w = 2 becomes 3\)"
     for change in (AddNode("n6", "a:6"), RemoveNode("n1"), AlterKeyspace("default", {"n": 4})):
-        with pytest.raises(InvalidChange, match=told):
+        with pytest.raises(InvalidChange, match=message):
             changed(filling, [change], b"")
     assert keyspace(alter(filling, n=5)) == keyspace(filling), "asked for again"
     growing = changed(born(), [AddNode("n6", "a:6")], b"")
