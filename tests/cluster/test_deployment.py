@@ -41,6 +41,7 @@ kubectl() {{
         secret=created/secrets/$4; mkdir -p "$secret"; shift 4
         for flag; do cp "${{flag#--from-file=}}" "$secret"; done;;
     "apply --filename "*) {{ echo ---; cat "$3"; }} >>created/objects.yaml;;
+    "rollout status "*) echo "$3" >>created/awaited;;
     *) return 1;;
     esac
 }}
@@ -161,6 +162,17 @@ def deployment(tmp_path_factory):
 
         until(lambda: all(passes_probes(*pod) for pod in pods), what="passing the probes")
         yield made
+
+
+def test_the_upgrade_loop_applies_and_awaits_every_node(tmp_path):
+    shutil.copy(DOCS / "deploy/kubernetes-node.yaml", tmp_path)
+    (tmp_path / "created").mkdir()
+    run_script(block("upgrades.md", "Kubernetes", "sh"), tmp_path)
+    objects = yaml.safe_load_all((tmp_path / "created/objects.yaml").read_text())
+    applied = [each for each in objects if each["kind"] == "StatefulSet"]
+    assert [node_of(each) for each in applied] == ["n1", "n2", "n3"]
+    awaited = (tmp_path / "created/awaited").read_text().split()
+    assert awaited == [f"statefulset/{each['metadata']['name']}" for each in applied]
 
 
 def test_a_pod_has_no_private_key_but_its_own(deployment):

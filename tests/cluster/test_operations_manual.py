@@ -1,4 +1,4 @@
-"""The commands of the scaling, backup and CLI guides, run in order against one secured cluster.
+"""The commands of the scaling, backup, security and CLI guides, run on one secured cluster.
 
 Each machine of the manual is a directory with only the files that the manual says to copy there.
 The test changes addresses and paths, and passes --yes where a person would confirm.
@@ -14,11 +14,13 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
+from tests.support.examples import run_python
 from tests.support.nodes import NO_SUSPICION, environment, finished, free_base, until
 
 pytestmark = pytest.mark.slow
@@ -62,7 +64,8 @@ class Operator:
         """Run each line, with `flags` added, and return the output of all."""
         output = ""
         for line in script.splitlines():
-            program, *words = shlex.split(self.localize(f"{line} {flags}"))
+            program, *words = shlex.split(self.localize(line), comments=True)
+            words += shlex.split(self.localize(flags))
             if program == "export":
                 self.environment.update(word.split("=") for word in words)
                 continue
@@ -150,6 +153,30 @@ def test_the_data_commands_of_the_cli_guide(operator):
         assert (db.get("user:1"), db.get("visits"), db.get("name:LIM")) == (b"Ada", b"5", b"Lima")
         assert json.loads(db.get("airport:OSL")) == {"iata": "OSL", "name": "Oslo"}
         db.put("user:1", DATA["user:1"])
+
+
+def test_the_benchmark_commands_of_the_cli_guide(operator):
+    """The later flags override those of the guide, so that each run is short and light."""
+    light = "--keys 20 --in-flight 4 --warm 0 --seconds 0.1"
+    output = operator.run(blocks("cli.md")["Benchmarking"], flags=f"{REMOTE} {light}")
+    assert {"a", "put", "get", "b"} <= {line.split()[0] for line in output.splitlines() if line}
+
+
+def test_the_clients_of_the_security_guide_log_in(operator, monkeypatch):
+    monkeypatch.chdir(operator.home)
+    operator.run("kvnode certs --user ada")
+    with operator.client() as db:
+        db.create_user("ada", rights=["read"])
+        db.create_user("shop", password="…", rights=["read"])
+    values = []
+
+    def read_as(*seeds, **options):
+        with kvclient.Client(*seeds, **options, timeout=60) as db:
+            values.append(db.get("user:2"))
+
+    code = operator.localize(blocks("security.md", "python")["Clients"])
+    run_python(code, {"kvclient": SimpleNamespace(Client=read_as)}, DOCS / "security.md")
+    assert values == [DATA["user:2"]] * 2
 
 
 def test_a_backup_is_rehearsed_and_undoes_a_mistaken_delete(operator):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.lifecycle.logs import begin_logging
 from kvproto import kv_pb2
+from tests.support.examples import examples
 
 
 @pytest.fixture
@@ -62,6 +64,18 @@ def test_an_entry_is_json_with_the_caller_and_the_request_but_no_password(logged
     }
     assert "secret" not in (tmp_path / "node.log").read_text()
     assert request.changes[0].create_user.password == "secret"
+
+
+def test_the_entry_in_the_manual_has_the_format_of_a_real_one(logged):
+    page = (Path(__file__).resolve().parents[4] / "docs/security.md").read_text("utf-8")
+    (shown,) = (json.loads(each.text) for each in examples(page) if each.language == "json")
+    request = kv_pb2.ChangeTopologyRequest(id=b"\x5f\x0c", cluster_id=b"\x9e\x41")
+    right = kv_pb2.Right(role="write", keyspace="carts", prefix=b"cart:")
+    user = kv_pb2.UserSettings(name="shop", password="secret", rights=[right], judges=True)
+    request.changes.add(create_user=user)
+    entry = json.loads(logged(request))
+    assert list(entry) == list(shown)
+    assert json.dumps(entry["request"]) == json.dumps(shown["request"]).replace("\\u2026", "")
 
 
 def test_a_password_hash_is_hidden(logged):
