@@ -157,7 +157,7 @@ def test_the_data_commands_of_the_cli_guide(operator):
 
 def test_the_benchmark_commands_of_the_cli_guide(operator):
     """The later flags override those of the guide, so that each run is short and light."""
-    light = "--keys 20 --in-flight 4 --warm 0 --seconds 0.1"
+    light = "--keys 20 --in-flight 4 --warm 0.1 --seconds 0.1"
     output = operator.run(blocks("cli.md")["Benchmarking"], flags=f"{REMOTE} {light}")
     assert {"a", "put", "get", "b"} <= {line.split()[0] for line in output.splitlines() if line}
 

@@ -76,7 +76,7 @@ class Putting(Call):
             self._client.learn(write.key, self._opened(result.seen))
         write.outcome = OK if error is None else error.outcome
         write.ended_us = self._client.cluster.now_us
-        self._client.cluster.report("ended", self._client.number, write.outcome, write.value)
+        self._client.cluster.trace("ended", self._client.number, write.outcome, write.value)
         self._client.cluster.watch.ended(write)
 
 
@@ -91,7 +91,7 @@ class Adding(Call):
 
     def set_result(self, result: Operation, /) -> None:
         outcome = OK if result.error is None else result.error.outcome
-        self._client.cluster.report("ended", self._client.number, outcome, result.by)
+        self._client.cluster.trace("ended", self._client.number, outcome, result.by)
         self._report(outcome, result.shown)
 
 
@@ -119,7 +119,7 @@ class Getting(Call):
     def _end(self, result: Operation) -> None:
         read, client, error = self._read, self._client, result.error
         read.outcome = FAILED if error is not None else OK
-        client.cluster.report("ended", client.number, read.outcome, result.value)
+        client.cluster.trace("ended", client.number, read.outcome, result.value)
         if error is not None:
             return
         client.answered = result

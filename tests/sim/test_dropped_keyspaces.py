@@ -155,7 +155,7 @@ def test_checker_detects_a_lost_write_in_a_keyspace_created_at_run_time(is_slopp
 def test_checker_detects_a_node_that_stores_a_record_of_a_dropped_keyspace(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)
-    generation = cluster.topology.keyspace(EXTRA).incarnation
+    generation = cluster.topology.keyspace(EXTRA).generation
     change(cluster, 1, DROPPED)
     with pytest.raises(Broken, match="10-dropped-is-gone"):
         cluster.passing.on_stored(1, encode_key(EXTRA, b"k", generation=generation))

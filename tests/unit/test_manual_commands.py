@@ -35,8 +35,10 @@ def commands(text: str) -> list[list[str]]:
 )
 def test_commands_are_valid_exactly_as_written(page):
     """The cluster tests shorten or skip some of these commands, so each is also parsed here."""
-    for name, *words in commands((DOCS / page).read_text("utf-8")):
-        arguments.parse(name, COMMANDS[name], words)
+    for words in commands((DOCS / page).read_text("utf-8")):
+        length = 1 if words[0] in COMMANDS else 2  # as in `kvnode user add`
+        name = " ".join(words[:length])
+        arguments.parse(name, COMMANDS[name], words[length:])
 
 
 def test_commands_for_issuing_certificates_create_the_stated_files(tmp_path, monkeypatch):

@@ -64,7 +64,7 @@ RIVAL = record(version("c1", ms=3))
 class Effects(ReadEffects):
     """Records the effects that a read requests."""
 
-    asked: list[NodeNumber] = field(default_factory=list)
+    contacted: list[NodeNumber] = field(default_factory=list)
     repaired: dict[NodeNumber, Record] = field(default_factory=dict)
     wakes: list[int] = field(default_factory=list)
     answers: list[tuple[Decision, Record]] = field(default_factory=list)
