@@ -22,6 +22,14 @@ class WriteKind(IntEnum):
     """A correction after replicas stored different payloads for the same version id (dot). It
     carries the majority's payload. The replica merges it and casts no vote.
     """
+    PROPOSAL = 4
+    """The Paxos ACCEPT of a conditional write. The replica merges it unless it has promised a
+    higher ballot, and casts no vote.
+    """
+
+
+NEW_WRITES = (WriteKind.WRITE, WriteKind.PROPOSAL)
+"""The kinds of write that come directly from their coordinator. All others copy older data."""
 
 
 class Status(IntEnum):
@@ -36,6 +44,7 @@ class Status(IntEnum):
     REFUSED_INVALID = 6
     UNPROVEN = 7
     REFUSED_EPOCH = 8
+    REFUSED_BALLOT = 9
 
 
 class ErrorCode(IntEnum):

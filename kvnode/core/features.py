@@ -42,6 +42,8 @@ class FeatureLevel(IntEnum):
     """Compares large collections during anti-entropy without crashing
     (kvnode.core.antientropy.legacy_guard).
     """
+    CONDITIONAL_WRITES = V0_3
+    """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

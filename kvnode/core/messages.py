@@ -95,6 +95,8 @@ class ReplicaRead(NamedTuple):
     """Whether the reply may omit the values and votes, like a digest read. The coordinator sets
     this if it has a large local copy of the record.
     """
+    ballot: bytes = b""
+    """If not empty, the read is a Paxos PREPARE with this ballot (kvnode.core.conditional)."""
 
 
 class ReplicaReadReply(NamedTuple):
@@ -110,6 +112,8 @@ class ReplicaReadReply(NamedTuple):
     """Whether the replica has seen every write in the request's watermark, which summarizes the
     writes that the client's session has seen.
     """
+    marks: bytes = b""
+    """In a reply to PREPARE, the partition's acceptor state (kvnode.core.replica.paxos_marks)."""
 
 
 class ClientGet(NamedTuple):

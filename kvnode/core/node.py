@@ -26,6 +26,8 @@ from kvnode.core.background_messages import (
     refuse,
 )
 from kvnode.core.batch import WriteBatch
+from kvnode.core.conditional.acceptor import KeyAcceptor
+from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.constants import SERVED_US, SERVICE_DELAY_US
 from kvnode.core.features import FeatureLevel, PeerLevels
@@ -59,7 +61,9 @@ from kvnode.core.messages import (
     Status,
     SyncedUpTo,
     TopologyChanged,
+    WriteKind,
 )
+from kvnode.core.paxos.enabling import ConditionalWritesSwitch
 from kvnode.core.paxos.proposal import Proposal
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.coordinator import Coordinator
@@ -131,11 +135,15 @@ class Node:
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
-        self.coordinator = Coordinator(
-            self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id
-        )
-        self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
         self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
+        eligibility = Eligibility(self.replica, lambda: self.proposer.voter.life)
+        self.acceptor = KeyAcceptor(self.replica, eligibility)
+        switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)
+        self.coordinator = Coordinator(
+            self.replica, self.fallback, limits, cluster_key=cluster_key, first_id=first_id,
+            acceptor=self.acceptor, enable_conditional=switch.enable,
+        )  # fmt: skip
+        self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
         self.background = background = Background(
             self.replica, self.fallback, hints, self.proposer, limits,
             is_healthy=self.coordinator.is_healthy, disk_usage=disk_usage,
@@ -351,6 +359,9 @@ class Node:
         if write.fallback_for:
             reply = self.fallback.on_write(write, now)
             durable = reply.status is Status.DONE
+        elif write.kind is WriteKind.PROPOSAL:
+            reply = self.acceptor.on_accept(write, now)
+            durable = reply.status is Status.DONE
         else:
             reply = self.replica.on_write(write, now)
             durable = reply.status is Status.DONE and self.replica.is_dirty(write.key)
@@ -358,6 +369,10 @@ class Node:
             out.send(sender, reply, durable=durable)
 
     def _serve_read(self, sender: NodeNumber, read: ReplicaRead, out: Outbox, now: Instant) -> None:
+        if read.ballot:
+            reply = self.acceptor.on_prepare(read, now)
+            out.send(sender, reply, durable=self.acceptor.is_unsynced(read.key))
+            return
         holder = self.fallback if read.is_fallback else self.replica
         out.send(sender, holder.on_read(read, now), durable=holder.is_dirty(read.key))
 

@@ -91,6 +91,7 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
         ],
         terms=[kv_pb2.OwnerTerm(**term._asdict()) for term in topology.terms],
         paused=topology.is_paused,
+        conditional_writes=topology.has_conditional_writes,
         users=[encode_user(user) for user in topology.users],
     )
     return _with_unknown_fields(known, original)
@@ -147,6 +148,7 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
         goals=tuple(TargetReplicas(one.partition, tuple(one.owner)) for one in message.goals),
         terms=tuple(OwnerTerm(one.partition, one.owner, one.epoch) for one in message.terms),
         is_paused=message.paused,
+        has_conditional_writes=message.conditional_writes,
         users=tuple(decode_user(user) for user in message.users),
         message=message.SerializeToString(),
     )

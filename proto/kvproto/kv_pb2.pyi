@@ -85,6 +85,10 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     without contacting other replicas. The client requests digests from r - 1 other replicas in the same epoch, and
     accepts the value if all are equal. Otherwise the node coordinates an ordinary get.
     """
+    PUT_CONDITIONAL: _Flag.ValueType  # 128
+    """The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
+    result. kvproto/conditional.py describes both formats.
+    """
 
 class Flag(_Flag, metaclass=_FlagEnumTypeWrapper): ...
 
@@ -106,6 +110,10 @@ GET_DIRECT: Flag.ValueType  # 64
 """A direct read. If the node is a replica whose record is authoritative, it may return that record and its digest
 without contacting other replicas. The client requests digests from r - 1 other replicas in the same epoch, and
 accepts the value if all are equal. Otherwise the node coordinates an ordinary get.
+"""
+PUT_CONDITIONAL: Flag.ValueType  # 128
+"""The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
+result. kvproto/conditional.py describes both formats.
 """
 Global___Flag: _TypeAlias = Flag  # noqa: Y015
 
@@ -1616,6 +1624,7 @@ class Topology(_message.Message):
     TERMS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    CONDITIONAL_WRITES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     name: _builtins.str
     epoch: _builtins.int
@@ -1626,6 +1635,8 @@ class Topology(_message.Message):
     """The number that the next member to join will get."""
     paused: _builtins.bool
     """Rebalancing is paused: no further partition starts to move."""
+    conditional_writes: _builtins.bool
+    """Conditional writes are in use, so every member must run 0.3.0 or later."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -1673,10 +1684,11 @@ class Topology(_message.Message):
         terms: _abc.Iterable[Global___OwnerTerm] | None = ...,
         paused: _builtins.bool = ...,
         users: _abc.Iterable[Global___User] | None = ...,
+        conditional_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "conditional_writes", b"conditional_writes", "dropped", b"dropped", "epoch", b"epoch", "goals", b"goals", "keyspaces", b"keyspaces", "made", b"made", "members", b"members", "name", b"name", "next_number", b"next_number", "partitions", b"partitions", "paused", b"paused", "terms", b"terms", "transfers", b"transfers", "users", b"users", "walk", b"walk", "walk_length", b"walk_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,6 +35,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from kvproto.reserved import MANIFEST_MARK as MANIFEST_MARK
+from kvproto.reserved import MARK as MARK
+
 PART_BYTES = 512 * 1024
 """The size in bytes of each part into which a large value is split.
 
@@ -42,9 +45,7 @@ It is half of the default value size limit, which leaves space for kvnode's pref
 limits. If a cluster's `value_bytes` limit is below this, parts have that size instead.
 """
 
-MARK = b"\0kvnode."
 _PLAIN = MARK + b"plain\0"
-MANIFEST_MARK = MARK + b"parts\0"
 _PART_KEY = b"\0kvnode.part\0"
 _MANIFEST = struct.Struct(">BQII32s")
 MANIFEST_BYTES = len(MANIFEST_MARK) + _MANIFEST.size

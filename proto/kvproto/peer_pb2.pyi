@@ -39,6 +39,8 @@ class _WriteKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WriteKind.V
     """A hint from a fallback node. A plain put replaces older versions. No vote."""
     OVERRULE: _WriteKind.ValueType  # 3
     """The majority's state, if one dot has several different payloads. No vote."""
+    PROPOSAL: _WriteKind.ValueType  # 4
+    """The Paxos ACCEPT of a conditional write. Its only version carries the ballot. No vote."""
 
 class WriteKind(_WriteKind, metaclass=_WriteKindEnumTypeWrapper): ...
 
@@ -50,6 +52,8 @@ HANDOFF: WriteKind.ValueType  # 2
 """A hint from a fallback node. A plain put replaces older versions. No vote."""
 OVERRULE: WriteKind.ValueType  # 3
 """The majority's state, if one dot has several different payloads. No vote."""
+PROPOSAL: WriteKind.ValueType  # 4
+"""The Paxos ACCEPT of a conditional write. Its only version carries the ballot. No vote."""
 Global___WriteKind: _TypeAlias = WriteKind  # noqa: Y015
 
 class _ReplyStatus:
@@ -71,6 +75,8 @@ class _ReplyStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReplyStat
     """The read was answered, but the answer must not count towards r."""
     REFUSED_EPOCH: _ReplyStatus.ValueType  # 8
     """The sender's topology is older. The newer one is attached."""
+    REFUSED_BALLOT: _ReplyStatus.ValueType  # 9
+    """The replica has promised a higher Paxos ballot, or does not know the ballot's epoch yet."""
 
 class ReplyStatus(_ReplyStatus, metaclass=_ReplyStatusEnumTypeWrapper): ...
 
@@ -87,6 +93,8 @@ UNPROVEN: ReplyStatus.ValueType  # 7
 """The read was answered, but the answer must not count towards r."""
 REFUSED_EPOCH: ReplyStatus.ValueType  # 8
 """The sender's topology is older. The newer one is attached."""
+REFUSED_BALLOT: ReplyStatus.ValueType  # 9
+"""The replica has promised a higher Paxos ballot, or does not know the ballot's epoch yet."""
 Global___ReplyStatus: _TypeAlias = ReplyStatus  # noqa: Y015
 
 class _Verdict:
@@ -526,6 +534,7 @@ class ReplicaReads(_message.Message):
     WATERMARK_FIELD_NUMBER: _builtins.int
     STAND_IN_FIELD_NUMBER: _builtins.int
     METADATA_ONLY_FIELD_NUMBER: _builtins.int
+    BALLOT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -542,6 +551,10 @@ class ReplicaReads(_message.Message):
     def metadata_only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """1 means that the metadata is enough, and the payload may be omitted."""
 
+    @_builtins.property
+    def ballot(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If not empty, the read is a Paxos PREPARE of a conditional write."""
+
     def __init__(
         self,
         *,
@@ -551,10 +564,11 @@ class ReplicaReads(_message.Message):
         watermark: _abc.Iterable[_builtins.bytes] | None = ...,
         stand_in: _abc.Iterable[_builtins.int] | None = ...,
         metadata_only: _abc.Iterable[_builtins.int] | None = ...,
+        ballot: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "metadata_only", b"metadata_only", "stand_in", b"stand_in", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "id", b"id", "key", b"key", "metadata_only", b"metadata_only", "stand_in", b"stand_in", "timeout_ms", b"timeout_ms", "watermark", b"watermark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -568,6 +582,7 @@ class ReplicaReadReplies(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     RECORD_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
+    MARKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -580,6 +595,10 @@ class ReplicaReadReplies(_message.Message):
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """1 means that this replica has seen all writes in the watermark."""
 
+    @_builtins.property
+    def marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """In a reply to PREPARE: the partition's acceptor state."""
+
     def __init__(
         self,
         *,
@@ -587,10 +606,11 @@ class ReplicaReadReplies(_message.Message):
         status: _abc.Iterable[_builtins.int] | None = ...,
         record: _abc.Iterable[_builtins.bytes] | None = ...,
         covers: _abc.Iterable[_builtins.int] | None = ...,
+        marks: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "id", b"id", "record", b"record", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "id", b"id", "marks", b"marks", "record", b"record", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

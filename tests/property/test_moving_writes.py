@@ -44,7 +44,7 @@ from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, T
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
-from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, put, topology
+from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, coordinator_of, put, topology
 
 NODES = range(1, 7)
 SESSION = SessionId(3)
@@ -105,7 +105,7 @@ class ModelNode:
         self.replica = Replica(self.number, self.number, self.topology, clock, NodeClock())
         self.hints = Hints(bytes_max=1 << 24)
         self.fallback = Fallback(self.replica, self.hints)
-        self.desk = Coordinator(
+        self.desk = coordinator_of(
             self.replica,
             self.fallback,
             Limits(),

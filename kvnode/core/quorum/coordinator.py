@@ -2,7 +2,8 @@
 
 Any node accepts any request. The state machine of a read is in kvnode.core.quorum.read, and this
 module sends its messages and sets its timers. Writes are handled by
-kvnode.core.quorum.write_coordinator and kvnode.core.quorum.replication.
+kvnode.core.quorum.write_coordinator and kvnode.core.quorum.replication, and conditional operations
+by kvnode.core.conditional.proposer.
 
 Every operation gets exactly one result. The number of operations in flight is limited, and one that
 exceeds the limit is refused immediately.
@@ -13,6 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from kvnode.core.conditional.acceptor import KeyAcceptor
+from kvnode.core.conditional.proposer import KeyProposer
+from kvnode.core.conditional.round import Phase
 from kvnode.core.constants import METADATA_ONLY_BYTES
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.keys import StorageKey
@@ -43,7 +47,7 @@ from kvnode.core.quorum.write_coordinator import WriteCoordinator
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.replica import Replica
 from kvnode.core.settings import Limits
-from kvnode.core.timer_wheel import at_common_instant
+from kvnode.core.timer_wheel import at_common_instant, earliest
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
@@ -54,7 +58,7 @@ class Coordinator:
 
     __slots__ = (
         "_cluster_key", "_hedging", "_limits", "_ops", "_own_reads", "_replica", "_writes",
-        "direct",
+        "conditional", "direct",
     )  # fmt: skip
 
     def __init__(
@@ -65,15 +69,22 @@ class Coordinator:
         *,
         cluster_key: bytes,
         first_id: int,
+        acceptor: KeyAcceptor,
+        enable_conditional: Callable[[Instant], str],
     ) -> None:
         self._replica = replica
         self._limits = limits
         self._cluster_key = cluster_key
         self._ops = Operations(replica, first_id=first_id)
         read = partial(self._start_read, 0)
+        self.conditional = KeyProposer(
+            self._ops, replica, acceptor, limits,
+            cluster_key=cluster_key, enable=enable_conditional, restart=self.on_writes,
+        )  # fmt: skip
         self._writes = WriteCoordinator(
-            self._ops, replica, fallback, limits, cluster_key=cluster_key, read=read
-        )
+            self._ops, replica, fallback, self.conditional, limits,
+            cluster_key=cluster_key, read=read,
+        )  # fmt: skip
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
         self.direct = DirectReader(self._ops, replica, cluster_key)
@@ -99,7 +110,7 @@ class Coordinator:
     @property
     def in_flight(self) -> int:
         """The number of operations in flight."""
-        return len(self._ops.table)
+        return len(self._ops.table) + self.conditional.waiting
 
     @property
     def reachable(self) -> set[NodeNumber]:
@@ -124,6 +135,8 @@ class Coordinator:
         """Return who requested an operation (a client session, or minus the number of a forwarding
         node) and the id that the requester gave it. Return None if the operation has ended.
         """
+        if (round_ := self.conditional.rounds.get(op_id)) is not None:
+            return round_.calls[0].origin, round_.calls[0].write.id
         op = self._ops.table.get(op_id)
         if isinstance(op, WriteOp):
             return op.origin, op.writes[op_id - op.id].id
@@ -149,10 +162,12 @@ class Coordinator:
         return not any(map(self._ops.is_healthy, self._ops.holders(key, n)))
 
     def key_awaiting(self, reply: ReplicaReadReply) -> StorageKey | None:
-        """If this reply belongs to the read that precedes a write on this replica, return the
-        write's key, so that the local record can be fetched. Otherwise return None.
+        """If this reply belongs to a read or a PREPARE that precedes a write on this replica,
+        return the write's key, so that the local record can be fetched. Otherwise return None.
         """
         op = self._ops.table.get(reply.id)
+        if op is None:
+            return self.conditional.key_awaiting(reply.id, Phase.PREPARE)
         if type(op) is not ReadOp or op.then is None or self._replica.number not in op.holders:
             return None
         return op.request.key
@@ -183,10 +198,15 @@ class Coordinator:
             requests, self._own_reads = self._own_reads, []
             for request in requests:
                 self._serve_own_read(request)
+        if self.conditional.waiting:
+            self.conditional.run()
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due."""
-        return self._ops.wheel.next_due(self._ops.table)
+        due_at, conditional = self._ops.wheel.next_due(self._ops.table), self.conditional
+        if conditional.rounds:
+            return earliest(due_at, conditional.wheel.next_due(conditional.rounds))
+        return due_at
 
     # ---- clients -------------------------------------------------------------------------
 
@@ -263,6 +283,8 @@ class Coordinator:
                     self._restart_read(op)
                 else:
                     op.on_repaired(node, reply, ops.now, self)
+            elif first in self.conditional.rounds:
+                self.conditional.on_accepted(node, reply)
             first += 1
 
     def on_plain_acks(
@@ -277,12 +299,14 @@ class Coordinator:
         node's loop.
 
         Returns False, without handling any reply, if one of the replies is a refusal, returns a
-        record, or belongs to a read repair or a background job.
+        record, belongs to a read repair or a background job, or may start another Paxos round.
         """
         for reply in replies:
             if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
                 return False
             if type(self._ops.table.get(reply.id)) is ReadOp:
+                return False
+            if self.conditional.rounds and self.conditional.key_awaiting(reply.id, Phase.ACCEPT):
                 return False
         self.begin(out, now, wall_ms)
         for reply in replies:
@@ -293,6 +317,8 @@ class Coordinator:
         """Handle a node's reply to a read."""
         op = self._ops.table.get(reply.id)
         if not isinstance(op, ReadOp):
+            if reply.id in self.conditional.rounds:
+                self.conditional.on_prepared(node, reply)
             return
         if reply.status is Status.REFUSED_EPOCH and op.epoch < self._ops.epoch:
             # This node has since received the newer topology that the replica required.
@@ -318,6 +344,7 @@ class Coordinator:
         Reads restart. Writes continue, and keep the acknowledgements of the replicas that remain.
         """
         self._ops.follow()
+        self.conditional.follow()
         for _, op in self._ops.each():
             if isinstance(op, ForwardOp) or not self._ops.has_moved(op):
                 continue  # The coordinator of a forwarded write applies the topology itself.
@@ -346,6 +373,7 @@ class Coordinator:
         too.
         """
         self._ops.suspects.add(node)
+        self.conditional.on_peer_failed(node, is_down=False)
         for op_id, op in self._awaiting(node):
             if isinstance(op, ReadOp):
                 op.on_suspect(node, self._ops.now, self)
@@ -361,6 +389,7 @@ class Coordinator:
         self._ops.reachable.discard(node)
         self._ops.suspects.discard(node)
         self._hedging.forget(node)
+        self.conditional.on_peer_failed(node, is_down=True)
         for op_id, op in self._awaiting(node):
             if isinstance(op, ReadOp):
                 op.on_unreachable(node, self._ops.now, self)

@@ -5,17 +5,29 @@ the request as invalid. A node that replies that the topology has changed has no
 The forwarding node has the new topology by then, and starts the write again without involving the
 client.
 
+A conditional operation is never outstanding at two nodes, because one could report a failed
+condition while the other still succeeds. It goes to the next replica only after a refusal that had
+no effect. In all other cases the client must retry.
+
 kvnode.core.quorum.write_coordinator chooses the first node. See docs/internals/write-path.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from kvnode.core.messages import ClientWrite, ErrorCode, Failure, NodeNumber, Outcome, PutResult
 from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.operations import Operations
+from kvnode.core.writes.conditional import Conditional, Declined
 
+_CANNOT_PROPOSE = (
+    ErrorCode.UNAVAILABLE,
+    ErrorCode.STORAGE_FULL,
+    ErrorCode.CORRUPT_DATA,
+    ErrorCode.STALE_EPOCH,
+)
 _UNSUPPORTED = "no reachable replica of the key supports this kind of write: "
 
 
@@ -50,6 +62,8 @@ class Forwards:
         self, op_id: int, op: ForwardOp, node: NodeNumber, reply: PutResult | Failure
     ) -> None:
         """Handle the result of a forwarded write: relay it to the client, or retry the write."""
+        if isinstance(reply, Failure) and self._try_next_proposer(op_id, op, node, reply):
+            return
         if isinstance(reply, Failure) and reply.code is ErrorCode.STALE_EPOCH:
             if op.epoch < self._ops.epoch and reply.outcome is Outcome.NOT_APPLIED:
                 self._on_stale_epoch(op_id, op, node)
@@ -73,7 +87,9 @@ class Forwards:
 
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:
         """Send a forwarded write to another node too, because the node that has it is suspected."""
-        if not self._try_another(op_id, op) and not self._expects_response(op):
+        if type(op.request.operation) is Conditional:
+            self._complete(op_id, op, op.uncertain("it is not responding"))
+        elif not self._try_another(op_id, op) and not self._expects_response(op):
             self._ops.wait_for_suspects(op_id, op)
 
     def on_wake(self, op_id: int, op: ForwardOp) -> None:
@@ -88,9 +104,29 @@ class Forwards:
         else:
             self._ops.wake_by(op.request.deadline_us, op_id)
 
+    def _try_next_proposer(
+        self, op_id: int, op: ForwardOp, node: NodeNumber, reply: Failure
+    ) -> bool:
+        """Start a conditional operation again if `node` could not propose it, but another replica
+        may. Return whether it was started.
+        """
+        operation = op.request.operation
+        if type(operation) is not Conditional or reply.outcome is not Outcome.NOT_APPLIED:
+            return False
+        if reply.code not in _CANNOT_PROPOSE or self._ops.now >= op.request.deadline_us:
+            return False
+        code = ErrorCode.UNAVAILABLE if reply.code is ErrorCode.STALE_EPOCH else reply.code
+        declined = (*operation.declined, Declined(node, code, reply.message))
+        del self._ops.table[op_id]
+        request = op.request._replace(operation=replace(operation, declined=declined))
+        self._start(op.origin, (request,))
+        return True
+
     def _try_another(self, op_id: int, op: ForwardOp) -> bool:
         """Send the write to one more healthy peer. Return False if none is left."""
         request, ops = op.request, self._ops
+        if type(request.operation) is Conditional:
+            return False
         holders = ops.holders(request.key, request.keyspace.copies)
         candidates = ops.nearest_holders(request, holders)
         if request.keyspace.sloppy:

@@ -6,7 +6,8 @@ writes into batches, which kvnode.core.quorum.replication replicates and answers
 
 A replica of the key coordinates a write. Any other node forwards the write to a replica, and a
 forwarded write is never forwarded again. If no replica is reachable and the keyspace allows sloppy
-quorums, a fallback node coordinates the write.
+quorums, a fallback node coordinates the write. A conditional operation goes to the key's Paxos
+proposer instead (kvnode.core.conditional.proposer), which applies, replicates and answers it.
 
 Invariants:
 - Every write gets exactly one result.
@@ -22,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 
+from kvnode.core.conditional.proposer import KeyProposer
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import HintsFull
 from kvnode.core.keys import StorageKey
@@ -37,6 +39,7 @@ from kvnode.core.replica.replica import AppliedWrite, RecordLimitExceeded, Repli
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
 
 _BATCH_MAX = 128
@@ -59,7 +62,7 @@ class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
-        "_fallback", "_limits", "_ops", "_read", "_replica", "follow_ups", "forwards",
+        "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica", "follow_ups", "forwards",
         "on_required_read", "replication",
     )  # fmt: skip
 
@@ -68,6 +71,7 @@ class WriteCoordinator:
         ops: Operations,
         replica: Replica,
         fallback: Fallback,
+        proposer: KeyProposer,
         limits: Limits,
         *,
         cluster_key: bytes,
@@ -76,6 +80,7 @@ class WriteCoordinator:
         self._ops = ops
         self._replica = replica
         self._fallback = fallback
+        self._proposer = proposer
         self._limits = limits
         self._read = read
         self.forwards = Forwards(ops, start=self.start)
@@ -126,7 +131,9 @@ class WriteCoordinator:
         replica, operation = self._replica, write.operation
         if operation.feature is not None and self._refuse_unsupported(origin, write):
             return None
-        if not route.is_holder:
+        if type(operation) is Conditional:
+            self._find_proposer(origin, write, operation)
+        elif not route.is_holder:
             self._forward(origin, write, route, _NO_REPLICA)
         elif not replica.has_fetched(write.key) or (
             write.remote and operation.requires_read and not replica.has_fetched_reaped(write.key)
@@ -187,6 +194,30 @@ class WriteCoordinator:
             for version in record.versions:
                 self.on_required_read(write.key, version.value)
         self.start(origin, (write._replace(remote=RemoteRecord(record, is_complete)),))
+
+    def _find_proposer(self, origin: int, write: ClientWrite, operation: Conditional) -> None:
+        """Pass a conditional operation to the key's first healthy replica that can propose.
+
+        All nodes normally choose the same replica, so proposers rarely compete. A node to which the
+        operation was forwarded considers only itself.
+        """
+        ops, number = self._ops, self._replica.number
+        declined = [each.node for each in operation.declined]
+        reasons = [(each.code, each.message) for each in operation.declined]
+        owners = ops.owners(write.key, write.keyspace.n)
+        for node in owners:
+            if node == number:
+                if (why := self._proposer.obstacle(write)) is None:
+                    self._proposer.submit(origin, write)
+                    return
+                reasons.append(why)
+            elif origin >= 0 and node not in declined and ops.is_healthy(node):
+                self.forwards.forward(origin, write, node)
+                return
+        if not reasons:
+            code, text = _NO_REPLICA
+            reasons.append(_WRONG_NODE if origin < 0 else (code, ops.naming_down(text, owners)))
+        self._refuse(origin, write, reasons[0])
 
     # ---- on other nodes ------------------------------------------------------------------
 

@@ -26,13 +26,15 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
 from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Durability, Topology
-from kvnode.core.versions.dvvset import EMPTY, Dot, Record
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version
 from kvnode.core.versions.merge import prune
+from kvnode.core.versions.paxos_note import ballot_of, is_proposal
 from kvnode.core.versions.record import (
     DamagedRecord,
     Encoded,
@@ -80,10 +82,12 @@ class RecordStore:
         "conflicts",
         "damaged",
         "disputed",
+        "marks",
         "node_clock",
         "precomputed",
         "proofs",
         "request_ids",
+        "synced_turn",
         "tombstones",
         "trees",
         "turn",
@@ -106,7 +110,10 @@ class RecordStore:
         self.request_ids = request_ids
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
+        self.marks = PaxosMarks()
         self.turn = 0
+        self.synced_turn = 0
+        """The last turn whose batch is known to be durable."""
         self.wall_ms = 0
         """The wall-clock time of this iteration of the main loop, in ms since 1970."""
         self.batch = WriteBatch()
@@ -139,6 +146,7 @@ class RecordStore:
         periodic = [k.stored for k in topology.keyspaces if k.durability is Durability.PERIODIC]
         self._periodic = frozenset(periodic)
         self._dropped = dropped_in(topology)
+        self.marks.follow(topology.epoch)
         self.trees.follow(topology)
         self.proofs.follow(topology)
         began = [
@@ -153,6 +161,7 @@ class RecordStore:
             # would wrongly claim that keyspace's earlier writes as seen, so it is reset.
             if epoch > self.node_clock.term(partition):
                 self.node_clock.begin_term(partition, epoch)
+                self.marks.drop_closed(partition)
 
     def _begin_terms(self, began: Iterable[tuple[Partition, int]]) -> None:
         """Reset the node clocks of partitions of which this node has just become a replica, and
@@ -164,6 +173,7 @@ class RecordStore:
         """
         for partition, epoch in began:
             self.node_clock.begin_term(partition, epoch)
+            self.marks.drop_closed(partition)
         self.proofs.mark_unproven(partition for partition, _ in began)
 
     # ---- turns ---------------------------------------------------------------------------
@@ -195,17 +205,20 @@ class RecordStore:
         return self.batch
 
     def save(self, batch: WriteBatch) -> None:
-        """Add to a write batch the changes to the node clock, the hash trees and the set of
-        partitions that are still catching up.
+        """Add to a write batch the changes to the node clock, the hash trees, the Paxos state and
+        the set of partitions that are still catching up.
         """
         self.node_clock.save(batch)
         self.trees.save(batch)
         self.proofs.save(batch)
+        if self.marks.changed:
+            self.marks.save(batch)
 
     def on_synced(self, turn: int) -> None:
         """Record that the write-ahead log is durable up to and including main loop iteration
         `turn`.
         """
+        self.synced_turn = turn
         self._unsynced.on_synced(turn)
 
     # ---- reading -------------------------------------------------------------------------
@@ -213,6 +226,14 @@ class RecordStore:
     def is_dirty(self, key: StorageKey) -> bool:
         """Return whether the key's record could still be lost in a crash."""
         return key in self._unsynced
+
+    def may_be_unsynced(self, key: StorageKey) -> bool:
+        """Like `is_dirty`, but also true in a keyspace whose writes are acknowledged before they
+        are synced. Such writes are not tracked.
+        """
+        return key in self._unsynced or (
+            bool(self._periodic) and keyspace_of(key) in self._periodic
+        )
 
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether the key's keyspace has been dropped."""
@@ -403,16 +424,29 @@ class RecordStore:
         if not fits(record):
             raise RecordLimitExceeded(measure(record))
         encoded = encode(key, record)
-        if leaves_trace and not record.versions and not self.is_dropped(key):
-            self._leave_trace(key)
+        if record.versions:
+            self._note_proposals(key, record.versions)
+        elif self._records.get(key) and not self.is_dropped(key):
+            self._note_purged(key, leaves_trace=leaves_trace)
         new = encoded if record.versions else None
         self.commit(key, new, was_open=was_open, is_open=is_open(record))
         return encoded
 
-    def _leave_trace(self, key: StorageKey) -> None:
-        if not (old := self._records[key]):
+    def _note_proposals(self, key: StorageKey, versions: Iterable[Version]) -> None:
+        """Raise the partition's promise to the ballot of any conditional write that is stored."""
+        for version in versions:
+            if version.extension and is_proposal(version.extension):
+                partition = self.trees.partition_of(key)
+                self.marks.raise_promise(partition, ballot_of(version), self.turn)
+
+    def _note_purged(self, key: StorageKey, *, leaves_trace: bool) -> None:
+        """Keep what must outlive a record that is about to be removed."""
+        old = decode(key, self._records[key] or b"")
+        latest = max((version.timestamp for version in old.versions), default=0)
+        self.marks.raise_reaped(self.trees.partition_of(key), latest)
+        if not leaves_trace:
             return
-        trace = memory_of(decode(key, old), self.request_ids.last, self.reaped(key))
+        trace = memory_of(old, self.request_ids.last, self.reaped(key))
         self._reaped[key] = trace
         self.batch.put(Family.TOMBSTONES, key, trace)
         self.tombstones.remembered[self.trees.partition_of(key)] = None
@@ -464,6 +498,7 @@ class RecordStore:
         for family in _PARTITIONED:
             self.batch.delete_range(family, start, end)
         self.node_clock.end_term(partition)
+        self.marks.drop_closed(partition)
         self.trees.clear(partition)
         self.tombstones.clear(partition)
 
@@ -495,13 +530,16 @@ class RecordStore:
         owned = frozenset(self.proofs.owned())
         for partition in doubted:
             self.node_clock.drop(partition)
+            self.marks.drop_closed(partition)
         self.proofs.mark_unproven(partition for partition in doubted if partition in owned)
 
     def note_lost(self, key: StorageKey) -> None:
         """Discard the node clock of a damaged record's partition, because the clock may list writes
         as seen that were lost with the record.
         """
-        self.node_clock.drop(self.trees.partition_of(key))
+        partition = self.trees.partition_of(key)
+        self.node_clock.drop(partition)
+        self.marks.drop_closed(partition)
 
     def replace_damaged(self, key: StorageKey, state: Record) -> None:
         """Replace a damaged record with the other replicas' state. A valid record is left alone.

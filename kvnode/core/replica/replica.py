@@ -17,6 +17,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple, assert_never
 
+from kvnode.core.codes import NEW_WRITES
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.features import PeerLevels
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
@@ -60,6 +61,7 @@ from kvnode.core.versions.dvvset import (
 )
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock
 from kvnode.core.versions.merge import accept, merge_hint, survivor, sync
+from kvnode.core.versions.paxos_note import ballot_of, is_proposal
 from kvnode.core.versions.payloads import with_payloads
 from kvnode.core.versions.record import (
     DamagedRecord,
@@ -283,6 +285,12 @@ class Replica(RecordStore):
         self._note_version(key, version)
         return AppliedWrite.of(Change(record, version), encoded)
 
+    def store_proposal(self, key: StorageKey, before: Record, proposal: Record) -> Encoded:
+        """Replace the local record, `before`, with this node's proposal of a conditional write."""
+        encoded = self.store(key, proposal, was_open=is_open(before))
+        self._note_version(key, proposal.versions[0])
+        return encoded
+
     def _repair_own(self, write: ClientWrite, state: Record, now: Instant) -> None:
         """Merge `state` into this node's record, exactly as if a peer had sent `state` as a
         repair.
@@ -410,7 +418,7 @@ class Replica(RecordStore):
                 merged = accept(mine, theirs, written.dot)
                 alive = survivor(merged, written) or written
                 return with_vote(merged, Vote(self.number, alive.dot))
-            case WriteKind.REPAIR | WriteKind.OVERRULE:
+            case WriteKind.REPAIR | WriteKind.OVERRULE | WriteKind.PROPOSAL:
                 return sync(mine, theirs)
             case WriteKind.HANDOFF:
                 return merge_hint(mine, theirs)
@@ -422,7 +430,7 @@ class Replica(RecordStore):
 
         A version is superseded if the node clock lists it but the local record no longer holds it.
         A version is also superseded if it is older than a purged tombstone of the key, unless the
-        request is a client's new write.
+        request is a client's new write. So is the proposal of a conditional write that has failed.
         """
         partition = self._partition(request.key)
         unknown = [
@@ -431,7 +439,9 @@ class Replica(RecordStore):
             if not covers(mine.context, version.dot) and find(mine, version.dot) is None
         ]
         gone = [version for version in unknown if self.node_clock.has_seen(partition, version.dot)]
-        if len(gone) < len(unknown) and request.kind is not WriteKind.WRITE:
+        if not mine.versions:
+            gone += [one for one in unknown if one not in gone and self._has_failed(partition, one)]
+        if len(gone) < len(unknown) and request.kind not in NEW_WRITES:
             past_ms = self.clock.past_ms(self.wall_ms)
             gone = superseded(mine.versions, unknown, gone, self.reaped(request.key), past_ms)
         elif gone and self._would_forget(request, mine, theirs):
@@ -441,6 +451,14 @@ class Replica(RecordStore):
             return mine
         dots = frozenset(version.dot for version in gone)
         return mine._replace(context=join(mine.context, Context({}, dots)))
+
+    def _has_failed(self, partition: Partition, version: Version) -> bool:
+        """Return whether a version of a key that this node does not hold is a conditional write's
+        proposal that can no longer be chosen, or that was superseded and purged.
+        """
+        if not version.extension or not is_proposal(version.extension):
+            return False
+        return ballot_of(version) < self.marks.of(partition).closed
 
     def _would_forget(self, request: ReplicaWrite, mine: Record, theirs: Record) -> bool:
         """Return whether a repair would leave no local version, although the sender's context

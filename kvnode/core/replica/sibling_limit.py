@@ -29,10 +29,13 @@ from kvnode.core.versions.duplicates import has_replaced, identity_of
 from kvnode.core.versions.dvvset import Dot, Record, Version, find, find_write
 from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.merge import prune
+from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record_size import fits
+from kvnode.core.versions.resolve import losers_to
 from kvnode.core.versions.types.table import is_convergent
 
 CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
+REPLACED_CONDITIONALLY = "a conditional call took the winning value as the current one"
 
 
 class Owner(Protocol):
@@ -83,6 +86,16 @@ def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, le
         _log(owner, key, mine._replace(versions=(*mine.versions, winner)), gone, winner)
 
 
+def log_losers(owner: Owner, key: StorageKey, record: Record, winner: Version, now_ms: int) -> None:
+    """Copy to the conflict log the losing plain writes that a conditional write is replacing.
+
+    The conditional write goes ahead even if the log is full.
+    """
+    plain = [one.dot for one in record.versions if not is_proposal(one.extension)]
+    if gone := [dot for dot in losers_to(winner, record, now_ms) if dot in plain]:
+        _log(owner, key, record, gone, winner, REPLACED_CONDITIONALLY)
+
+
 def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
     """Return the ids (dots) of the oldest siblings that must be removed to bring a record within
     the limits on the number and total size of siblings.
@@ -101,13 +114,18 @@ def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
 
 
 def _log(
-    owner: Owner, key: StorageKey, record: Record, gone: Sequence[Dot], winner: Version
+    owner: Owner,
+    key: StorageKey,
+    record: Record,
+    gone: Sequence[Dot],
+    winner: Version,
+    rule: str = CROWDED_OUT,
 ) -> bool:
     """Add versions of a record to the conflict log. Return whether all of them fit."""
     # Use the winner's timestamp, so that all replicas give the conflict log entry the same time.
     time_ms = wall_ms(winner.timestamp)
     entries = [
-        entry_of(record, key, time_ms=time_ms, winner=winner.dot, loser=dot, rule=CROWDED_OUT)
+        entry_of(record, key, time_ms=time_ms, winner=winner.dot, loser=dot, rule=rule)
         for dot in gone
     ]
     return owner.conflicts.add(owner.batch, entries)

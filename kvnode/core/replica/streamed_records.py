@@ -13,13 +13,14 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, ReplicaWrite, Status, WriteKind
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record import DamagedRecord, Encoded
 
 
 def store_streamed(replica: Replica, key: StorageKey, record: Encoded) -> bool:
     """Store a record that another replica has streamed here. Return False if the disk is full."""
     version = _only_version(replica, key, record)
-    if version is None or not replica.is_new(key, version.dot):
+    if version is None or is_proposal(version.extension) or not replica.is_new(key, version.dot):
         merge = ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0)
         return replica.on_write(merge, Instant(0)).status is not Status.REFUSED_FULL
     if replica.refusal(is_delete=version.is_tombstone) is not None:

@@ -66,8 +66,12 @@ class DropKeyspace(NamedTuple):
     name: str
 
 
+class EnableConditionalWrites(NamedTuple):
+    """Records that every member supports conditional writes."""
+
+
 KeyspaceChange = CreateKeyspace | AlterKeyspace | DropKeyspace
-Change = KeyspaceChange | MemberChange | UserChange
+Change = KeyspaceChange | MemberChange | UserChange | EnableConditionalWrites
 
 
 def changed(
@@ -89,6 +93,8 @@ def changed(
         elif isinstance(change, UserChange):
             users = with_user(following.users, change, epoch)
             following = replace(following, users=users)
+        elif isinstance(change, EnableConditionalWrites):
+            following = replace(following, has_conditional_writes=True)
         else:
             following = _apply_keyspace_change(following, change, epoch)
     if any(

@@ -87,6 +87,8 @@ class Topology:
     """
     users: tuple[User, ...] = ()
     """The users, ordered by name. The user `admin` is listed only if it has been changed."""
+    has_conditional_writes: bool = False
+    """Whether conditional writes are enabled (kvnode.core.paxos.enabling). It is never reset."""
     message: bytes = field(default=b"", repr=False, compare=False)
     """The encoded form in which another node sent this topology. It is passed on unchanged, because
     a newer version may have added fields (kvnode.runtime.topology_codec).

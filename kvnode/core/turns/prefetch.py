@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvnode.core.background_messages import BackgroundRequests, BackgroundResponses
+from kvnode.core.codes import NEW_WRITES
+from kvnode.core.conditional.round import Phase
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.jobs.service import Message, Registry
@@ -21,7 +23,6 @@ from kvnode.core.messages import (
     PeerReplies,
     PeerRequests,
     Scanned,
-    WriteKind,
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
@@ -67,6 +68,8 @@ class PrefetchPlanner:
                 others += event.reads
                 for key in filter(None, map(self._coordinator.key_awaiting, event.reads)):
                     keys[key] = tombstones[key] = None
+                if self._coordinator.conditional.rounds:
+                    self._plan_next_rounds(event, keys)
             elif isinstance(event, BackgroundRequests):
                 others += event.requests
             elif isinstance(event, BackgroundResponses):
@@ -82,6 +85,11 @@ class PrefetchPlanner:
                 hints |= dict.fromkeys(needs.hints)
                 tombstones |= dict.fromkeys(needs.tombstones)
         return PrefetchKeys([*keys], [*hints], [*tombstones])
+
+    def _plan_next_rounds(self, event: PeerReplies, keys: dict[StorageKey, None]) -> None:
+        for reply in event.writes:
+            if key := self._coordinator.conditional.key_awaiting(reply.id, Phase.ACCEPT):
+                keys[key] = None
 
     def _plan_operations(
         self, event: ClientOps, keys: dict[StorageKey, None], hints: dict[bytes, None]
@@ -110,7 +118,7 @@ class PrefetchPlanner:
                 hints[hint_key(write.fallback_for, write.key)] = None
             else:
                 keys[write.key] = None
-                if write.kind is not WriteKind.WRITE:
+                if write.kind not in NEW_WRITES:
                     tombstones[write.key] = None
         for read in event.reads:
             if read.is_fallback:

@@ -34,6 +34,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_write, join
+from kvnode.core.versions.paxos_note import without_paxos_note
 from kvnode.core.versions.touch_note import is_touched, without_note
 from kvnode.core.versions.types.table import is_convergent
 
@@ -102,7 +103,7 @@ def decode_replaced(extension: bytes) -> ReplacedWrites:
 
     If the field has an unknown format, the result is empty.
     """
-    extension = without_note(extension)
+    extension = without_paxos_note(without_note(extension))
     if extension[:1] != bytes((_TAG,)) or len(extension) % _ID != _HEAD_BYTES:
         return _NOTHING
     ids = [extension[at : at + _ID] for at in range(_HEAD_BYTES, len(extension), _ID)]

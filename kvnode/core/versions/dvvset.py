@@ -79,8 +79,9 @@ class Version(NamedTuple):
     compression: int
     """Always 0, which means no compression."""
     extension: bytes
-    """Optional encoded metadata: a marker if a touch (a TTL update) created this version, and the
-    ids of the writes that this version replaced. Unknown contents are preserved.
+    """Optional encoded metadata: a note if a touch (a TTL update) or a conditional write created
+    this version, and the ids of the writes that this version replaced.
+    Unknown contents are preserved.
     """
     checksum: int
     """A checksum over the key and all other fields of the version. See

@@ -1,10 +1,12 @@
 """The changes to a key's record: merging two replicas' states, applying a write, and pruning.
 
-Each change starts from the causal rules of kvnode.core.versions.dvvset, and adds three others:
+Each change starts from the causal rules of kvnode.core.versions.dvvset, and adds four others:
 
 - A plain put (one without an explicit context) also supersedes versions with older timestamps.
 - A version created by a touch (kvnode.core.versions.touch_note) is superseded together with the
   version that it renewed.
+- Of the proposals of conditional writes (kvnode.core.versions.paxos_note), only the one with the
+  highest ballot survives.
 - A value type (kvnode.core.versions.types) has the last word on which of its versions survive.
 
 Invariants:
@@ -33,6 +35,7 @@ from kvnode.core.versions.dvvset import (
     with_event,
 )
 from kvnode.core.versions.hlc import Timestamp
+from kvnode.core.versions.paxos_note import keep_highest_ballot
 from kvnode.core.versions.touch_note import is_touched, keep_latest_touch, note_of
 from kvnode.core.versions.types.table import is_convergent, supersede
 
@@ -48,6 +51,8 @@ def sync(left: Record, right: Record) -> Record:
         for version in side.versions:
             if is_touched(version.extension) and _has_dropped_write(other, version):
                 kept.pop(version.dot, None)
+    if len(kept) > 1:
+        keep_highest_ballot(kept)
     held, votes = (*left.versions, *right.versions), (*left.votes, *right.votes)
     supersede(kept, held)
     if heirs := keep_latest_touch(kept, held):

@@ -16,6 +16,7 @@ from kvnode.core.features import FeatureLevel
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.merge import sync
+from kvnode.core.versions.paxos_note import without_paxos_note
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.touch_note import (
     TouchNote,
@@ -86,6 +87,7 @@ class Touch(Operation):
 
     def _renewed(self, write: ClientWrite, old: Version, dot: Dot) -> Version:
         original = note_of(old.extension)[:2] if is_touched(old.extension) else old.dot
+        replaced = without_paxos_note(old.extension)  # A touch counts as a plain write.
         return make_version(
             write.key,
             dot=dot,
@@ -96,5 +98,5 @@ class Touch(Operation):
             is_explicit=old.is_explicit,
             type_tag=old.type_tag,
             compression=old.compression,
-            extension=with_note(old.extension, TouchNote(*original, write.timestamp)),
+            extension=with_note(replaced, TouchNote(*original, write.timestamp)),
         )

@@ -28,6 +28,7 @@ from kvnode.core.messages import (
     ReplyReport,
 )
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
@@ -41,6 +42,7 @@ from kvnode.runtime.clients.validation import (
     storage_key,
 )
 from kvproto import kv_pb2, peer_pb2
+from kvproto.conditional import MalformedConditional
 from kvproto.counter_writers import is_total
 from kvproto.expiry import requested_expiry
 
@@ -57,6 +59,13 @@ def _touch(value: bytes, expires_ms: int) -> Touch:
     return Touch(expires_ms)
 
 
+def _conditional(value: bytes, expires_ms: int) -> Conditional:
+    try:
+        return Conditional.decode(value)
+    except MalformedConditional as exc:
+        raise InvalidOperation(str(exc)) from exc
+
+
 _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]], ...] = (
     (0, Put, Put),
     (kv_pb2.PUT_EXPLICIT, Put, partial(Put, is_explicit=True)),
@@ -64,6 +73,7 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
     (kv_pb2.PUT_DELETE | kv_pb2.PUT_EXPLICIT, Delete, lambda *_: Delete(is_explicit=True)),
     (kv_pb2.PUT_INCREMENT, Increment, _increment),
     (kv_pb2.PUT_TOUCH, Touch, _touch),
+    (kv_pb2.PUT_CONDITIONAL, Conditional, _conditional),
 )
 """Each write operation's flags, its type, and how it is built from a value and an expiry."""
 

@@ -33,6 +33,7 @@ from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import marks_key
 from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
@@ -144,6 +145,12 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     counted = None if isinstance(counted, ReadFailure) else counted
     trees.recount(counted, estimate=engine.approximate_count())
     peer_levels = PeerLevels(member.number)
+    marks = engine.multi_get(Family.META, [*map(marks_key, range(topology.partitions))])
+    proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
+    if any(isinstance(each, ReadFailure) for each in marks):
+        batch = WriteBatch()
+        proposer.reset(start.incarnation, batch)  # A promise for conditional writes may be lost.
+        engine.write(batch)
     node = Node(
         number=member.number,
         actor=start.incarnation,
@@ -154,11 +161,14 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         hints=_known_hints(engine, limits.hint_bytes),
         trees=trees,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
-        proposer=_known_agreement(engine, topology, member.number, start.incarnation, peer_levels),
+        proposer=proposer,
         job_failures=start.job_failures,
         disk_usage=start.disk_usage,
         peer_levels=peer_levels,
     )
+    for partition, stored in enumerate(marks):
+        if isinstance(stored, bytes):
+            node.replica.marks.load(Partition(partition), stored)
     return node, are_whole
 
 

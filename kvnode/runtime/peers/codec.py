@@ -39,9 +39,11 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
+from kvnode.core.replica.paxos_marks import MARKS_BYTES
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
+from kvnode.core.versions.paxos_note import BALLOT_BYTES
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
 from kvnode.runtime.clients.columns import columns_of
 from kvnode.runtime.clients.request_codec import (
@@ -81,8 +83,9 @@ _WRITES = (
 _WRITE_REPLIES = (("status", 0), ("record", b""), ("more", 0))
 _READS = (
     ("key", None), ("timeout_ms", None), ("watermark", b""), ("stand_in", 0), ("metadata_only", 0),
+    ("ballot", b""),
 )  # fmt: skip
-_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0))
+_READ_REPLIES = (("status", 0), ("record", None), ("covers", 0), ("marks", b""))
 _RESULTS = (("context", None), ("acked", None), ("newer", 0), ("latest", 0), ("number", b""))
 _record_of = attrgetter("record")
 _make: Any = tuple.__new__
@@ -332,7 +335,9 @@ def _decode_write_replies(columns: peer_pb2.ReplicaWriteReplies) -> list[Replica
 
 
 def _encode_reads(columns: peer_pb2.ReplicaReads, group: list[Any], now: Instant) -> None:
-    ids, keys, deadlines, watermarks, are_fallbacks, are_metadata_only = zip(*group, strict=True)
+    ids, keys, deadlines, watermarks, are_fallbacks, are_metadata_only, ballots = zip(
+        *group, strict=True
+    )
     columns.id.extend(ids)
     columns.key.extend(keys)
     columns.timeout_ms.extend([(at - now) // 1_000 if at > now else 0 for at in deadlines])
@@ -342,10 +347,14 @@ def _encode_reads(columns: peer_pb2.ReplicaReads, group: list[Any], now: Instant
         columns.stand_in.extend(map(int, are_fallbacks))
     if any(are_metadata_only):
         columns.metadata_only.extend(map(int, are_metadata_only))
+    if any(ballots):
+        columns.ballot.extend(ballots)
 
 
 def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaRead]:
-    ids, keys, timeouts, watermarks, are_fallbacks, are_metadata_only = columns_of(columns, _READS)
+    ids, keys, timeouts, watermarks, *flags, ballots = columns_of(columns, _READS)
+    if not {*map(len, ballots)} <= {0, BALLOT_BYTES}:
+        raise BadFrame(f"a Paxos ballot must have {BALLOT_BYTES} bytes")
     if not all(map(is_storage_key, keys)):
         raise BadFrame("a key is not in the storage key format")
     try:
@@ -354,24 +363,30 @@ def _decode_reads(columns: peer_pb2.ReplicaReads, now: Instant) -> list[ReplicaR
     except ForgedContext as exc:
         raise BadFrame(str(exc)) from exc
     deadlines = [now + 1_000 * left for left in timeouts]
-    flags = map(bool, are_fallbacks), map(bool, are_metadata_only)
-    rows = zip(ids, keys, deadlines, watermarks, *flags, strict=True)
+    are_fallbacks, are_metadata_only = map(bool, flags[0]), map(bool, flags[1])
+    rows = zip(
+        ids, keys, deadlines, watermarks, are_fallbacks, are_metadata_only, ballots, strict=True
+    )
     return [*map(_make, repeat(ReplicaRead), rows)]
 
 
 def _encode_read_replies(columns: peer_pb2.ReplicaReadReplies, group: list[Any]) -> None:
-    ids, statuses, records, covers = zip(*group, strict=True)
+    ids, statuses, records, covers, marks = zip(*group, strict=True)
     columns.id.extend(ids)
     columns.record.extend(records)
     if any(statuses):
         columns.status.extend(statuses)
     if any(covers):
         columns.covers.extend(map(int, covers))
+    if any(marks):
+        columns.marks.extend(marks)
 
 
 def _decode_read_replies(columns: peer_pb2.ReplicaReadReplies) -> list[ReplicaReadReply]:
-    ids, statuses, records, covers = columns_of(columns, _READ_REPLIES)
-    rows = zip(ids, map(_status_of, statuses), records, map(bool, covers), strict=True)
+    ids, statuses, records, covers, marks = columns_of(columns, _READ_REPLIES)
+    if not {*map(len, marks)} <= {0, MARKS_BYTES}:
+        raise BadFrame(f"a replica's Paxos state must have {MARKS_BYTES} bytes")
+    rows = zip(ids, map(_status_of, statuses), records, map(bool, covers), marks, strict=True)
     return [*map(_make, repeat(ReplicaReadReply), rows)]
 
 

@@ -10,8 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from kvnode.core.conditional.acceptor import KeyAcceptor
+from kvnode.core.conditional.eligibility import Eligibility
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientGet, ClientWrite, Instant, ReplicaWrite, WriteKind
+from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.replica import AppliedWrite
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, changed
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
@@ -193,3 +196,11 @@ def owned_by(cluster: Topology, number: int, *, is_owner: bool) -> StorageKey:
 
 
 Stored = Mapping[StorageKey, bytes | None]
+
+
+def coordinator_of(replica, fallback, limits, **arguments: Any) -> Coordinator:
+    """Return a coordinator for tests of plain reads and writes."""
+    acceptor = KeyAcceptor(replica, Eligibility(replica, lambda: 0))
+    return Coordinator(
+        replica, fallback, limits, acceptor=acceptor, enable_conditional=lambda _: "", **arguments
+    )

@@ -55,6 +55,7 @@ from tests.unit.core.builders import (
     WALL_MS,
     at,
     context,
+    coordinator_of,
     dot,
     get,
     owned_by,
@@ -84,7 +85,7 @@ class Desk:
             ME, 1, topology(members), HybridClock(max_skew_ms=self.limits.max_skew_ms), NodeClock()
         )
         self.hints = Hints(bytes_max=self.limits.hint_bytes)
-        self.desk = Coordinator(
+        self.desk = coordinator_of(
             self.replica,
             Fallback(self.replica, self.hints),
             self.limits,
@@ -822,7 +823,7 @@ def test_hedged_reads_are_limited_to_a_share_of_all_reads() -> None:
 
 def test_operation_ids_wrap_around_and_skip_the_id_of_unawaited_repairs() -> None:
     desk = Desk()
-    desk.desk = Coordinator(
+    desk.desk = coordinator_of(
         desk.replica,
         Fallback(desk.replica, desk.hints),
         desk.limits,

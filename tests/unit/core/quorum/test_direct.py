@@ -28,6 +28,7 @@ from tests.unit.core.builders import (
     NOW,
     WALL_MS,
     context,
+    coordinator_of,
     get,
     owned_by,
     record,
@@ -49,7 +50,7 @@ class Desk:
         clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(ME, 1, topology(members), clock, NodeClock())
         fallback = Fallback(self.replica, Hints(bytes_max=1 << 20))
-        self.coordinator = Coordinator(
+        self.coordinator = coordinator_of(
             self.replica, fallback, limits, cluster_key=CLUSTER_KEY, first_id=1
         )
         self.coordinator.on_peer_up(2)

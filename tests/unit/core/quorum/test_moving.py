@@ -45,6 +45,7 @@ from tests.unit.core.builders import (
     WALL_MS,
     at,
     context,
+    coordinator_of,
     get,
     put,
     record,
@@ -86,7 +87,7 @@ class Desk:
         self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
         fallback = Fallback(self.replica, self.hints)
-        self.desk = Coordinator(
+        self.desk = coordinator_of(
             self.replica, fallback, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.last = 0

@@ -39,6 +39,7 @@ from tests.unit.core.builders import (
     WALL_MS,
     at,
     context,
+    coordinator_of,
     get,
     owned_by,
     put,
@@ -68,7 +69,7 @@ class Desk:
         """`held` is the stored record of the first key."""
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         fallback = Fallback(self.replica, Hints(bytes_max=1 << 20))
-        self.desk = Coordinator(
+        self.desk = coordinator_of(
             self.replica, fallback, limits or Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.store: dict[Any, Any] = dict.fromkeys(KEYS)

@@ -44,6 +44,7 @@ from tests.unit.core.builders import (
     SECOND_US,
     WALL_MS,
     at,
+    coordinator_of,
     dot,
     owned_by,
     put,
@@ -82,7 +83,7 @@ class Desk:
         self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
         self.fallback = Fallback(self.replica, self.hints)
-        self.desk = Coordinator(
+        self.desk = coordinator_of(
             self.replica, self.fallback, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.owners, self.fallbacks = ring(key, cluster)[:3], ring(key, cluster)[3:]

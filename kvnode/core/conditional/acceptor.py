@@ -1,0 +1,89 @@
+"""The Paxos acceptor for conditional writes, which answers PREPARE and ACCEPT.
+
+PREPARE is a replica read with a ballot, and ACCEPT is a replica write whose only version carries
+its ballot. The promise covers the key's whole partition (kvnode.core.replica.paxos_marks).
+
+Invariants:
+- A promise, an acceptance and a returned record are durable before the reply leaves, whatever the
+  keyspace's `durability` says.
+- Only ballots of this node's current topology epoch are granted.
+- Plain reads and writes never consult the promise.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.conditional.eligibility import Eligibility
+from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.messages import (
+    Instant,
+    ReplicaRead,
+    ReplicaReadReply,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+)
+from kvnode.core.replica.replica import Replica
+from kvnode.core.versions.paxos_note import Ballot, ballot_of, split_ballot
+from kvnode.core.versions.record import DamagedRecord, Encoded
+
+_NOTHING = Encoded(b"")
+
+
+class KeyAcceptor:
+    """Answers the Paxos requests of proposers, including this node's own."""
+
+    __slots__ = ("_replica", "eligibility")
+
+    def __init__(self, replica: Replica, eligibility: Eligibility) -> None:
+        self._replica = replica
+        self.eligibility = eligibility
+
+    def on_prepare(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
+        """Promise a ballot, and return the key's record with the partition's acceptor state.
+
+        The caller must delay the reply until the log is synced if `is_unsynced` is true.
+        """
+        replica, ballot = self._replica, Ballot(request.ballot)
+        partition = replica.trees.partition_of(request.key)
+        if not self.eligibility.can_prepare(partition, request.key):
+            return ReplicaReadReply(request.id, Status.UNPROVEN, _NOTHING, False)
+        if not self._may_grant(partition, ballot):
+            marks = replica.marks.of(partition).encode()
+            return ReplicaReadReply(request.id, Status.REFUSED_BALLOT, _NOTHING, False, marks)
+        if not replica.has_reserve:
+            return ReplicaReadReply(request.id, Status.REFUSED_FULL, _NOTHING, False)
+        replica.marks.raise_promise(partition, ballot, replica.turn)
+        return replica.on_read(request, now)._replace(marks=replica.marks.of(partition).encode())
+
+    def is_unsynced(self, key: StorageKey) -> bool:
+        """Return whether a crash could still undo the key's record or its partition's promise."""
+        replica = self._replica
+        promised_in = replica.marks.promised_in.get(replica.trees.partition_of(key), 0)
+        return promised_in > replica.synced_turn or replica.may_be_unsynced(key)
+
+    def on_accept(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
+        """Store a proposal, unless a higher ballot was promised.
+
+        The caller must delay a reply with the status DONE until the log is synced.
+        """
+        replica = self._replica
+        try:
+            (proposal,) = replica.decoded(request.key, request.record).versions
+        except (DamagedRecord, ValueError):
+            replica.alarms.append("refused a malformed conditional write from another node")
+            return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
+        if not self.eligibility.can_accept():
+            return ReplicaWriteReply(request.id, Status.UNPROVEN, _NOTHING)
+        partition, ballot = replica.trees.partition_of(request.key), ballot_of(proposal)
+        if not self._may_grant(partition, ballot):
+            return ReplicaWriteReply(request.id, Status.REFUSED_BALLOT, _NOTHING)
+        status = replica.on_write(request, now).status
+        if status is Status.DONE:
+            # Storing a proposal raises the promise, but a plain write may have superseded this one.
+            replica.marks.raise_promise(partition, ballot, replica.turn)
+        return ReplicaWriteReply(request.id, status, _NOTHING)
+
+    def _may_grant(self, partition: Partition, ballot: Ballot) -> bool:
+        replica = self._replica
+        is_known_epoch = split_ballot(ballot)[0] <= replica.topology.epoch
+        return is_known_epoch and ballot >= replica.marks.of(partition).promise

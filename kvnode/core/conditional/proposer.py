@@ -1,0 +1,581 @@
+"""The Paxos proposer for conditional writes.
+
+Any replica can propose. The proposer queues operations by key, and runs one round at a time for
+each key, for a batch of the waiting operations:
+
+1. If the partition's promise is not this node's own ballot, it takes the next ballot.
+2. PREPARE: it reads the key from a quorum, and merges the replies into its own record.
+3. It applies the batch. If nothing changes, and the replies show that the version was chosen under
+   this very ballot, it answers at once.
+4. ACCEPT: otherwise it proposes one new version, and answers once a quorum has stored it.
+
+Step 2 is skipped if the key gets no plain writes (`is_exclusive`), the batch changes something, and
+the local version has the current ballot. After a refusal or a timeout the round starts again.
+
+Invariants:
+- Every operation gets exactly one result.
+- A result is returned only from a state that was chosen after the operation arrived.
+- An operation is reported as `not applied` only if no proposal has included it as a success.
+
+See Rystsov, "CASPaxos" (arXiv:1802.07000), and docs/internals/conditional-writes.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import mmh3
+
+from kvnode.core.conditional.acceptor import KeyAcceptor
+from kvnode.core.conditional.apply import Attempt, apply_batch
+from kvnode.core.conditional.failures import failure_of, timeout_reason
+from kvnode.core.conditional.quorums import Quorum, quorums_of
+from kvnode.core.conditional.register import current_version, propose, register_of
+from kvnode.core.conditional.round import Call, Phase, Round
+from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
+from kvnode.core.keys import Partition, StorageKey, keyspace_of
+from kvnode.core.messages import (
+    ClientWrite,
+    ErrorCode,
+    Failure,
+    Instant,
+    NodeNumber,
+    Outbox,
+    Outcome,
+    PutResult,
+    ReplicaRead,
+    ReplicaReadReply,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Result,
+    Status,
+    WriteKind,
+)
+from kvnode.core.replica.paxos_marks import Marks
+from kvnode.core.replica.replica import Replica, UnreadableRecord
+from kvnode.core.replica.sibling_limit import log_losers
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
+from kvnode.core.timer_wheel import TimerWheel, at_common_instant
+from kvnode.core.versions.context import sign_context
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.paxos_note import ballot_of, make_ballot, split_ballot
+from kvnode.core.versions.record import Encoded, metadata_of
+from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.operation import InvalidWrite
+from kvproto.conditional import Action, Verdict, encode_result
+
+BATCH_MAX = 128
+"""The maximum number of operations on one key that one round decides."""
+_PHASE_US = 500_000
+"""How long a phase waits for its quorum. The time doubles after each of the first few failures, so
+that slow disks delay a round but cannot prevent it.
+"""
+_BACKOFF_US = 2_000
+"""The longest backoff after the second failure in a row. It doubles with each further failure."""
+_DOUBLINGS_MAX = 6
+_NOTHING = Encoded(b"")
+_DAMAGED = "the key's record on this node is damaged"
+
+Reason = tuple[ErrorCode, str]
+
+
+class Environment(Protocol):
+    """The coordinator's state that the proposer shares (kvnode.core.quorum.operations)."""
+
+    out: Outbox
+    now: Instant
+    wall_ms: int
+
+    def take_id(self) -> int:
+        """Return a new request id."""
+
+    def answer(self, origin: int, result: Result) -> None:
+        """Send a result to a client, or to the node that forwarded its operation."""
+
+    def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
+        """Return the reachable replicas: this node, healthy nodes, and then suspected ones."""
+
+    def is_healthy(self, node: NodeNumber) -> bool:
+        """Return whether a node is this one, or is reachable and not suspected."""
+
+    def naming_down(self, message: str, nodes: Iterable[NodeNumber]) -> str:
+        """Append the names of the nodes that are down to an error message."""
+
+
+@dataclass(slots=True)
+class ProposerStats:
+    """Counters since the process started."""
+
+    prepares: int = 0
+    accepts: int = 0
+    ballots: int = 0
+    """How often this node took a new ballot for a partition."""
+    retries: int = 0
+    """How many rounds were refused or timed out, and started again."""
+
+
+class KeyProposer:
+    """Decides the conditional operations that this replica has received."""
+
+    __slots__ = (
+        "_acceptor", "_cluster_key", "_enable", "_env", "_keys", "_limits", "_quorums", "_replica",
+        "_restart", "ready", "rounds", "stats", "waiting", "wheel",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        env: Environment,
+        replica: Replica,
+        acceptor: KeyAcceptor,
+        limits: Limits,
+        *,
+        cluster_key: bytes,
+        enable: Callable[[Instant], str],
+        restart: Callable[[int, Sequence[ClientWrite]], None],
+    ) -> None:
+        """Create a proposer without operations.
+
+        Args:
+            env: The time, the outbox and the state of the peers.
+            replica: The local replica.
+            acceptor: The local acceptor.
+            limits: The node's limits.
+            cluster_key: The key that signs causal contexts.
+            enable: Requests the topology change that enables conditional writes. It returns why
+                they cannot be enabled, or "".
+            restart: Finds another proposer for operations that this node can no longer decide.
+        """
+        self._env = env
+        self._replica = replica
+        self._acceptor = acceptor
+        self._limits = limits
+        self._cluster_key = cluster_key
+        self._enable = enable
+        self._restart = restart
+        self._keys: dict[StorageKey, Round] = {}
+        self._quorums: dict[tuple[Partition, str], tuple[Quorum, ...]] = {}
+        self.rounds: dict[int, Round] = {}
+        """The rounds by the id of their current phase."""
+        self.ready: list[Round] = []
+        """The rounds to start at the end of this turn."""
+        self.wheel = TimerWheel()
+        self.waiting = 0
+        """The number of operations that have no result yet."""
+        self.stats = ProposerStats()
+
+    # ---- operations ----------------------------------------------------------------------
+
+    def obstacle(self, write: ClientWrite) -> Reason | None:
+        """Return why this node cannot propose for an operation now, or None if it can."""
+        assert isinstance(write.operation, Conditional)
+        if self._replica.refusal(is_delete=not write.operation.adds_data) is not None:
+            return ErrorCode.STORAGE_FULL, "this node has no disk space left"
+        if not self._may_propose(write.key, write.keyspace):
+            return ErrorCode.UNAVAILABLE, "the replica that was asked is still catching up"
+        return None
+
+    def submit(self, origin: int, write: ClientWrite) -> None:
+        """Queue an operation for which `obstacle` has returned None."""
+        assert isinstance(write.operation, Conditional)
+        if self.waiting >= self._limits.operations_in_flight:
+            text = f"node overloaded: {self.waiting:,} conditional operations are in progress"
+            code, outcome = ErrorCode.OVERLOADED, Outcome.NOT_APPLIED
+            self._env.answer(
+                origin, Failure(write.id, code, outcome, text, OVERLOADED_RETRY_MS, ())
+            )
+            return
+        if (round_ := self._keys.get(write.key)) is None:
+            round_ = Round(write.key, self._replica.trees.partition_of(write.key))
+            self._keys[write.key] = round_
+            self.ready.append(round_)
+        elif round_.id and write.deadline_us < round_.due_at:
+            self.wheel.add(write.deadline_us, round_.id)
+        attempt = Attempt(write.write_id, write.timestamp, write.operation.request)
+        round_.calls.append(Call(origin, write, attempt))
+        self.waiting += 1
+
+    def key_awaiting(self, reply_id: int, phase: Phase) -> StorageKey | None:
+        """Return the key whose record is needed to handle a reply in this phase, if any.
+
+        The last reply to ACCEPT needs the record only to start the key's next round.
+        """
+        round_ = self.rounds.get(reply_id)
+        if round_ is None or (phase is Phase.ACCEPT and len(round_.calls) == round_.size):
+            return None
+        return round_.key
+
+    def run(self) -> None:
+        """Handle the timers that are due, and start the rounds that are ready."""
+        for round_id in self.wheel.take_due(self._env.now):
+            if (round_ := self.rounds.get(round_id)) is not None:
+                self._on_wake(round_)
+        while self.ready:
+            ready, self.ready = self.ready, []
+            for round_ in ready:
+                self._start(round_)
+
+    # ---- starting a round ----------------------------------------------------------------
+
+    def _start(self, round_: Round) -> None:
+        replica = self._replica
+        self._expire(round_)
+        round_.calls = [call for call in round_.calls if not call.is_answered]
+        round_.size = min(len(round_.calls), BATCH_MAX)
+        keyspace = replica.topology.stored(keyspace_of(round_.key))
+        if not round_.calls:
+            self._close(round_)
+        elif keyspace is None:
+            self._give_up(round_, (ErrorCode.UNKNOWN_KEYSPACE, "the keyspace has been dropped"))
+        elif not self._may_propose(round_.key, keyspace) or not replica.has_reserve:
+            self._hand_back(round_)
+        elif not replica.topology.has_conditional_writes:
+            if why := self._enable(self._env.now):
+                self._give_up(round_, (ErrorCode.UNAVAILABLE, why))
+            else:
+                self._enter(round_, Phase.WAITING, _PHASE_US)  # `follow` ends the wait.
+        else:
+            round_.quorums = self._quorums_of(round_.partition, keyspace)
+            if not self._give_up_without_quorum(round_, self._env.nearest):
+                self._begin(round_, keyspace)
+
+    def _begin(self, round_: Round, keyspace: Keyspace) -> None:
+        replica = self._replica
+        promise = replica.marks.of(round_.partition).promise
+        epoch, number, actor = split_ballot(promise)
+        if epoch != replica.topology.epoch:
+            self._retry(round_)  # A peer has a newer topology, which is on its way here.
+            return
+        is_new = actor != replica.actor
+        round_.ballot = make_ballot(epoch, number + 1, replica.actor) if is_new else promise
+        if is_new:
+            replica.marks.raise_promise(round_.partition, round_.ballot, replica.turn)
+            self.stats.ballots += 1
+        if not (self._may_skip_prepare(round_) and self._decide(round_, keyspace)):
+            self._prepare(round_, asks_all=is_new or round_.failures > 0)
+
+    def _may_skip_prepare(self, round_: Round) -> bool:
+        """Return whether this node's record may be all that the round must read."""
+        if round_.failures or not self._replica.has_fetched(round_.key):
+            return False
+        return all(call.attempt.request.is_exclusive for call in round_.calls[: round_.size])
+
+    def _may_propose(self, key: StorageKey, keyspace: Keyspace) -> bool:
+        replica = self._replica
+        partition = replica.trees.partition_of(key)
+        is_owner = replica.number in replica.topology.current_replicas(partition, keyspace.n)
+        return is_owner and self._acceptor.eligibility.can_prepare(partition, key)
+
+    def _quorums_of(self, partition: Partition, keyspace: Keyspace) -> tuple[Quorum, ...]:
+        found = self._quorums.get((partition, keyspace.name))
+        if found is None:
+            found = quorums_of(self._replica.topology, partition, keyspace)
+            self._quorums[partition, keyspace.name] = found
+        return found
+
+    # ---- PREPARE -------------------------------------------------------------------------
+
+    def _prepare(self, round_: Round, *, asks_all: bool) -> None:
+        """Send PREPARE. Normally a quorum is enough, and the others are asked if one fails."""
+        self.stats.prepares += 1
+        self._enter(round_, Phase.PREPARE)
+        nodes, size = round_.quorums[0]
+        near = self._env.nearest(nodes)
+        self._send_prepares(round_, near if asks_all else near[:size])
+
+    def _send_prepares(self, round_: Round, nodes: Sequence[NodeNumber]) -> None:
+        env, replica = self._env, self._replica
+        request = ReplicaRead(round_.id, round_.key, round_.due_at, b"", ballot=round_.ballot)
+        round_.pending.update(dict.fromkeys(nodes))
+        is_local = replica.number in nodes and replica.has_fetched(round_.key)
+        for node in nodes:
+            if node != replica.number or not is_local:
+                env.out.send(node, request)
+        self._limit_wait_for_suspects(round_)
+        if is_local:
+            reply = self._acceptor.on_prepare(request, env.now)
+            if self._acceptor.is_unsynced(round_.key):
+                env.out.send(replica.number, reply, durable=True)
+            else:
+                self.on_prepared(replica.number, reply)
+
+    def on_prepared(self, node: NodeNumber, reply: ReplicaReadReply) -> None:
+        """Handle a replica's reply to PREPARE."""
+        round_, replica = self.rounds.get(reply.id), self._replica
+        if round_ is None or round_.phase is not Phase.PREPARE or node not in round_.pending:
+            return
+        del round_.pending[node]
+        if reply.marks and replica.has_reserve:
+            marks = Marks.decode(reply.marks)
+            replica.marks.raise_promise(round_.partition, marks.promise, replica.turn)
+            replica.marks.raise_reaped(round_.partition, marks.reaped)
+        if replica.marks.of(round_.partition).promise != round_.ballot:
+            round_.refused[node] = Status.REFUSED_BALLOT
+            self._retry(round_)
+        elif reply.status is not Status.DONE or not reply.marks:
+            round_.refused[node] = reply.status
+            self._on_replica_failed(round_)
+        else:
+            round_.granted[node] = reply.record
+            if round_.is_met_by(round_.granted):
+                self._on_prepared_by_quorum(round_)
+
+    def _on_prepared_by_quorum(self, round_: Round) -> None:
+        replica = self._replica
+        keyspace = replica.topology.stored(keyspace_of(round_.key))
+        is_ready = replica.has_reserve and replica.has_fetched(round_.key)
+        if keyspace is None or not is_ready or not self._may_propose(round_.key, keyspace):
+            self._retry(round_)
+            return
+        if not (self._merge_replies(round_) and self._decide(round_, keyspace)):
+            self._retry(round_)
+
+    def _merge_replies(self, round_: Round) -> bool:
+        """Merge the replies into the local record. Return whether the round can continue."""
+        replica, now = self._replica, self._env.now
+        try:
+            for record in round_.granted.values():
+                if record and record != replica.held(round_.key):
+                    repair = ReplicaWrite(0, round_.key, record, now, WriteKind.REPAIR, 0)
+                    if replica.on_write(repair, now).status is not Status.DONE:
+                        return False
+        except UnreadableRecord:
+            return False
+        return replica.marks.of(round_.partition).promise == round_.ballot
+
+    # ---- applying the batch --------------------------------------------------------------
+
+    def _decide(self, round_: Round, keyspace: Keyspace) -> bool:
+        """Apply the batch to the local record, and answer or propose.
+
+        Returns False if the round must first read the key from a quorum, or read it again.
+        """
+        replica, key, is_prepared = self._replica, round_.key, round_.phase is Phase.PREPARE
+        try:
+            record = replica.peek(key)
+        except UnreadableRecord:
+            if is_prepared:
+                self._give_up(round_, (ErrorCode.CORRUPT_DATA, _DAMAGED))
+            return is_prepared
+        is_own = [*map(ballot_of, record.versions)] == [round_.ballot]
+        if not (is_prepared or is_own):
+            return False
+        site = replica.site(key)
+        try:
+            current = current_version(record, keyspace.resolve, site)
+        except InvalidWrite as exc:
+            self._give_up(round_, (ErrorCode.INVALID_REQUEST, str(exc)))
+            return True
+        applied = apply_batch(
+            register_of(record, current, replica.marks.of(round_.partition).reaped, site),
+            [call.attempt for call in round_.calls[: round_.size]],
+            now_ms=site.now_ms,
+            default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
+        )
+        if not applied.is_changed and not is_prepared:
+            return False  # Only a quorum can confirm that this node's ballot is still current.
+        round_.results = applied.results
+        if not applied.is_changed and is_own and self._is_chosen(round_):
+            round_.context = record.context
+            self._finish(round_)
+            return True
+        if current is not None and len(record.versions) > 1:
+            log_losers(replica, key, record, current, site.now_ms)
+        self._accept(round_, record, propose(key, record, applied.state, round_.ballot, site))
+        return True
+
+    def _is_chosen(self, round_: Round) -> bool:
+        """Return whether the replies to PREPARE show that the local version has been chosen.
+
+        While the partition moves they cannot, because they come from only one preference list.
+        """
+        mine = metadata_of(self._replica.held(round_.key) or b"")
+        records = round_.granted.values()
+        return len(round_.quorums) == 1 and all(one and metadata_of(one) == mine for one in records)
+
+    # ---- ACCEPT --------------------------------------------------------------------------
+
+    def _accept(self, round_: Round, before: Record, proposal: Record) -> None:
+        env, replica = self._env, self._replica
+        self.stats.accepts += 1
+        for call, result in zip(round_.calls, round_.results, strict=False):
+            if result.verdict is Verdict.WON and call.attempt.request.action is not Action.READ:
+                call.note_proposed()
+        encoded = replica.store_proposal(round_.key, before, proposal)
+        round_.context = proposal.context
+        self._enter(round_, Phase.ACCEPT)
+        holders = [*dict.fromkeys(node for quorum in round_.quorums for node in quorum.nodes)]
+        round_.pending = dict.fromkeys(env.nearest(holders))
+        request = ReplicaWrite(round_.id, round_.key, encoded, round_.due_at, WriteKind.PROPOSAL, 0)
+        for node in round_.pending:
+            if node == replica.number:
+                env.out.send(
+                    node, ReplicaWriteReply(round_.id, Status.DONE, _NOTHING), durable=True
+                )
+            else:
+                env.out.send(node, request)
+        self._limit_wait_for_suspects(round_)
+
+    def on_accepted(self, node: NodeNumber, reply: ReplicaWriteReply) -> None:
+        """Handle a replica's reply to ACCEPT."""
+        round_ = self.rounds.get(reply.id)
+        if round_ is None or round_.phase is not Phase.ACCEPT or node not in round_.pending:
+            return
+        del round_.pending[node]
+        if reply.status is not Status.DONE:
+            round_.refused[node] = reply.status
+            self._on_replica_failed(round_)
+            return
+        round_.granted[node] = _NOTHING
+        if round_.is_met_by(round_.granted):
+            self._finish(round_)
+
+    def _finish(self, round_: Round) -> None:
+        """Return the batch's results, and go on with the operations that have arrived meanwhile."""
+        context = sign_context(self._cluster_key, round_.key, round_.context)
+        acked = tuple(round_.granted)
+        for call, result in zip(round_.calls, round_.results, strict=False):
+            self._answer(
+                call, PutResult(call.write.id, context, acked, 0, 0, encode_result(result))
+            )
+        del round_.calls[: round_.size]
+        round_.failures, round_.results = 0, []
+        if round_.calls:
+            self._start_soon(round_)
+        else:
+            self._close(round_)
+
+    # ---- the cluster ---------------------------------------------------------------------
+
+    def follow(self) -> None:
+        """Start all rounds again, because a new topology epoch has voided their ballots."""
+        self._quorums.clear()
+        for round_ in [*self.rounds.values()]:
+            self._start_soon(round_)
+
+    def on_peer_failed(self, node: NodeNumber, *, is_down: bool) -> None:
+        """Continue without a replica that is down, or ask others too if it is only suspected."""
+        for round_ in [each for each in self.rounds.values() if each.is_awaiting(node)]:
+            if is_down:
+                del round_.pending[node]
+            self._on_replica_failed(round_)
+
+    # ---- failures ------------------------------------------------------------------------
+
+    def _on_replica_failed(self, round_: Round) -> None:
+        others = []
+        if round_.phase is Phase.PREPARE:
+            asked = {**round_.pending, **round_.granted, **round_.refused}
+            others = [one for one in self._env.nearest(round_.quorums[0].nodes) if one not in asked]
+        if not round_.is_met_by([*round_.granted, *round_.pending, *others]):
+            self._retry(round_)
+        elif others:
+            self._send_prepares(round_, others)
+        else:
+            self._limit_wait_for_suspects(round_)
+
+    def _limit_wait_for_suspects(self, round_: Round) -> None:
+        """Shorten the timeout of a phase that can succeed only if suspected replicas respond."""
+        env = self._env
+        if not round_.is_met_by([*round_.granted, *filter(env.is_healthy, round_.pending)]):
+            round_.due_at = min(round_.due_at, Instant(env.now + 1_000 * SILENT_MS))
+            self.wheel.add(round_.due_at, round_.id)
+
+    def _on_wake(self, round_: Round) -> None:
+        self._expire(round_)
+        if all(call.is_answered for call in round_.calls):
+            self._close(round_)
+        elif self._env.now < round_.due_at:
+            self._set_timer(round_)
+        elif round_.phase is Phase.WAITING:
+            self._start_soon(round_)
+        elif not self._give_up_without_quorum(round_, self._healthy):
+            self._retry(round_)
+
+    def _retry(self, round_: Round) -> None:
+        """Start the round again: at once after the first failure, and then after a backoff."""
+        self.stats.retries += 1
+        round_.failures += 1
+        if round_.failures == 1:
+            self._start_soon(round_)
+            return
+        longest = _BACKOFF_US << min(round_.failures - 2, _DOUBLINGS_MAX)
+        chance = mmh3.hash(b"%d %d" % (self._replica.actor, round_.id), signed=False)
+        self._enter(round_, Phase.WAITING, chance % longest)
+
+    def _expire(self, round_: Round) -> None:
+        for call in round_.calls:
+            if self._env.now >= call.write.deadline_us and not call.is_answered:
+                why = timeout_reason(round_, self._replica.topology)
+                self._answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
+
+    def _healthy(self, nodes: Sequence[NodeNumber]) -> list[NodeNumber]:
+        return [*filter(self._env.is_healthy, nodes)]
+
+    def _give_up_without_quorum(
+        self, round_: Round, usable: Callable[[Sequence[NodeNumber]], list[NodeNumber]]
+    ) -> bool:
+        """Fail all of a key's operations if too few replicas are usable. Return whether it did."""
+        for nodes, size in round_.quorums:
+            if len(found := usable(nodes)) < size:
+                text = (
+                    f"conditional calls need {size} of the key's {len(nodes)} replicas, and "
+                    f"{len(found)} {'is' if len(found) == 1 else 'are'} reachable"
+                )
+                text = self._env.naming_down(text, [node for node in nodes if node not in found])
+                self._give_up(round_, (ErrorCode.UNAVAILABLE, text))
+                return True
+        return False
+
+    def _give_up(self, round_: Round, why: Reason) -> None:
+        for call in round_.calls:
+            self._answer(call, failure_of(call, *why))
+        self._close(round_)
+
+    def _hand_back(self, round_: Round) -> None:
+        """Pass on the operations of a key for which this node can no longer propose."""
+        self._close(round_)
+        for call in round_.calls:
+            if call.is_proposed:
+                why = "the replica that proposed the write can no longer take part"
+                self._answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
+            else:
+                self.waiting -= 1
+                self._restart(call.origin, (call.write,))
+
+    # ---- bookkeeping ---------------------------------------------------------------------
+
+    def _enter(self, round_: Round, phase: Phase, duration_us: int | None = None) -> None:
+        """Begin a phase under a new id, so that replies to earlier phases are ignored."""
+        if duration_us is None:
+            duration_us = _PHASE_US << min(round_.failures, _DOUBLINGS_MAX)
+        self.rounds.pop(round_.id, None)
+        round_.id, round_.phase = self._env.take_id(), phase
+        round_.due_at = Instant(self._env.now + duration_us)
+        round_.pending, round_.granted = {}, {}
+        if phase is not Phase.WAITING:
+            round_.refused = {}
+        self.rounds[round_.id] = round_
+        self._set_timer(round_)
+
+    def _set_timer(self, round_: Round) -> None:
+        deadlines = [call.write.deadline_us for call in round_.calls if not call.is_answered]
+        at = min([round_.due_at, *deadlines])
+        self.wheel.add(at_common_instant(at, now=self._env.now), round_.id)
+
+    def _start_soon(self, round_: Round) -> None:
+        self.rounds.pop(round_.id, None)
+        round_.id, round_.phase = 0, Phase.WAITING
+        self.ready.append(round_)
+
+    def _close(self, round_: Round) -> None:
+        self.rounds.pop(round_.id, None)
+        del self._keys[round_.key]
+
+    def _answer(self, call: Call, result: PutResult | Failure) -> None:
+        if not call.is_answered:
+            call.is_answered = True
+            self.waiting -= 1
+            self._env.answer(call.origin, result)

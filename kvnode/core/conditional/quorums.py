@@ -1,0 +1,45 @@
+"""The quorums of a Paxos round.
+
+A quorum is the largest of r, w and a majority of the preference list. It therefore intersects every
+other Paxos quorum, and the replicas from which a replica catches up after it has lost data.
+Fallback nodes never count.
+
+PREPARE needs a quorum of the preference list that reads use. While the partition moves, or the
+keyspace's n, r or w changes, ACCEPT needs a quorum of both the old and the new list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import NamedTuple
+
+from kvnode.core.keys import Partition
+from kvnode.core.messages import NodeNumber
+from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology
+from kvnode.core.ring.types import VACANT, PreferenceList
+
+
+class Quorum(NamedTuple):
+    """Some replicas, and how many of them must agree."""
+
+    nodes: tuple[NodeNumber, ...]
+    size: int
+
+    def count(self, nodes: Container[NodeNumber]) -> int:
+        """Return how many of this quorum's replicas are among `nodes`."""
+        return sum([node in nodes for node in self.nodes])
+
+
+def quorums_of(topology: Topology, partition: Partition, keyspace: Keyspace) -> tuple[Quorum, ...]:
+    """Return the quorums that ACCEPT needs. The first is the one that PREPARE needs."""
+    transfer = topology.transfer(partition)
+    lists = [topology.owner_numbers[partition], *([transfer.owners] if transfer else ())]
+    settings = [keyspace.numbers, *([keyspace.other] if keyspace.other else ())]
+    return tuple(_quorum(nodes, numbers) for nodes in lists for numbers in settings)
+
+
+def _quorum(preference: PreferenceList, numbers: ReplicationSettings) -> Quorum:
+    positions = preference[: numbers.n]
+    nodes = tuple(node for node in positions if node != VACANT)
+    # If the list has too few replicas, all of them together still intersect any other quorum.
+    return Quorum(nodes, min(len(nodes), max(numbers.r, numbers.w, len(positions) // 2 + 1)))

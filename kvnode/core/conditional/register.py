@@ -1,0 +1,139 @@
+"""Converts between a key's record and the state that conditional operations work on.
+
+On a key that is written only conditionally, the record has at most one version, which holds the
+whole state. This module also defines what happens if plain writes are mixed in:
+
+- A plain version is the current value. It has no receipts, so the horizon rises to its timestamp.
+- Beside a proposal, a plain version is ignored unless it is newer than the proposal's horizon.
+  Otherwise a tombstone that one replica has not purged yet could undo a later conditional write.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvnode.core.conditional.receipts import latest_request
+from kvnode.core.keys import StorageKey
+from kvnode.core.ring.topology import Resolve
+from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, identity_of
+from kvnode.core.versions.dvvset import Record, Version, assemble, with_event
+from kvnode.core.versions.hlc import Timestamp, timestamp
+from kvnode.core.versions.paxos_note import (
+    Ballot,
+    PaxosNote,
+    encode_paxos_note,
+    is_proposal,
+    paxos_note_of,
+)
+from kvnode.core.versions.record import make_version
+from kvnode.core.versions.resolve import decide, is_conflict
+from kvnode.core.versions.types.table import type_of
+from kvnode.core.writes.operation import InvalidWrite, Site
+from kvproto.reserved import MANIFEST_MARK
+
+_EARLIEST = timestamp(1)
+"""The lowest timestamp of a tombstone, because the tombstone index reserves the time 0."""
+
+
+class Register(NamedTuple):
+    """The state of one key."""
+
+    value: bytes | None
+    """The value, or None if the key is absent."""
+    version: int
+    """The timestamp of the last write, also if the key is absent. Later writes exceed it."""
+    expires_ms: int
+    horizon: int
+    receipts: bytes
+
+
+def current_version(record: Record, resolve: Resolve, site: Site) -> Version | None:
+    """Return the version that holds the key's current value, or None if the record is empty.
+
+    Raises:
+        InvalidWrite: Conditional operations cannot work on this key.
+    """
+    if not record.versions:
+        return None
+    if type_of(record).is_convergent:
+        raise InvalidWrite("the key is or was a counter, and counters have no conditional calls")
+    current = record.versions[0]
+    if len(record.versions) > 1:
+        current = _among_siblings(record, resolve, site.now_ms)
+    if current.value.startswith(MANIFEST_MARK) and not current.is_absence(site.now_ms):
+        raise InvalidWrite(
+            "the key holds a large value that is stored in parts, which conditional calls cannot "
+            "read or replace"
+        )
+    return current
+
+
+def _among_siblings(record: Record, resolve: Resolve, now_ms: int) -> Version:
+    proposal = next((one for one in record.versions if is_proposal(one.extension)), None)
+    horizon = -1 if proposal is None else paxos_note_of(proposal.extension).horizon
+    plain = {
+        one.dot: one for one in record.versions if one is not proposal and one.timestamp > horizon
+    }
+    if proposal is not None and not plain:
+        return proposal
+    rivals = assemble(record.context, plain, record.votes)
+    if resolve is Resolve.SIBLINGS and is_conflict(rivals, now_ms):
+        raise InvalidWrite(
+            f"the key has {len(plain)} concurrent values (siblings): merge them with a plain put "
+            "before a conditional call"
+        )
+    winner = decide(rivals, owners=(), unanswered=0, now_ms=now_ms, resolve=resolve).winner
+    assert winner is not None
+    return winner
+
+
+def register_of(record: Record, current: Version | None, reaped: int, site: Site) -> Register:
+    """Return the state of a key, given its current version and its partition's `reaped` mark."""
+    if current is None:
+        return Register(None, reaped, 0, reaped, b"")
+    value = None if current.is_tombstone else current.value
+    if is_proposal(current.extension):
+        _, horizon, receipts = paxos_note_of(current.extension)
+    else:
+        # A timestamp far in the future came from a wrong clock. No request could exceed it.
+        stamps = [stamp for stamp in map(_latest_stamp, record.versions) if stamp < site.future]
+        horizon, receipts = max([reaped, *stamps]), b""
+    return Register(value, current.timestamp, current.expires_ms, horizon, receipts)
+
+
+def _latest_stamp(version: Version) -> int:
+    if not is_proposal(version.extension):
+        return version.timestamp
+    _, horizon, receipts = paxos_note_of(version.extension)
+    return max(version.timestamp, horizon, latest_request(receipts))
+
+
+def propose(key: StorageKey, record: Record, state: Register, ballot: Ballot, site: Site) -> Record:
+    """Return the record that proposes `state` under a ballot, and supersedes all of `record`.
+
+    The proposal has no votes, so a concurrent plain write wins a conflict with it.
+    """
+    stamp = state.version
+    if state.value is None:
+        # A tombstone is purged a fixed time after its timestamp, and must outlive its receipts.
+        stamp = max(stamp, state.horizon, latest_request(state.receipts), _EARLIEST)
+    write_id = site.dot.actor.to_bytes(8) + site.dot.counter.to_bytes(8)
+    # Remember the plain writes that are replaced, so that a late duplicate cannot bring one back.
+    replaced = encode_replaced(
+        WriteIdentity(write_id, is_explicit=True),
+        [identity_of(one) for one in record.versions if not is_proposal(one.extension)],
+        [one.extension for one in record.versions],
+    )
+    version = make_version(
+        key,
+        dot=site.dot,
+        timestamp=Timestamp(stamp),
+        write_id=write_id,
+        value=state.value or b"",
+        expires_ms=state.expires_ms,
+        is_tombstone=state.value is None,
+        is_explicit=True,
+        extension=encode_paxos_note(PaxosNote(ballot, state.horizon, state.receipts)) + replaced,
+    )
+    context = with_event(record.context, site.dot, holds_all=True)
+    return assemble(context, {site.dot: version}, ())

@@ -1,0 +1,96 @@
+"""The state of the conditional operations that a proposer holds for one key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from kvnode.core.conditional.apply import Attempt
+from kvnode.core.conditional.quorums import Quorum
+from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.messages import ClientWrite, Instant, NodeNumber, Status
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
+from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot
+from kvnode.core.versions.record import Encoded
+from kvproto.conditional import ConditionalResult
+
+_NOT_SET = Instant(0)
+
+
+class Phase(Enum):
+    """The step that a key's Paxos round is in."""
+
+    WAITING = auto()
+    """No request is outstanding. The next round starts in this turn, or after a backoff."""
+    PREPARE = auto()
+    ACCEPT = auto()
+
+
+@dataclass(slots=True)
+class Call:
+    """A client's operation that waits for its result."""
+
+    origin: int
+    """The client's session id, or the negated number of the node that forwarded the operation."""
+    write: ClientWrite
+    attempt: Attempt
+    is_proposed: bool = False
+    """Whether a proposal has included this operation as a success, so that it may take effect."""
+    is_answered: bool = False
+
+    def note_proposed(self) -> None:
+        """Record that a proposal includes this operation as a success.
+
+        The operation then no longer counts as a first attempt. If it fails in a later round, the
+        failure must be recorded, because the proposal may still be chosen.
+        """
+        self.is_proposed = True
+        if self.attempt.request.is_first:
+            request = self.attempt.request._replace(is_first=False)
+            self.attempt = self.attempt._replace(request=request)
+
+
+@dataclass(slots=True)
+class Round:
+    """The queue of one key, and the Paxos round that decides the operations at its front."""
+
+    key: StorageKey
+    partition: Partition
+    calls: list[Call] = field(default_factory=list)
+    size: int = 0
+    """How many of `calls` the current round decides. Calls that arrive later must wait, because a
+    read may be answered only from replies that were requested after the read began.
+    """
+    id: int = 0
+    """The id of the current phase's requests and timers. Each phase has a new one."""
+    phase: Phase = Phase.WAITING
+    due_at: Instant = _NOT_SET
+    """When the phase times out, or the backoff ends."""
+    failures: int = 0
+    """The number of consecutive rounds that have failed."""
+    ballot: Ballot = NO_BALLOT
+    quorums: tuple[Quorum, ...] = ()
+    """The quorums for ACCEPT. The first is the quorum for PREPARE."""
+    pending: dict[NodeNumber, None] = field(default_factory=dict)
+    """The replicas that were sent this phase's request and have not replied."""
+    granted: dict[NodeNumber, Encoded] = field(default_factory=dict)
+    """The replicas that have granted this phase's request, with the records that they returned."""
+    refused: dict[NodeNumber, Status] = field(default_factory=dict)
+    """The replicas that have refused the latest request."""
+    results: list[ConditionalResult] = field(default_factory=list)
+    """The results to return once the proposal is chosen."""
+    context: Context = NOTHING_SEEN
+    """The causal context of the proposal."""
+
+    @property
+    def needed(self) -> tuple[Quorum, ...]:
+        """The quorums that the current phase must reach."""
+        return self.quorums[:1] if self.phase is Phase.PREPARE else self.quorums
+
+    def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
+        """Return whether these replicas include every quorum that the current phase needs."""
+        return all(quorum.count(nodes) >= quorum.size for quorum in self.needed)
+
+    def is_awaiting(self, node: NodeNumber) -> bool:
+        """Return whether the current phase is waiting for a replica's reply."""
+        return node in self.pending

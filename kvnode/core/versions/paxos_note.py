@@ -1,0 +1,91 @@
+"""The note that marks a version as a Paxos proposal of a conditional write.
+
+The key's ordinary record is the Paxos register: an accepted proposal is a version that carries its
+ballot. The note is stored in `Version.extension`, before the list of replaced writes
+(kvnode.core.versions.duplicates):
+
+    u8 4 | ballot | u64 horizon | u16 bytes of receipts | receipts
+    ballot: u64 topology epoch | u64 round | u64 actor of the proposer
+
+Integers are big-endian, so ballots compare correctly as bytes. kvnode.core.conditional.receipts
+describes the receipts and the horizon.
+
+Invariant: a merged record has at most one proposal, the one with the highest ballot and dot. Like
+the rule for duplicates, this converges, but is not associative beside plain writes.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple, NewType
+
+from kvnode.core.versions.dvvset import Dot, Version
+
+Ballot = NewType("Ballot", bytes)
+"""An encoded Paxos ballot for the keys of one partition."""
+
+_TAG = b"\x04"
+_BALLOT = struct.Struct(">QQQ")
+_HEAD = struct.Struct(f">c{_BALLOT.size}sQH")
+BALLOT_BYTES = _BALLOT.size
+NO_BALLOT = Ballot(bytes(BALLOT_BYTES))
+"""A ballot that is lower than that of any proposal."""
+
+
+class PaxosNote(NamedTuple):
+    """The Paxos state that a proposal carries."""
+
+    ballot: Ballot
+    horizon: int
+    receipts: bytes
+
+
+def make_ballot(epoch: int, round_: int = 0, actor: int = 0) -> Ballot:
+    """Encode a ballot. With the defaults it is lower than all proposals of the epoch."""
+    return Ballot(_BALLOT.pack(epoch, round_, actor))
+
+
+def split_ballot(ballot: bytes) -> tuple[int, int, int]:
+    """Return a ballot's topology epoch, round and proposer."""
+    return _BALLOT.unpack(ballot)
+
+
+def is_proposal(extension: bytes) -> bool:
+    """Return whether a version's `extension` field marks it as the result of a conditional call."""
+    return extension[:1] == _TAG
+
+
+def ballot_of(version: Version) -> Ballot:
+    """Return the ballot under which a version was proposed, or NO_BALLOT for a plain write."""
+    extension = version.extension
+    return Ballot(extension[1 : 1 + BALLOT_BYTES]) if extension[:1] == _TAG else NO_BALLOT
+
+
+def paxos_note_of(extension: bytes) -> PaxosNote:
+    """Decode the note of a proposal from the start of its `extension` field."""
+    _, ballot, horizon, size = _HEAD.unpack_from(extension)
+    return PaxosNote(ballot, horizon, extension[_HEAD.size : _HEAD.size + size])
+
+
+def encode_paxos_note(note: PaxosNote) -> bytes:
+    """Encode a note for the start of a version's `extension` field."""
+    return _HEAD.pack(_TAG, note.ballot, note.horizon, len(note.receipts)) + note.receipts
+
+
+def without_paxos_note(extension: bytes) -> bytes:
+    """Return a version's `extension` field without the note of a proposal, if it has one."""
+    if extension[:1] != _TAG:
+        return extension
+    return extension[_HEAD.size + int.from_bytes(extension[_HEAD.size - 2 : _HEAD.size]) :]
+
+
+def keep_highest_ballot(kept: dict[Dot, Version]) -> None:
+    """Remove all proposals from `kept` except the one with the highest ballot and dot.
+
+    Timestamps do not decide, because a proposal that failed can be newer than the chosen one.
+    """
+    ranked = sorted(
+        (ballot_of(version), dot) for dot, version in kept.items() if is_proposal(version.extension)
+    )
+    for _, dot in ranked[:-1]:
+        del kept[dot]
