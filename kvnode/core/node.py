@@ -136,7 +136,7 @@ class Node:
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
         self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
-        eligibility = Eligibility(self.replica, lambda: self.proposer.voter.life)
+        eligibility = Eligibility(self.replica, lambda: self.proposer.voter.store_id)
         self.acceptor = KeyAcceptor(self.replica, eligibility)
         switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)
         self.coordinator = Coordinator(
