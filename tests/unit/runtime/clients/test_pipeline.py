@@ -28,7 +28,7 @@ from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.pump import now_us
 from kvproto import kv_pb2
 from tests.unit.runtime.builders import Site, Talk, run, turns
-from tests.unit.runtime.clients.test_service import ALONE, asked, auto_sync, frame, heard
+from tests.unit.runtime.clients.test_service import ALONE, asked, auto_sync, frame, next_response
 
 LARGE = bytes(100_000)
 
@@ -51,7 +51,7 @@ def test_operations_beyond_the_running_and_queue_limits_are_rejected_immediately
             auto_sync(site)
             done: list[int] = []
             while len(done) < 3:
-                done += (await heard(talk)).puts.id
+                done += (await next_response(talk)).puts.id
             assert done == [101, 102, 103]
             assert site.clients.gate.refused == 2
 
@@ -86,7 +86,7 @@ def test_unary_call_is_rejected_while_the_node_is_at_its_limit() -> None:
                 await get(kv_pb2.GetRequest(key=b"k").SerializeToString())
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             site.sync()
-            while not (await heard(talk)).puts.id:
+            while not (await next_response(talk)).puts.id:
                 pass
             assert await get(kv_pb2.GetRequest(key=b"k0").SerializeToString())
 
@@ -99,11 +99,11 @@ def test_client_receives_heartbeats_only_while_it_waits_for_a_response() -> None
             talk = site.open("KV/Pipeline")
             await talk.send(frame(puts=1))
             for _ in range(3):
-                beat = await heard(talk)
+                beat = await next_response(talk)
                 assert not beat.puts.id
                 assert beat.hlc
             site.sync()
-            while not (await heard(talk)).puts.id:
+            while not (await next_response(talk)).puts.id:
                 pass
             while site.clients._heartbeat_timer is not None:
                 await turns()
@@ -128,7 +128,7 @@ def test_transit_delay_is_subtracted_from_the_timeouts_of_a_frame() -> None:
             assert (await sent(5_000, 100)).gets.id, "the two clocks have different origins"
             late = await sent(8_000, 2_000, 60_000)
             while not late.gets.id:
-                late.MergeFrom(await heard(talk))
+                late.MergeFrom(await next_response(talk))
             assert list(late.gets.id) == [2], "late, and with time left"
             (failure,) = late.failures
             assert failure.code == kv_pb2.TIMEOUT
@@ -176,8 +176,8 @@ def test_large_response_is_sent_on_the_paired_bulk_stream() -> None:
             await asked(stranger, paired(frame(gets=1), os.urandom(16), bulk=True))
             await asked(bulk, paired(frame(puts=1, value=LARGE), pair, bulk=True))
             await small.send(paired(frame(gets=2), pair))
-            assert list((await heard(bulk)).gets.value) == [LARGE]
-            answer = await heard(small)
+            assert list((await next_response(bulk)).gets.value) == [LARGE]
+            answer = await next_response(small)
             assert list(answer.gets.id) == [2]
             assert not answer.wants_bulk
             while not site.clients.is_idle:  # the node's write may not have returned yet
@@ -225,7 +225,7 @@ def test_half_closed_stream_ends_once_its_last_response_has_moved_to_the_bulk_st
             await turns()
             stream.push([large(7)])
             assert (await small.end())[0] is grpc.StatusCode.OK
-            assert list((await heard(bulk)).gets.id) == [7]
+            assert list((await next_response(bulk)).gets.id) == [7]
 
     run(test)
 
