@@ -27,6 +27,7 @@ SOURCES = (
     "_admin/async_status_api.py",
     "_admin/async_users_api.py",
     "_api/async_collection.py",
+    "_api/async_conditional.py",
     "_api/async_counters.py",
     "_api/async_expiry.py",
     "_api/async_keys.py",

@@ -30,6 +30,7 @@ from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
 from kvclient.errors import (
+    ConditionFailed,
     CorruptData,
     DecodeError,
     InvalidRequest,
@@ -51,6 +52,7 @@ from kvclient.results import (
     Confidence,
     Conflict,
     Explain,
+    Latest,
     Metrics,
     Record,
     ReplicaReport,
@@ -73,6 +75,7 @@ __all__ = [
     "Bounds",
     "Client",
     "Collection",
+    "ConditionFailed",
     "Confidence",
     "Conflict",
     "Convergence",
@@ -86,6 +89,7 @@ __all__ = [
     "KVError",
     "Keyspace",
     "KeyspaceSettings",
+    "Latest",
     "Listing",
     "Member",
     "Metrics",

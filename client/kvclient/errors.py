@@ -9,7 +9,7 @@ closed client raises RuntimeError.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
@@ -80,10 +80,78 @@ class StalePlan(KVError):
 
 
 class Uncertain(KVError):
-    """A write was not acknowledged in time. It may have been applied, or may be applied later."""
+    """A write was not acknowledged in time. It may have been applied, or may be applied later.
+
+    After a conditional write, `resolve` finds out which.
+
+    Attributes:
+        entry: The entry that an uncertain `claim` may have removed. None after other calls.
+        resolver: The function behind `resolve`, which takes the timeout. It is None after a plain
+            write, and in a copied or unpickled error.
+    """
 
     default_outcome = "uncertain"
     default_retry_safe = True
+
+    entry: Any = None
+    resolver: Callable[[float | None], Any] | None = None
+
+    def resolve(self, *, timeout: float | None = None) -> Any:
+        """Ask again for the outcome of a conditional write. With an AsyncClient, await the result.
+
+        The request has the identity of the original one, so the write takes effect at most once. If
+        it has not taken effect yet and its condition holds, it does so now. Resolve soon: a key
+        remembers the outcomes of its last 256 conditional writes, for at least a minute.
+
+        Args:
+            timeout: Seconds for this call, including retries. Defaults to the client's timeout.
+
+        Returns:
+            What the original call would have returned.
+
+        Raises:
+            ConditionFailed: The write was not applied, and never will be.
+            Uncertain: The outcome is still unknown. That is always so for a plain write, whose
+                outcome the nodes do not record, and for a copied or unpickled error.
+        """
+        if self.resolver is None:
+            error = Uncertain(
+                f"{self} (only the original error of a conditional write can be resolved)",
+                replies=self.replies,
+            )
+            error.retry_safe, error.entry = self.retry_safe, self.entry
+            raise error
+        return self.resolver(timeout)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The resolver refers to the client, which cannot leave its process.
+        state = {name: value for name, value in self.__dict__.items() if name != "resolver"}
+        return type(self), self.args, state
+
+
+class ConditionFailed(KVError):
+    """The condition of a `put_if` or `delete_if` did not hold. The write had no effect.
+
+    Attributes:
+        version: The key's version when the condition was checked, or 0 if the key was absent.
+        value: The key's value at that time. It is None if the key was absent, and can also be None
+            after a retry, because nodes record only the version. A text or JSON view decodes it.
+    """
+
+    default_outcome = "not applied"
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        version: int = 0,
+        value: Any = None,
+        outcome: Outcome = None,
+        replies: tuple[Reply, ...] = (),
+    ) -> None:
+        super().__init__(message, outcome=outcome, replies=replies)
+        self.version = version
+        self.value = value
 
 
 class Timeout(KVError):

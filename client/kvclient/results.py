@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from kvproto.timestamps import ms_of_hlc
+
+T = TypeVar("T")
 
 
 class Confidence(StrEnum):
@@ -124,6 +126,20 @@ class Record:
     def written_ms(self) -> int:
         """When the winning version was written, in milliseconds since 1970."""
         return ms_of_hlc(self.timestamp)
+
+
+class Latest(NamedTuple, Generic[T]):
+    """The result of `get_latest`.
+
+    Attributes:
+        value: The key's value. A text or JSON view decodes it.
+        version: The value's version, to pass to `put_if` or `delete_if`.
+        expires_ms: The expiry time in milliseconds since 1970, or 0 if there is none.
+    """
+
+    value: T
+    version: int
+    expires_ms: int
 
 
 class Row(NamedTuple):

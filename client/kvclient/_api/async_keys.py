@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
+from kvclient._api.async_conditional import AsyncConditional
 from kvclient._api.async_counters import AsyncCounters
 from kvclient._api.async_expiry import AsyncExpiry
 from kvclient._api.mixins import AsyncItemAccess
@@ -21,7 +22,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
+class AsyncKeys(AsyncConditional, AsyncCounters, AsyncExpiry, AsyncItemAccess):
     """Reads and writes the keys of a keyspace or of a collection."""
 
     async def get(

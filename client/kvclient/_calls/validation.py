@@ -178,6 +178,11 @@ def key_bytes(key: Key) -> bytes:
     return cast("bytes", _name_of(b"", key))
 
 
+def full_name(key: Key, *, collection: bytes = b"") -> Name:
+    """Validate a key and return the name under which an operation addresses it."""
+    return _name_of(collection, key)
+
+
 def _name_of(collection: bytes, key: Key) -> Name:
     """Validate a key and return its full name, which includes its collection if it has one."""
     if isinstance(key, str):

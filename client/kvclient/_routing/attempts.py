@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from random import Random
 
+from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.direct_reads import DirectReads
 from kvclient._routing.hedging import Hedging
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
@@ -161,6 +162,8 @@ class Attempts:
             self.direct.end(operation)
         elif not (operation.attempts or operation.is_put):
             self.direct.begin(operation, connection, now)
+        elif type(operation) is ConditionalOperation:
+            operation.begin_attempt()
         operation.attempts += 1
         operation.tries += 1
         self._metrics.attempts += 1
@@ -184,17 +187,23 @@ class Attempts:
         """
         refusal = reclassify(operation, refusal)
         _note(operation, connection, refusal, now)
+        may_stay = (
+            refusal.code is Code.UNCERTAIN
+            and type(operation) is ConditionalOperation
+            and operation.may_retry_at(connection)
+        )
         if refusal.code is Code.OVERLOADED:
             self.hedging.suspend(now)
             self._postpone(operation, refusal, now)
-        elif refusal.is_quorum_unreachable:
+        elif refusal.is_quorum_unreachable and not may_stay:
             self._router.avoid(operation.partition, connection, now)
             self._router.prefer_other_side(operation, refusal.reached())
         if operation.connection is not connection:
             operation.others = without(operation.others, connection)
             return None  # another attempt is in flight
         operation.connection = None
-        operation.refused = (*operation.refused, connection)
+        if not may_stay:
+            operation.refused = (*operation.refused, connection)
         if (earlier := _alive(operation.others)) is not None:
             operation.connection = earlier
             operation.others = without(operation.others, earlier)
@@ -256,7 +265,7 @@ class Attempts:
         left, queued = connection.empty()
         for operation in left:
             operation.note(connection.node, reason, now)
-            operation.may_have_applied |= operation.is_put and not is_unread
+            operation.may_have_applied |= operation.kind.is_write and not is_unread
         for operation in (*left, *queued) if is_unread else queued:
             operation.tries -= 1  # the node never read this attempt
         for operation in (*left, *queued):
@@ -318,6 +327,8 @@ class Attempts:
         """Send one hedged request, if another node is ready and the budget allows it."""
         if operation.is_done or operation.connection is not connection or operation.others:
             return
+        if operation.kind.is_conditional:
+            return  # Any other node would only pass it on to the same proposer.
         operation.others = (connection,)
         other = self._router.choose(operation, now)
         self._credit_budgets()
@@ -362,7 +373,7 @@ def _note(operation: Operation, connection: NodeConnection, refusal: Refusal, no
     for reply in refusal.replies:
         operation.note(reply.node, reply.answer, now)
     operation.note(connection.node, f"refused: {refusal.message}", now)
-    if operation.is_put and (refusal.is_uncertain or refusal.code in EFFECT_POSSIBLE):
+    if operation.kind.is_write and (refusal.is_uncertain or refusal.code in EFFECT_POSSIBLE):
         operation.may_have_applied = True
     else:
         operation.tries -= 1

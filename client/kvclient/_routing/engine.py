@@ -12,7 +12,7 @@ of the node connections, and finishes operations.
 Invariants:
 - Each operation is finished exactly once, at the latest at its deadline.
 - All attempts of a put share one write id and one timestamp, unless the put is redone with a
-  timestamp above that of a newer version.
+  timestamp above that of a newer version, or above the horizon of a conditional write's key.
 - `pending` holds exactly the unfinished operations.
 """
 
@@ -29,6 +29,7 @@ from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
 from kvclient._base.waiters import BatchWaiter
 from kvclient._routing.attempts import Attempts
+from kvclient._routing.conditional import FORGOTTEN, ConditionalOperation, NextStep
 from kvclient._routing.failure_detector import FailureDetector
 from kvclient._routing.increments import IncrementQueue
 from kvclient._routing.kinds import INCREMENT
@@ -39,8 +40,9 @@ from kvclient._routing.retry import WAS_CLOSED, Code, Refusal, error_at_deadline
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.errors import KVError, Overloaded, Unavailable
+from kvclient.errors import KVError, Overloaded, Unavailable, Uncertain
 from kvclient.results import Metrics
+from kvproto.conditional import MalformedConditional, decode_result
 from kvproto.timestamps import should_restamp
 
 _SWEEP_GAP_S = 0.005
@@ -227,15 +229,47 @@ class Engine:
     def on_puts(self, answered: Sequence[Operation], now: float) -> None:
         """Handle a node's acknowledgements of puts."""
         self._attempts.note_time(answered, now)
-        done = []
+        done: list[Operation] = []
         for operation in answered:
             is_unusual = operation.newer or operation.latest or operation.expires_ms
-            if is_unusual and operation.kind.may_restamp and self._must_restamp(operation):
+            if type(operation) is ConditionalOperation:
+                if self._on_verdict(operation, now):
+                    done.append(operation)
+            elif is_unusual and operation.kind.may_restamp and self._must_restamp(operation):
                 self._restamp(operation, now)
             else:
                 done.append(operation)
         self._end_all(done)
         self._increments.send_waiting(now)
+
+    def _on_verdict(self, operation: ConditionalOperation, now: float) -> bool:
+        """Handle the response to a conditional operation. Return whether it is the result."""
+        try:
+            result = decode_result(operation.shown)
+        except MalformedConditional as error:
+            operation.may_have_applied = operation.kind.is_write
+            operation.failure = Refusal(Code.INTERNAL, f"a node sent a {error}")
+            self.finish(operation, error_at_deadline(operation))
+            return False
+        step = operation.next_step(result.verdict)
+        if step is NextStep.GIVE_UP:
+            self.finish(operation, Uncertain(FORGOTTEN, replies=operation.replies))
+            return False
+        # Every later write of this client, plain or not, gets a timestamp above the version.
+        stamp = self.clock.tick(now, above=result.version)
+        if step is NextStep.FINISH:
+            operation.result = result
+            return True
+        self._assign_new_id(operation)
+        operation.connection = None
+        if step is NextStep.START_OVER:
+            self.metrics.restamps += 1
+            operation.start_over(self._preparer.ids_of(operation.session).draw(stamp), stamp)
+        else:
+            self.metrics.retries += 1
+            operation.may_have_applied = True
+        self._attempts.begin(operation, now)
+        return False
 
     def _must_restamp(self, operation: Operation) -> bool:
         """Return whether an acknowledged put has to be redone with a new timestamp."""

@@ -7,7 +7,7 @@ add that to `kvclient._calls.responses`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from kvproto import kv_pb2 as pb
@@ -19,23 +19,28 @@ class Kind:
 
     Attributes:
         name: The name, for debugging.
-        is_put: Whether the operation writes, and so travels in the `puts` columns of a frame.
+        is_put: Whether the operation travels in the `puts` columns of a frame.
+        is_write: Whether the operation can change its key, so that its outcome can be uncertain.
         flag: The bit that identifies the kind in the `flags` column; 0 for a plain get or put.
         has_ttl: Whether the write gets an expiry time, from its own TTL or from the keyspace's.
         may_restamp: Whether the write is redone with a higher timestamp and a new write id if a
             replica holds a newer version.
         is_recent: Whether older nodes reject `flag` as unknown. The client then tries other nodes.
+        is_conditional: Whether the key's Paxos proposer decides the operation. It then goes to the
+            key's first replica and is never hedged; see `kvclient._routing.conditional`.
     """
 
     name: str
     is_put: bool = True
+    is_write: bool = True
     flag: int = 0
     has_ttl: bool = True
     may_restamp: bool = True
     is_recent: bool = False
+    is_conditional: bool = False
 
 
-GET: Final = Kind("get", is_put=False, has_ttl=False, may_restamp=False)
+GET: Final = Kind("get", is_put=False, is_write=False, has_ttl=False, may_restamp=False)
 PUT: Final = Kind("put")
 DELETE: Final = Kind("delete", flag=pb.PUT_DELETE, has_ttl=False)
 TOUCH: Final = Kind("touch", flag=pb.PUT_TOUCH, is_recent=True)
@@ -45,3 +50,12 @@ COUNTER_TOTAL: Final = Kind(
     "counter total", flag=pb.PUT_INCREMENT, may_restamp=False, is_recent=True
 )
 """The sum of this client's increments of one counter. See `kvclient._routing.increments`."""
+CONDITIONAL_WRITE: Final = Kind(
+    "conditional write",
+    flag=pb.PUT_CONDITIONAL,
+    has_ttl=False,  # The TTL is part of the encoded request.
+    may_restamp=False,
+    is_recent=True,
+    is_conditional=True,
+)
+CONDITIONAL_READ: Final = replace(CONDITIONAL_WRITE, name="conditional read", is_write=False)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
+from kvclient._routing.conditional import ConditionalOperation
 from kvclient._routing.operation import PUT_EXPLICIT, Operation
 from kvclient._routing.router import Router
 from kvclient._sessions.session import Session
@@ -49,7 +50,9 @@ class OperationPreparer:
         operation.partition = self._router.partition(operation.keyspace, operation.key)
         if operation.session is None:
             operation.session = session
-        if operation.session is not None and not operation.flags & PUT_EXPLICIT:
+        # A conditional operation reads a quorum itself, and has no use for the session's context.
+        has_own_context = operation.flags & PUT_EXPLICIT or operation.kind.is_conditional
+        if operation.session is not None and not has_own_context:
             operation.context, operation.watermark = operation.session.recall(
                 operation.keyspace, operation.key, operation.partition
             )
@@ -59,6 +62,8 @@ class OperationPreparer:
             operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
             if operation.ttl_ms or operation.keyspace in self._router.default_ttl_ms:
                 self.set_expiry(operation, now)
+        if type(operation) is ConditionalOperation:
+            operation.set_ttl(self._clock.wall_ms(now))
 
     def prepare_all(
         self, operations: Sequence[Operation], session: Session | None, now: float

@@ -64,6 +64,10 @@ says.
 
 WAS_CLOSED = "the client was closed"
 OLDER = "the node's version of kvnode does not support collections, counters or touch: upgrade it"
+NO_CONDITIONAL = (
+    "a node's version of kvnode does not support conditional calls: upgrade all nodes of the "
+    "cluster"
+)
 
 REACHED = frozenset({"record", "absent", "keeps nothing", "acknowledged"})
 """The per-replica response codes which show that the coordinator could reach that replica."""
@@ -100,12 +104,13 @@ class Refusal:
 def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
     """Make the error from an outdated node retryable, since a newer node may support the request.
 
-    A node whose version has no collections, counters or `touch` rejects such requests as having
-    invalid flags. All other errors are returned unchanged.
+    A node whose version has no collections, counters, `touch` or conditional calls rejects such
+    requests as having invalid flags. All other errors are returned unchanged.
     """
     is_older = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith("flags ")
+    message = NO_CONDITIONAL if operation.kind.is_conditional else OLDER
     return (
-        replace(refusal, code=Code.UNAVAILABLE, message=OLDER)
+        replace(refusal, code=Code.UNAVAILABLE, message=message)
         if is_older and (operation.kind.is_recent or isinstance(operation.key, Entry))
         else refusal
     )
@@ -121,7 +126,7 @@ def is_in_doubt(operation: Operation) -> bool:
     """Return whether some attempt of this write may have been applied. If so, an error from another
     attempt does not prove that the write failed.
     """
-    return operation.may_have_applied or (operation.is_put and bool(operation.others))
+    return operation.may_have_applied or (operation.kind.is_write and bool(operation.others))
 
 
 def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float) -> KVError | None:
@@ -159,7 +164,7 @@ def comes_too_late(operation: Operation, now: float, bounds: Bounds) -> bool:
 
     The response to a retry would come too late, which would make the outcome uncertain.
     """
-    if not operation.attempts or not operation.is_put or operation.may_have_applied:
+    if not operation.attempts or not operation.kind.is_write or operation.may_have_applied:
         return False
     return operation.deadline - now < bounds.last_attempt_ms / 1000
 
@@ -169,12 +174,12 @@ def error_at_deadline(operation: Operation) -> KVError:
     refusal: Refusal | None = operation.failure
     waits = operation.connection is not None and operation.id in operation.connection.unanswered
     pending = waits or bool(operation.others)
-    may_apply = operation.is_put and (operation.may_have_applied or pending)
+    may_apply = operation.kind.is_write and (operation.may_have_applied or pending)
     if refusal is not None and refusal.code in FINAL and not may_apply:
         # Report the non-retryable error. The operation was only waiting for another attempt, which
         # would have got the same error.
         return FINAL[refusal.code](refusal.message, replies=operation.replies)
-    if operation.is_put:
+    if operation.kind.is_write:
         if may_apply:
             return _uncertain(
                 operation, refusal.message if refusal else "timed out waiting for a response"
@@ -190,12 +195,12 @@ def error_unsent(
     operation: Operation, why: str = "timed out before the request could be sent"
 ) -> KVError:
     """Return the error for an operation that was never sent."""
-    kind = errors.Unavailable if operation.is_put else errors.Timeout
+    kind = errors.Unavailable if operation.kind.is_write else errors.Timeout
     return kind(why, replies=operation.replies)
 
 
 def _refused_everywhere(operation: Operation, refusal: Refusal) -> KVError:
-    outcome: errors.Outcome = "not applied" if operation.is_put else None
+    outcome: errors.Outcome = "not applied" if operation.kind.is_write else None
     kind = ELSEWHERE[refusal.code]
     return kind(refusal.message, outcome=outcome, replies=operation.replies)
 

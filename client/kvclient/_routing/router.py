@@ -212,6 +212,8 @@ class Router:
         is_avoiding = operation.partition in self._avoided
         owners = self.owners_of[operation.partition]
         if owners and owners[0].state is _READY and not operation.attempts and not is_avoiding:
+            if operation.kind.is_conditional:
+                return owners[0]  # the key's proposer
             return self._prefer_open_frame(owners, operation)  # the common case
         order = self.order(operation.partition)
         if is_avoiding:
