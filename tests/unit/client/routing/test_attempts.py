@@ -52,7 +52,7 @@ def hedged(bench: Bench, operation: Operation) -> tuple[NodeConnection, NodeConn
     """Advance time until the operation is unanswered on both the first and the second node."""
     first, second = bench.connections[:2]
     first.take()
-    bench.advance(LATE_S * 2, heard=(first,))
+    bench.advance(LATE_S * 2, received=(first,))
     assert second.take() == [operation]
     return first, second
 
@@ -79,9 +79,9 @@ def test_slow_put_is_hedged_with_the_same_write_id() -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
     write_id = first.take()[0].write_id
-    bench.advance(0.015, heard=(first,))
+    bench.advance(0.015, received=(first,))
     assert second.outbox == []
-    bench.advance(LATE_S, heard=(first,))
+    bench.advance(LATE_S, received=(first,))
     assert second.take() == [operation]
     assert operation.write_id == write_id
     assert (bench.engine.metrics.hedges, bench.engine.metrics.suspicions) == (1, 0)
@@ -114,7 +114,7 @@ def test_hedges_stay_within_their_budget() -> None:
     operations = [bench.get(b"k%d" % number) for number in range(100)]
     first = bench.connections[0]
     first.take()
-    bench.advance(LATE_S * 2, heard=(first,))
+    bench.advance(LATE_S * 2, received=(first,))
     assert bench.engine.metrics.hedges == 2
     assert len(bench.connections[1].outbox) + len(bench.connections[2].outbox) == 2
     assert not any(operation.is_done for operation in operations)
@@ -123,7 +123,7 @@ def test_hedges_stay_within_their_budget() -> None:
 def test_an_operation_is_hedged_once() -> None:
     bench = warmed()
     hedged(bench, bench.get())
-    bench.advance(0.15, heard=tuple(bench.connections))
+    bench.advance(0.15, received=tuple(bench.connections))
     assert bench.engine.metrics.hedges == 1
 
 
@@ -133,7 +133,7 @@ def test_no_hedge_is_sent_when_no_other_node_is_ready() -> None:
         connection.state = ConnectionState.SUSPECTED
     bench.get()
     bench.connections[0].take()
-    bench.advance(0.1, heard=(bench.connections[0],))
+    bench.advance(0.1, received=(bench.connections[0],))
     assert bench.engine.metrics.hedges == 0
 
 
@@ -174,7 +174,7 @@ def test_original_attempt_is_kept_when_the_hedge_target_is_suspected() -> None:
     bench = warmed()
     operation = bench.get()
     first, second = hedged(bench, operation)
-    bench.advance(0.25, heard=(first,))
+    bench.advance(0.25, received=(first,))
     assert second.state is ConnectionState.SUSPECTED
     assert operation.connection is first
     assert bench.engine.metrics.reroutes == 0
@@ -205,7 +205,7 @@ def test_put_sent_to_a_suspected_node_is_never_reported_as_not_applied() -> None
         for connection in bench.connections[1:]:
             for taken in connection.take():
                 refuse(bench, connection, taken, Code.OVERLOADED, 5)
-        bench.advance(0.05, heard=tuple(bench.connections[1:]))
+        bench.advance(0.05, received=tuple(bench.connections[1:]))
     assert isinstance(operation.error, Uncertain)
 
 
@@ -219,7 +219,7 @@ def test_put_restamped_during_its_backoff_is_sent_once() -> None:
     bench.engine.on_frame(first, bench.now)
     bench.acknowledge(first, operation, newer=operation.timestamp + 1)
     assert bench.engine.metrics.restamps == 1
-    bench.advance(0.15, heard=(first,))
+    bench.advance(0.15, received=(first,))
     assert first.take() == [operation]
     assert left(bench) == []
 
@@ -253,11 +253,11 @@ def test_operation_polls_for_a_node_every_nobody_ms_while_all_are_down(
 def test_retries_honour_retry_after_and_are_jittered() -> None:
     bench = warmed(hedge_share=0.0, hedge_burst=0.0)
     refuse_many(bench, 20, Code.OVERLOADED, 100)
-    bench.advance(0.099, heard=tuple(bench.connections))
+    bench.advance(0.099, received=tuple(bench.connections))
     assert left(bench) == []
     times = set()
     for step in range(20):
-        bench.advance(0.005, heard=tuple(bench.connections))
+        bench.advance(0.005, received=tuple(bench.connections))
         if left(bench):
             times.add(step)
     assert len(times) > 5
@@ -280,9 +280,9 @@ def test_retry_on_an_untried_node_is_free_after_an_unreachable_quorum() -> None:
         assert bench.holder(operation) is connection
         connection.take()
         refuse(bench, connection, operation, Code.UNAVAILABLE)
-        bench.advance(0.01, heard=tuple(bench.connections))
+        bench.advance(0.01, received=tuple(bench.connections))
     assert operation.connection is None, "an owner and one other were asked: now it waits"
-    bench.advance(1.3, heard=tuple(bench.connections))
+    bench.advance(1.3, received=tuple(bench.connections))
     assert bench.holder(operation) is bench.connections[2]
 
 
@@ -296,7 +296,7 @@ def test_uncertain_put_counts_as_overload_only_if_a_replica_refused(answer: str)
     replies = (Reply("n1", "acknowledged", 1.0), Reply("n2", answer, 100.0))
     refusal = Refusal(Code.UNCERTAIN, "left to the silent", is_uncertain=True, replies=replies)
     bench.engine.on_refusal(first, operation, refusal, bench.now)
-    bench.advance(0.01, heard=tuple(bench.connections))
+    bench.advance(0.01, received=tuple(bench.connections))
     is_load = answer.startswith("refused")
     assert (operation.connection is None) is is_load
     another = bench.get()
@@ -316,7 +316,7 @@ def test_nodes_on_the_failed_coordinators_side_are_tried_last() -> None:
         del connection.unanswered[operation.id]
         refusal = Refusal(Code.UNAVAILABLE, "too few", replies=replies)
         bench.engine.on_refusal(connection, operation, refusal, bench.now)
-        bench.advance(0.4, heard=tuple(bench.connections))
+        bench.advance(0.4, received=tuple(bench.connections))
     assert requested == ["n1", "n3", "n5", "n2", "n4"]
     assert bench.holder(operation).node == "n1", "all were asked: from the beginning"
 
@@ -329,10 +329,10 @@ def test_storage_full_is_retried_while_other_nodes_are_down() -> None:
     for _ in range(5):
         assert full.take() == [operation]
         refuse(bench, full, operation, Code.STORAGE_FULL)
-        bench.advance(0.5, heard=(full,))
+        bench.advance(0.5, received=(full,))
     bench.engine.on_connected(back, bench.now)
     refuse(bench, *_taken(full), Code.STORAGE_FULL)
-    bench.advance(0.5, heard=(full, back))
+    bench.advance(0.5, received=(full, back))
     bench.acknowledge(back, *back.take())
     assert operation.is_done
     assert operation.error is None
@@ -346,9 +346,9 @@ def _taken(connection: NodeConnection) -> tuple[NodeConnection, Operation]:
 def test_retries_beyond_the_budget_are_delayed_instead_of_failing() -> None:
     bench = warmed(retry_share=0.0, retry_burst=1.0, retry_scarce_ms=400.0, hedge_burst=0.0)
     operations = refuse_many(bench, 10, Code.TIMEOUT)
-    bench.advance(0.39, heard=tuple(bench.connections))
+    bench.advance(0.39, received=tuple(bench.connections))
     assert len(left(bench)) == 1
-    bench.advance(0.3, heard=tuple(bench.connections))
+    bench.advance(0.3, received=tuple(bench.connections))
     assert len(left(bench)) == 9
     assert all(operation.error is None for operation in operations)
 
@@ -365,7 +365,7 @@ def test_uncertain_put_is_retried_slowly_on_overload_instead_of_failing() -> Non
             for taken in connection.take():
                 sent += 1
                 refuse(bench, connection, taken, Code.OVERLOADED, 5)
-        bench.advance(0.05, heard=tuple(connections[1:]))
+        bench.advance(0.05, received=tuple(connections[1:]))
     assert not operation.is_done
     assert 3 <= sent <= 6, "in five seconds"
 
@@ -380,7 +380,7 @@ def test_overload_extends_a_postponable_deadline_up_to_a_limit() -> None:
         for connection in bench.connections:
             for taken in connection.take():
                 refuse(bench, connection, taken, Code.OVERLOADED, 4_500)
-        bench.advance(0.5, heard=tuple(bench.connections))
+        bench.advance(0.5, received=tuple(bench.connections))
     assert isinstance(operation.error, Overloaded)
     assert 50.0 < bench.now - began <= 61.0
 

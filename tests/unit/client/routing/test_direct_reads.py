@@ -201,7 +201,7 @@ def test_late_digest_is_requested_from_a_spare_owner(bench: Bench) -> None:
     operation = read(bench)
     first, second, third = bench.connections
     deliver_value(bench, first, operation, 5)
-    bench.advance(0.012, heard=(second,))
+    bench.advance(0.012, received=(second,))
     assert list(asked(third).digests.id) == [operation.id]
     deliver_digest(bench, second, operation, 6)  # too late to matter
     assert not operation.is_done
@@ -223,7 +223,7 @@ def test_owner_that_already_answered_is_not_used_as_a_spare(
     deliver_digest(bench, second, operation, 5)
     if not is_value_first:
         deliver_value(bench, first, operation, 5)
-    bench.advance(0.012, heard=(third,))
+    bench.advance(0.012, received=(third,))
     assert [connection for connection in bench.connections if connection.outbox] == (
         spare or [first]
     )
@@ -237,7 +237,7 @@ def test_late_digest_without_a_spare_owner_falls_back_to_a_coordinated_read(benc
     third.state = ConnectionState.DOWN
     deliver_value(bench, first, operation, 5)
     assert not first.outbox
-    bench.advance(0.02, heard=(second,))
+    bench.advance(0.02, received=(second,))
     assert first.outbox == [operation]
     deliver_digest(bench, second, operation, 5)
     assert not operation.is_done  # the read now waits for the coordinator
@@ -246,7 +246,7 @@ def test_late_digest_without_a_spare_owner_falls_back_to_a_coordinated_read(benc
 def test_another_node_coordinates_when_the_first_owner_is_suspected(bench: Bench) -> None:
     operation = read(bench)
     first, second, _ = bench.connections
-    bench.advance(0.3, heard=(second,))
+    bench.advance(0.3, received=(second,))
     assert first.state is ConnectionState.SUSPECTED
     assert second.outbox == [operation]
     assert not asked(second).gets.flags
@@ -282,7 +282,7 @@ def test_another_node_coordinates_when_the_first_owner_refuses(bench: Bench) -> 
     first, second, _ = bench.connections
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
-    bench.advance(0.1, heard=(second,))
+    bench.advance(0.1, received=(second,))
     assert second.outbox == [operation]
     assert not asked(second).gets.flags
 
@@ -396,7 +396,7 @@ def test_late_digests_of_a_batch_are_requested_from_a_spare_owner(bench: Bench) 
     gets, waiter = read_together(bench)
     first, second, third = bench.connections
     deliver_values(bench, gets, [1, 2, 3, 4])
-    bench.advance(0.012, heard=(second,))
+    bench.advance(0.012, received=(second,))
     assert list(asked(third).digests.id) == [get.id for get in gets]
     bench.engine.on_digests(third, [(get.id, get.digest) for get in gets], bench.now)
     assert waiter.results == gets

@@ -63,7 +63,7 @@ def test_node_that_sends_heartbeats_is_not_suspected(bench: Bench) -> None:
     bench.get()
     first = bench.connections[0]
     first.take()
-    bench.advance(1.0, heard=(first,))
+    bench.advance(1.0, received=(first,))
     assert first.state is ConnectionState.READY
 
 
@@ -117,7 +117,7 @@ def test_put_refused_after_a_broken_stream_is_uncertain(bench: Bench) -> None:
         for taken in second.take():
             del second.unanswered[taken.id]
             bench.engine.on_refusal(second, taken, Refusal(Code.UNAVAILABLE, "no"), bench.now)
-        bench.advance(0.05, heard=(second,))
+        bench.advance(0.05, received=(second,))
     assert isinstance(operation.error, Uncertain)
 
 
@@ -144,15 +144,15 @@ def test_new_operations_are_rejected_while_an_outbox_is_stuck() -> None:
     for number in range(9):
         bench.get(b"k%d" % number)
     first = bench.connections[0]
-    bench.advance(0.9, heard=(first,))
+    bench.advance(0.9, received=(first,))
     assert bench.get(b"early").error is None
-    bench.advance(0.2, heard=(first,))
+    bench.advance(0.2, received=(first,))
     refused = bench.get(b"late")
     assert isinstance(refused.error, Overloaded)
     assert refused.error.retry_after > 0
     while first.outbox:
         first.take()
-    bench.advance(0.02, heard=(first,))
+    bench.advance(0.02, received=(first,))
     assert bench.get(b"again").error is None
 
 
@@ -160,7 +160,7 @@ def test_batch_operations_are_accepted_while_an_outbox_is_stuck() -> None:
     bench = Bench(bounds=Bounds(frame_operations=4, queue_ms=1_000.0))
     for number in range(9):
         bench.get(b"k%d" % number)
-    bench.advance(1.1, heard=(bench.connections[0],))
+    bench.advance(1.1, received=(bench.connections[0],))
     alone, of_many = (Operation("default", b"late", kinds.GET) for _ in range(2))
     for operation in (alone, of_many):
         operation.waiter, operation.deadline = FakeWaiter(), bench.now + 5
@@ -253,7 +253,7 @@ def test_unapplied_put_is_not_retried_just_before_its_deadline(
     operation = bench.put(timeout_s=0.1)
     first = bench.connections[0]
     first.take()
-    bench.advance(0.085, heard=(first,))
+    bench.advance(0.085, received=(first,))
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
     bench.advance(0.014)

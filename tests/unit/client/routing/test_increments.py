@@ -56,7 +56,7 @@ def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
 def test_uncertain_increment_is_included_in_the_next_total(bench: Bench) -> None:
     lost = add(bench, 5, timeout_s=0.1)
     leaving(bench)
-    bench.advance(1.0, heard=tuple(bench.connections))
+    bench.advance(1.0, received=tuple(bench.connections))
     assert isinstance(lost.error, Uncertain)
     add(bench, 2)
     assert leaving(bench).value == b"7"
@@ -79,7 +79,7 @@ def test_increment_abandoned_before_sending_is_not_counted(bench: Bench) -> None
     carrier = leaving(bench)
     late, cancelled, third = add(bench, 10, timeout_s=0.1), add(bench, 100), add(bench, 1_000)
     bench.engine.abandon(cancelled)
-    bench.advance(0.15, heard=tuple(bench.connections))
+    bench.advance(0.15, received=tuple(bench.connections))
     assert isinstance(late.error, Unavailable)
     answer(bench, carrier)
     assert leaving(bench).value == b"1001"

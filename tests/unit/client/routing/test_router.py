@@ -76,9 +76,9 @@ def test_node_that_cannot_reach_a_quorum_is_avoided_for_a_while() -> None:
     first, second, third = bench.connections
     refuse(bench, bench.get(), CUT_OFF)
     assert bench.get().connection is second
-    bench.advance(0.9, heard=(first, second, third))
+    bench.advance(0.9, received=(first, second, third))
     assert bench.get().connection is second
-    bench.advance(0.2, heard=(first, second, third))
+    bench.advance(0.2, received=(first, second, third))
     assert bench.get().connection is first
 
 
