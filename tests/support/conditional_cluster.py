@@ -136,6 +136,13 @@ class ConditionalCluster:
         for number in self.nodes:
             self.turn(number, TopologyChanged(following))
 
+    def purge(self, number):
+        """Remove the key's record from a replica, as the reaper does."""
+        replica, store = self.nodes[number].replica, self.stores[number]
+        replica.begin({self.key: store[Family.RECORDS, self.key]}, frozenset(), self.wall_ms)
+        replica.remove(self.key, self.record(number), is_known_everywhere=True)
+        store.update({(family, key): value for family, key, value in replica.end().changes})
+
     def write(self, operation, *, like=None, timeout_s=5):
         """Return a client's write. With `like`, it is another attempt of that write."""
         number = next(self._ids)

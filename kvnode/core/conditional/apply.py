@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, assert_never
 
-from kvnode.core.conditional.receipts import Receipt, encode_receipt, find_receipt, trim_receipts
 from kvnode.core.conditional.register import Register
 from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvnode.core.versions.receipts import Receipt, encode_receipt, find_receipt, trim_receipts
 from kvproto.conditional import (
     NUMBER_MAX,
     NUMBER_MIN,

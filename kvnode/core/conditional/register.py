@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvnode.core.conditional.receipts import latest_request
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.duplicates import WriteIdentity, encode_replaced, identity_of
@@ -23,8 +22,10 @@ from kvnode.core.versions.paxos_note import (
     PaxosNote,
     encode_paxos_note,
     is_proposal,
+    latest_stamp,
     paxos_note_of,
 )
+from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import decide, is_conflict
 from kvnode.core.versions.types.table import type_of
@@ -96,16 +97,9 @@ def register_of(record: Record, current: Version | None, reaped: int, site: Site
         _, horizon, receipts = paxos_note_of(current.extension)
     else:
         # A timestamp far in the future came from a wrong clock. No request could exceed it.
-        stamps = [stamp for stamp in map(_latest_stamp, record.versions) if stamp < site.future]
+        stamps = [stamp for stamp in map(latest_stamp, record.versions) if stamp < site.future]
         horizon, receipts = max([reaped, *stamps]), b""
     return Register(value, current.timestamp, current.expires_ms, horizon, receipts)
-
-
-def _latest_stamp(version: Version) -> int:
-    if not is_proposal(version.extension):
-        return version.timestamp
-    _, horizon, receipts = paxos_note_of(version.extension)
-    return max(version.timestamp, horizon, latest_request(receipts))
 
 
 def propose(key: StorageKey, record: Record, state: Register, ballot: Ballot, site: Site) -> Record:

@@ -120,7 +120,7 @@ class Integrity(Service):
             partition_of_key(key, topology.partition_bits), keyspace.n
         )
         others = tuple(node for node in owners if node != self._replica.number)
-        return RecoveryRule(others, keyspace.n - keyspace.w + 1)
+        return RecoveryRule(others, keyspace.n - keyspace.w + 1, topology.has_conditional_writes)
 
     def _replace(self, key: StorageKey, state: Record) -> None:
         try:

@@ -7,6 +7,9 @@ The first attempt waits for all other owners. Later attempts also accept n - w +
 caught up (are proven), because together those hold every acknowledged write. The damaged record is
 deleted without a replacement only if that many proven owners report the key as absent.
 
+In a cluster that uses conditional writes, all other owners must always respond. The damaged record
+may have been a proposal that this node has accepted, and that so far only its proposer holds.
+
 A version that only this node held is lost. kvnode.core.integrity.damaged therefore first discards
 the partition's node clock, which would claim that this node has seen the lost version.
 """
@@ -41,6 +44,8 @@ class RecoveryRule(NamedTuple):
     """How many caught-up (proven) owners must respond so that, together, they hold every
     acknowledged write: n - w + 1.
     """
+    needs_all: bool = False
+    """Whether every attempt must wait for all other owners."""
 
 
 Overwrite = Callable[[StorageKey, Record], None]
@@ -62,7 +67,7 @@ class _Job(Inquiry):
         """Return whether the responses are sufficient to replace the record."""
         is_enough = self.proven >= self.rule.enough
         if len(self.answered) < len(self.rule.others):
-            return is_enough and self.attempt > 1
+            return is_enough and self.attempt > 1 and not self.rule.needs_all
         return is_enough or self.joined != EMPTY
 
 

@@ -198,7 +198,7 @@ class Coordinator:
             requests, self._own_reads = self._own_reads, []
             for request in requests:
                 self._serve_own_read(request)
-        if self.conditional.waiting:
+        if self.conditional.ready or self.conditional.rounds:
             self.conditional.run()
 
     def next_wake(self) -> Instant | None:

@@ -34,7 +34,7 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Durability, Topology
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version
 from kvnode.core.versions.merge import prune
-from kvnode.core.versions.paxos_note import ballot_of, is_proposal
+from kvnode.core.versions.paxos_note import ballot_of, is_proposal, latest_stamp
 from kvnode.core.versions.record import (
     DamagedRecord,
     Encoded,
@@ -442,7 +442,7 @@ class RecordStore:
     def _note_purged(self, key: StorageKey, *, leaves_trace: bool) -> None:
         """Keep what must outlive a record that is about to be removed."""
         old = decode(key, self._records[key] or b"")
-        latest = max((version.timestamp for version in old.versions), default=0)
+        latest = max(map(latest_stamp, old.versions), default=0)
         self.marks.raise_reaped(self.trees.partition_of(key), latest)
         if not leaves_trace:
             return

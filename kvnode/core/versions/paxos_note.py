@@ -7,7 +7,7 @@ ballot. The note is stored in `Version.extension`, before the list of replaced w
     u8 4 | ballot | u64 horizon | u16 bytes of receipts | receipts
     ballot: u64 topology epoch | u64 round | u64 actor of the proposer
 
-Integers are big-endian, so ballots compare correctly as bytes. kvnode.core.conditional.receipts
+Integers are big-endian, so ballots compare correctly as bytes. kvnode.core.versions.receipts
 describes the receipts and the horizon.
 
 Invariant: a merged record has at most one proposal, the one with the highest ballot and dot. Like
@@ -20,6 +20,7 @@ import struct
 from typing import NamedTuple, NewType
 
 from kvnode.core.versions.dvvset import Dot, Version
+from kvnode.core.versions.receipts import latest_request
 
 Ballot = NewType("Ballot", bytes)
 """An encoded Paxos ballot for the keys of one partition."""
@@ -77,6 +78,14 @@ def without_paxos_note(extension: bytes) -> bytes:
     if extension[:1] != _TAG:
         return extension
     return extension[_HEAD.size + int.from_bytes(extension[_HEAD.size - 2 : _HEAD.size]) :]
+
+
+def latest_stamp(version: Version) -> int:
+    """Return the latest timestamp in a version, including those of a proposal's receipts."""
+    if not is_proposal(version.extension):
+        return version.timestamp
+    _, horizon, receipts = paxos_note_of(version.extension)
+    return max(version.timestamp, horizon, latest_request(receipts))
 
 
 def keep_highest_ballot(kept: dict[Dot, Version]) -> None:

@@ -246,3 +246,15 @@ def test_the_first_call_is_refused_until_every_member_has_announced_its_version(
     failure = cluster.call(READ)
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
     assert "0.3.0 or later" in failure.message
+
+
+def test_a_failed_retry_stays_failed_after_the_expired_value_was_purged(cluster):
+    cluster.call(PUT, value=b"lease", ttl_ms=100)
+    cluster.advance(50)
+    delayed = cluster.attempt(PUT, Condition.ABSENT, b"late")
+    retry = cluster.attempt(PUT, Condition.ABSENT, b"late", like=delayed)
+    assert cluster.run(retry).verdict is Verdict.FAILED
+    cluster.advance(100)
+    for node in cluster.replicas:
+        cluster.purge(node)
+    assert cluster.run(delayed).verdict is Verdict.FORGOTTEN

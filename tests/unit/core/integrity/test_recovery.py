@@ -86,6 +86,19 @@ def test_an_older_state_never_wins_over_a_newer_one(order: tuple[Record, Record]
     assert [names(state) for _, state in rig.put] == [["a2"]]
 
 
+def test_with_conditional_writes_every_attempt_waits_for_all_replicas() -> None:
+    rig = Rig(RecoveryRule((2, 3, 4), enough=2, needs_all=True))
+    rig.damage()
+    rig.time()
+    rig.time(TIMEOUT_US)
+    assert len(rig.time(REST_US)) == 3
+    rig.answer(2, NEW, number=2)
+    rig.answer(3, NEW, number=2)
+    assert rig.put == []
+    rig.answer(4, NEW, number=2)
+    assert len(rig.put) == 1
+
+
 def test_after_one_timeout_enough_proven_replicas_suffice_for_recovery() -> None:
     rig = Rig(RecoveryRule((2, 3, 4), enough=2))
     rig.damage()
