@@ -348,7 +348,7 @@ def setting_row(setting: toml.Setting) -> tuple[str, ...]:
     if setting.default is toml.REQUIRED:
         default = "required"
     elif setting.default is None:
-        default = "none"
+        default = setting.derived_default or "none"
     else:
         default = f"`{json.dumps(setting.default)}`"
         if setting.unit == "bytes":

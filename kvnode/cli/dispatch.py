@@ -30,7 +30,7 @@ _OUTCOMES = {
     **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),
     **dict.fromkeys(_SET_OWN_OUTCOME, interrupts.NOTHING_CHANGED),
     "backup": "no backup was saved, and earlier backups are unchanged",
-    "chaos": "the run is incomplete and has no verdict",
+    "chaos": "the run is incomplete, so consistency was not checked",
     "export": "nothing was exported",
     "import": "nothing was imported",
     "restore": "nothing was restored",

@@ -298,7 +298,7 @@ class Limits:
         unit="keys/s",
         low=1,
         high=1_000_000,
-        doc="Rate at which a node repairs keys in the anti-entropy exchanges that it starts. "
+        doc="Rate at which a node repairs keys in the anti-entropy sessions that it starts. "
         "A higher value converges sooner after an outage, but slows down clients in the "
         "meantime.",
     )
@@ -307,8 +307,8 @@ class Limits:
         unit="keys",
         low=1,
         high=65_536,
-        doc="Number of keys that a node repairs at once in the anti-entropy exchanges that "
-        "it starts.",
+        doc="Number of keys that a node repairs at once in the anti-entropy sessions that it "
+        "starts.",
     )
     transfer_bytes_per_s: int = _limit(
         32 << 20,
@@ -333,27 +333,27 @@ class Limits:
         unit="ms",
         low=100,
         high=86_400_000,
-        doc="How long all replicas must report the same concurrent versions and votes before "
-        "the losing versions move to the conflict log. Keep it above the clients' "
-        "timeouts, because a write that is still in flight could add a vote that changes "
-        "the outcome.",
+        doc="How long all replicas must agree on a key's concurrent versions before the "
+        "conflict is resolved and the losing versions move to the conflict log. Keep it "
+        "above the clients' timeouts, because a write that is still in flight could "
+        "change which version wins.",
     )
     settle_keys_per_s: int = _limit(
         500,
         unit="keys/s",
         low=1,
         high=1_000_000,
-        doc="Rate at which a node examines open conflicts; a quarter of this while it serves "
-        "clients. A higher value settles a backlog of conflicts sooner, but slows down "
-        "clients in the meantime.",
+        doc="Rate at which a node examines keys with unresolved concurrent versions; a "
+        "quarter of this while it serves clients. A higher value resolves a backlog of "
+        "conflicts sooner, but slows down clients in the meantime.",
     )
     settle_window: int = _limit(
         32,
         unit="keys",
         low=1,
         high=1_024,
-        doc="Number of conflicts that a node settles at once. Each can hold one whole record "
-        "in memory for every replica that differs.",
+        doc="Number of write conflicts that a node resolves at once. Each can hold one whole "
+        "record in memory for every replica that differs.",
     )
     conflict_log_ms: int = _limit(
         604_800_000,
@@ -368,9 +368,10 @@ class Limits:
         unit="bytes",
         low=0,
         high=1 << 44,
-        doc="Size of a node's conflict log. When the log is nearly full, its oldest entries "
-        "are removed after an hour. When it is full, conflicts on the node's keys stay "
-        "open, so nothing is lost. With 0, conflicts are never settled.",
+        doc="Size of a node's conflict log, which keeps the versions that lost write "
+        "conflicts. When the log is nearly full, its oldest entries are removed after an "
+        "hour. When it is full, the node's keys keep all their concurrent versions, so "
+        "nothing is lost. With 0, losing versions are never removed.",
     )
     drain_ms: int = _limit(
         5_000,

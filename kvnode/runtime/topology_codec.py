@@ -118,7 +118,9 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
     if width < 1 or len(walk) != width * message.partitions:
         raise ValueError("the topology's preference lists do not match its number of partitions")
     if message.epoch < FIRST_EPOCH:
-        raise ValueError("the topology is only planned: its cluster has not bootstrapped")
+        raise ValueError(
+            "the topology cannot be used, because its cluster has not bootstrapped yet"
+        )
     return Topology(
         cluster_id=message.cluster_id,
         name=message.name,

@@ -252,7 +252,9 @@ def check_scan(start: bytes, end: bytes | None, limit: int) -> None:
 
 def check_warm(family: Family, keys: Sequence[bytes]) -> None:
     """Assert the preconditions of `warm`: only records are read ahead."""
-    assert family is Family.RECORDS, f"only records can be warmed, not {family.name}"
+    assert family is Family.RECORDS, (
+        f"only records can be preloaded into the cache, not {family.name}"
+    )
     check_keys(keys)
 
 

@@ -239,7 +239,10 @@ def copy_readable(
                 batch, size = WriteBatch(), 0
             if time.monotonic() - logged_at > _LOG_EVERY_S:
                 logged_at = time.monotonic()
-                log.info("rebuilding kept=%d", salvage.kept)
+                log.info(
+                    "rebuilding kept=%d note=copying the readable entries of a damaged store",
+                    salvage.kept,
+                )
     write(batch)
 
 

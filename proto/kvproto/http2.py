@@ -220,7 +220,7 @@ class Connection:
 
     def finish(self) -> None:
         """As a client, end the request stream."""
-        assert not self.unsent, "finished before all was sent"
+        assert not self.unsent, "the request stream was ended while messages were still unsent"
         self.out.append(frame(Kind.DATA, END_STREAM, _STREAM))
 
     def end(self, status: Status) -> None:

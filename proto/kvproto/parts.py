@@ -230,15 +230,25 @@ def split(value: bytes) -> bytes | Manifest:
 def _manifest(value: bytes) -> Manifest:
     body = value[len(MANIFEST_MARK) :]
     if not value.startswith(MANIFEST_MARK) or len(body) != _MANIFEST.size:
-        raise BadManifest("the value starts with kvnode's reserved prefix, but is not a manifest")
+        raise BadManifest(
+            "the value starts with the prefix that kvnode reserves for large values, but is not "
+            "a valid manifest (the index of a large value's chunks)"
+        )
     form, size, part_bytes, count, name = _MANIFEST.unpack(body)
     if form != _FORMAT:
         raise BadManifest(
-            f"the manifest has format {form}, but this version reads only format {_FORMAT}"
+            f"a large value's manifest (the index of its chunks) has format {form}, but this "
+            f"version reads only format {_FORMAT}: upgrade kvnode and kvclient"
         )
     if part_bytes < 1:
-        raise BadManifest("the manifest has a part size of 0")
+        raise BadManifest(
+            "a large value's manifest (the index of its chunks) is corrupt: it has a chunk size "
+            "of 0"
+        )
     manifest = Manifest(size=size, part_bytes=part_bytes, name=name)
     if manifest.count != count:
-        raise BadManifest(f"the manifest is inconsistent: {count} parts for {size} bytes")
+        raise BadManifest(
+            f"a large value's manifest (the index of its chunks) is corrupt: it lists {count:,} "
+            f"chunks, but {size:,} bytes need {manifest.count:,} chunks of {part_bytes:,} bytes"
+        )
     return manifest

@@ -119,7 +119,9 @@ def test_interrupted_chaos_run_keeps_its_history_and_leaves_no_process(
         command.kill()
         command.communicate()
     assert command.returncode == 130
-    assert complaints == "kvnode: interrupted: the run is incomplete and has no verdict\n"
+    assert (
+        complaints == "kvnode: interrupted: the run is incomplete, so consistency was not checked\n"
+    )
     assert "verdict" not in printed
     assert json.loads(lines.read_text().splitlines()[0])["type"] == "invoke"
     assert pids_with(str(folder)) == []

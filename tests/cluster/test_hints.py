@@ -109,7 +109,9 @@ def test_hints_for_a_dead_replica_are_stored_reported_and_delivered(cluster: Clu
         kept = [each for node in shown for each in node["hints"] or () if each["pending"]]
         assert sum(each["pending"] for each in kept) >= len(missed)
         assert {each["owner"] for each in kept} == {"n2"}
-        with pytest.raises(kvclient.Timeout, match=r"no answer from n2; .* keeps hints: .* for n2"):
+        with pytest.raises(
+            kvclient.Timeout, match=r"no answer from n2; .* has undelivered hints: .* for n2"
+        ):
             db.wait_converged(3.0)
 
         nodes.start("n2")

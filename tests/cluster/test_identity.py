@@ -106,7 +106,8 @@ def test_stale_copy_of_a_dead_node_refuses_to_start(nodes: Nodes) -> None:
     nodes.kill("n3")
     for _ in range(2):
         message = refused(nodes)
-        assert f"n3 last ran at {_host_of(message)}:{nodes.node('n3').folder} (start 2" in message
+        place = f"{_host_of(message)}:{nodes.node('n3').folder}"
+        assert f"n3 last ran at {place} (restart counter 2" in message
         assert f"incarnation {incarnation:016x}, since 20" in message
         assert str(duplicate(nodes)) in message
         assert "--restored" in message
@@ -139,7 +140,7 @@ def test_copy_started_with_restored_takes_over_and_the_original_is_rejected(
     failed = nodes.local.wait_ready(["n3"])
     until(lambda: "n3" not in nodes.local.running(), what="the first one's leaving")
     last = nodes.log("n3").splitlines()[-1]
-    assert f"n3 last ran at {_host_of(last)}:{duplicate(nodes)} (start 3" in last, failed
+    assert f"n3 last ran at {_host_of(last)}:{duplicate(nodes)} (restart counter 3" in last, failed
 
 
 @pytest.fixture

@@ -52,7 +52,9 @@ def test_empty_bytes_open_as_an_empty_context() -> None:
 
 
 def test_a_context_of_ten_thousand_dots_is_refused_by_its_length() -> None:
-    with pytest.raises(ForgedContext, match=f"at most {CONTEXT_ENTRIES_MAX} dots, got 10,000"):
+    with pytest.raises(
+        ForgedContext, match=f"at most {CONTEXT_ENTRIES_MAX} version vector entries, got 10,000"
+    ):
         open_context(CLUSTER_KEY, KEY, b"\x01\x00\x00" + bytes(16 * 10_000) + bytes(16))
 
 

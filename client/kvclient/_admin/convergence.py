@@ -101,14 +101,17 @@ class Convergence:
         if self.silent:
             yield f"no answer from {_abbreviate(self.silent)}"
         if self.epochs:
-            yield f"epochs differ: {_abbreviate(f'{n} has {e}' for n, e in self.epochs.items())}"
+            yield (
+                "nodes have different topology versions (epochs): "
+                f"{_abbreviate(f'{n} has {e}' for n, e in self.epochs.items())}"
+            )
         for node, kept in self.hints.items():
             counts = (f"{n:,} for {owner}" for owner, n in kept.items())
-            yield f"{node} keeps hints: {_abbreviate(counts)}"
+            yield f"{node} has undelivered hints: {_abbreviate(counts)}"
         if self.differing:
             yield f"{_count(self.differing, 'differ')}: {_abbreviate(map(str, self.differing))}"
         for node, partitions in self.unproven.items():
-            yield f"{node} is unproven in {_count(partitions)}"
+            yield f"{node} is still catching up on missed writes in {_count(partitions)}"
         for node, partitions in self.rebuilding.items():
             yield f"{node} is rebuilding the Merkle trees of {_count(partitions)}"
 

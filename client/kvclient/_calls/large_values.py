@@ -209,7 +209,8 @@ def pieces(read: ReadParameters, stored: bytes, *, most: int | None = None) -> I
         for part in parts:
             if part is None:
                 raise CorruptData(
-                    f"the part of the value that starts at byte {length:,} is missing"
+                    f"a large value is stored in chunks, and the chunk at byte {length:,} is "
+                    "missing"
                 )
             running.update(part)
             length += len(part)
@@ -251,6 +252,6 @@ def _read_from_all_replicas(
 def _check(manifest: Manifest, length: int, *, checksum_matches: bool) -> None:
     if length != manifest.size or not checksum_matches:
         raise CorruptData(
-            f"the parts of the value do not match its checksum or its size of {manifest.size:,} "
-            "bytes"
+            "a large value is corrupt: its chunks do not match its checksum or its size of "
+            f"{manifest.size:,} bytes"
         )

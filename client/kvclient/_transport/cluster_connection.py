@@ -173,7 +173,11 @@ class ClusterConnection:
         request = pb.GetStatusRequest()
         status = await self.unary.call(address, "GetStatus", request, pb.Status, timeout_s)
         if not status.hlc:
-            raise StreamEnded(Code.UNAVAILABLE, "the node's clock seems wrong")
+            raise StreamEnded(
+                Code.UNAVAILABLE,
+                "the node reported no time, because its clock seems wrong: check NTP on its "
+                "machine",
+            )
         return status
 
     def on_topology(self, message: pb.Topology) -> None:

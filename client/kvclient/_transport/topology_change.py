@@ -194,7 +194,9 @@ class _ChangeAttempts:
                 return None
             raise
         if known.epoch < made.epoch:
-            raise StreamEnded(Code.UNAVAILABLE, f"has not applied epoch {made.epoch} yet")
+            raise StreamEnded(
+                Code.UNAVAILABLE, f"has not applied the new topology (epoch {made.epoch}) yet"
+            )
         return known
 
     def _use_new_password(self) -> None:

@@ -414,7 +414,10 @@ class _Key:
             write = self._writes[number]
             deleted = any(self._covers[n] >> number & 1 for n in self._deletes)
             if write.f == "put" and not deleted:
-                text = f"{write.value} is neither among the siblings nor covered by them"
+                text = (
+                    f"the write of {write.value} is missing: the read returned neither it nor a "
+                    "sibling that had overwritten it"
+                )
                 self._report(Kind.LOST if is_final else Kind.STALE, read, write, text)
 
     def _acked_after(self, ended: Place, before: Place) -> list[Op]:

@@ -450,7 +450,9 @@ class Cluster:
                 `links=False`.
         """
         if not self._has_links:
-            raise KitError("cannot cut links: this cluster was created with links=False")
+            raise KitError(
+                "cannot cut the network between nodes: this cluster was created with links=False"
+            )
         self._relay.cut([self._flow(*flow) for flow in flows])
 
     def heal(self) -> None:
@@ -473,7 +475,9 @@ class Cluster:
             KitError: The cluster was created with `links=False`.
         """
         if not self._has_links:
-            raise KitError("cannot slow links: this cluster was created with links=False")
+            raise KitError(
+                "cannot slow the network between nodes: this cluster was created with links=False"
+            )
         self._flows_at(where)  # validate before storing it
         self._slowed_ms[where] = delay_ms
         # Sort so that the longest delay of a link is applied last.
@@ -549,7 +553,7 @@ class Cluster:
         self._node(source)
         self._node(sink)
         if source == sink:
-            raise KitError(f"a flow needs two different nodes, got {source} twice")
+            raise KitError(f"a network fault needs two different nodes, got {source} twice")
         return source, sink
 
     def _flows_at(self, where: str | Flow) -> list[Flow]:

@@ -163,7 +163,9 @@ class Recorder:
         Returns:
             The operation, to be passed to `ok` or `failed` when it ends.
         """
-        assert value is None or len(value) <= TOKEN_CHARS, "the value is too long for a history"
+        assert value is None or len(value) <= TOKEN_CHARS, (
+            "the value is too long to be recorded in the test's operation history"
+        )
         number, now_ms = len(self.history.ops), self._now_ms()
         op = Op(number, worker, f, keyspace, key, value, context, self._next(), now_ms)
         self.history.ops.append(op)

@@ -115,10 +115,14 @@ class Links:
                 stdin.flush()
                 line = stdout.readline()
             except (OSError, ValueError) as error:
-                raise KitError(f"the relay between the nodes is gone: {error}") from error
+                raise KitError(
+                    f"cannot reach the proxy that injects network faults between the nodes: {error}"
+                ) from error
         if not line:
-            raise KitError("the relay between the nodes has died")
+            raise KitError("the proxy that injects network faults between the nodes has died")
         answer: dict[str, Any] = json.loads(line)
         if "error" in answer:
-            raise KitError(f"the relay refused {order['do']}: {answer['error']}")
+            raise KitError(
+                f"the proxy that injects network faults refused {order['do']}: {answer['error']}"
+            )
         return answer

@@ -305,7 +305,10 @@ def _read(table: dict[str, Any], ids: Sequence[str]) -> Fault:
             f"a member: {table}"
         )
     if not (0 <= fault.at_s < _LATEST_S and 0 < fault.for_s < _LATEST_S):
-        raise KitError(f"at_s must be 0 or more seconds, and for_s above 0: {table}")
+        raise KitError(
+            "a fault's start time (at_s) must be 0 or more seconds, and its duration (for_s) "
+            f"above 0: {table}"
+        )
     if kind in HARMLESS and not _has_effect(fault):
         raise KitError(f"{kind} needs amount_ms, {'not' if kind == 'skew' else 'above'} 0: {table}")
     return fault

@@ -33,9 +33,11 @@ def groups_of(shape: str, ids: Sequence[str]) -> Groups:
     """
     least = {"halves": 2, "bridge": 3, "ring": 4, "isolated": 2}.get(shape)
     if least is None:
-        raise ValueError(f"unknown shape {shape!r}; expected one of: {', '.join(SHAPES)}")
+        raise ValueError(
+            f"unknown shape of network partition {shape!r}; expected one of: {', '.join(SHAPES)}"
+        )
     if len(ids) < least:
-        raise ValueError(f"a {shape} partition needs {least} nodes or more")
+        raise ValueError(f"a {shape} network partition needs {least} nodes or more")
     middle = len(ids) // 2
     if shape == "ring":
         return [[one, ids[(at + 1) % len(ids)]] for at, one in enumerate(ids)]

@@ -121,15 +121,15 @@ class Authority:
         key_file = key_file or self.key_file
         if not key_file.exists():
             raise CommandError(
-                f"{key_file} does not exist: the authority's key is on the machine where `kvnode "
-                "certs` was first run, or with your own authority"
+                f"{key_file} does not exist: the CA's private key is on the machine where "
+                "`kvnode certs` was first run, or with your own CA"
             )
         key = _read_key(key_file)
         own = self._certificate_of(key)
         if own is None:
             raise CommandError(
-                f"{key_file} is not the key of any authority in {self.file}: one of the two "
-                "files is wrong; restore it from a node or a backup"
+                f"{key_file} is not the key of any CA certificate in {self.file}: one of the "
+                "two files is wrong; restore it from a node or a backup"
             )
         if own.not_valid_after_utc < datetime.now(UTC):
             raise CommandError(

@@ -41,7 +41,7 @@ _NEXT_STEP = {
     "start": "next: copy ca.crt to every node and client, then run `kvnode certs --rotate switch`",
     "switch": "next: copy the new certificates to every node and user, then run "
     "`kvnode certs --rotate finish`",
-    "finish": "next: copy ca.crt to every node and client; that ends trust in the old authority",
+    "finish": "next: copy ca.crt to every node and client; that ends trust in the old CA",
 }
 
 
@@ -99,7 +99,10 @@ def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:
         first = authority.file if ends in trusted else "an intermediate authority"
         print(f"{first}  until {ends:%Y-%m-%d}")
         if any(each.authority + timedelta(days=1) < each.certificate for each in expiries):
-            _warn(f"the authority expires first, on {ends:%Y-%m-%d}: rotate it before then")
+            _warn(
+                "the CA certificate expires before the certificates it signed, on "
+                f"{ends:%Y-%m-%d}: rotate it before then"
+            )
     if authority.key_file.exists():
         try:
             authority.signer()
@@ -283,8 +286,8 @@ def _require_authority(authority: Authority, cluster: str, holders: Sequence[Hol
         has_certificates = any(authority.files(each.name)[1].exists() for each in holders)
         if has_certificates and not authority.key_file.exists():
             raise CommandError(
-                f"{authority.file} is missing, and a new authority would not match the "
-                "certificates that are there: copy it from a node or from your own authority"
+                f"{authority.file} is missing, and a new CA would not match the "
+                "certificates that are there: copy it from a node or from your own CA"
             )
         authority.create(cluster)
     found = checks.read_certificates(authority.file)
@@ -307,9 +310,7 @@ def _successor(authority: Authority) -> Signer:
 
 def _finish_rotation(authority: Authority, holders: Sequence[Holder]) -> None:
     if authority.next_key_file.exists():
-        raise CommandError(
-            "the new authority is not in use yet: run `kvnode certs --rotate switch`"
-        )
+        raise CommandError("the new CA is not in use yet: run `kvnode certs --rotate switch`")
     signer = authority.signer()
     if checks.read_certificates(authority.file) == [signer.certificate]:
         raise CommandError(

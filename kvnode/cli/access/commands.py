@@ -72,7 +72,8 @@ def _certs(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--rotate", choices=("start", "switch", "finish"), metavar="STEP",
-        help="replace the authority: start, switch, then finish; copy the files after each step",
+        help="replace the certificate authority (CA) in three steps: start, switch, then "
+            "finish; copy the files after each step",
     )  # fmt: skip
 
 

@@ -62,7 +62,7 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
                 if part != card and _end_ms(version) > time.time() * 1_000:
                     name = terminal.brief(key)
                     print(
-                        f"parts of the large value of {name} are missing in the cluster",
+                        f"chunks of the large value of {name} are missing in the cluster",
                         file=sys.stderr,
                     )
                 break

@@ -91,7 +91,7 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
     start = at + _SIZE.size
     end = start + int.from_bytes(data[at:start], "little")
     if max(start, end) > len(data):
-        raise DamagedSegment("the segment is truncated")
+        raise DamagedSegment("the backup's data file is truncated")
     return data[start:end], end
 
 

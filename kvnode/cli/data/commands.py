@@ -20,7 +20,11 @@ def _request(parser: Parser) -> None:
     flags.keyspace(parser)
     flags.timeout(parser, 5.0)
     parser.add_argument(
-        "--in", dest="collection", type=key, metavar="C", help="the collection that contains K"
+        "--in",
+        dest="collection",
+        type=key,
+        metavar="C",
+        help="the collection (a named, sorted group of keys) that contains key K",
     )
     flags.one_key(parser)
 
@@ -176,12 +180,13 @@ def _conflicts(parser: Parser) -> None:
     parser.add_argument("--keyspace", metavar="NAME", help="only this keyspace (default: all)")
     parser.add_argument(
         "--limit", type=integer("a whole number", 1, 1_000_000), default=1000, metavar="N",
-        help="show at most N open and N settled conflicts (default: %(default)s)",
+        help="show at most N unresolved (open) and N resolved (settled) conflicts (default: "
+        "%(default)s)",
     )  # fmt: skip
     parser.add_argument(
         "--state",
         choices=("open", "settled"),
-        help="only open or only settled (resolved) conflicts (default: both)",
+        help="only unresolved (open) or only resolved (settled) conflicts (default: both)",
     )
 
 

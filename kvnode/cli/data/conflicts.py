@@ -11,6 +11,7 @@ from kvclient.results import Conflict, Sibling
 from kvnode.cli import admin_rpc, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.data.resolution import VOTES_NOTE, shown_rule
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
 
@@ -34,10 +35,21 @@ def conflicts(arguments: Arguments) -> int:
     rows += [row for conflict in settled[: arguments.limit] for row in _settled_rows(conflict)]
     if rows or not terminal.is_terminal():
         terminal.table(
-            _COLUMNS, rows, right="votes", text="key", cut="value", spare="settled,written,version"
+            _COLUMNS,
+            rows,
+            right="votes",
+            text="key,outcome",
+            cut="value",
+            spare="settled,written,version",
+            headings={"settled": "resolved at"},
         )
     if terminal.is_terminal():
-        print(f"{terminal.count(len(opened), 'open conflict')}, {len(settled):,} settled")
+        if rows:
+            print(f"\n{VOTES_NOTE}")
+        print(
+            f"{terminal.count(len(opened), 'conflict')} unresolved (open), "
+            f"{len(settled):,} resolved (settled)"
+        )
     if unresponsive:
         raise CommandError(
             f"the list may be incomplete: no response from {', '.join(unresponsive)}"
@@ -78,8 +90,9 @@ def _page(
 
 
 def _open_rows(conflict: Conflict) -> list[list[str]]:
+    leads = "winning so far" if terminal.is_terminal() else "leads"
     return [
-        _row(conflict, one, _votes(conflict, one), "leads" if one.has_won else "-")
+        _row(conflict, one, _votes(conflict, one), leads if one.has_won else "-")
         for one in conflict.siblings
     ]
 
@@ -91,7 +104,7 @@ def _settled_rows(conflict: Conflict) -> list[list[str]]:
     winner = conflict.winner
     rows = []
     if winner is not None:
-        won = f"won: {conflict.rule}"
+        won = f"won: {shown_rule(conflict.rule)}"
         rows.append(_row(conflict, winner, "-", won, has_value=conflict.has_value))
     return rows + [_row(conflict, one, _votes(conflict, one), "lost") for one in conflict.siblings]
 

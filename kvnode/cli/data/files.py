@@ -371,10 +371,10 @@ class Verifier(FileProcessor):
             length = min(manifest.part_bytes, manifest.size - offset)
             data = await self.store.get(name)
             if data is None:
-                wrong.append(("missing", key, f"the part at byte {offset:,}"))
+                wrong.append(("missing", key, f"the chunk at byte {offset:,}"))
             elif len(data) != length:
                 wrong.append(
-                    ("differ", key, f"{len(data):,} bytes stored in the part at byte {offset:,}")
+                    ("differ", key, f"{len(data):,} bytes stored in the chunk at byte {offset:,}")
                 )
             elif difference := await asyncio.to_thread(_difference, reader, offset, data):
                 wrong.append(("differ", key, difference))

@@ -18,6 +18,7 @@ from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data import notes
+from kvnode.cli.data.resolution import VOTES_NOTE, shown_rule
 from kvnode.cli.errors import FAILED, CommandError
 
 _INPUT_MAX = 64 * 1024 * 1024
@@ -140,14 +141,19 @@ def _show_explanation(record: kvclient.Record) -> None:
     print()
     columns = ("replica", "part", "answer", "latency", "versions", "vote", "checksum", "proven")
     rows = [_replica(report) for report in record.explain.replicas]
-    terminal.table(columns, rows, right="latency", text="versions", spare="checksum,part")
+    headings = {"part": "role", "vote": "voted for", "proven": "caught up"}
+    terminal.table(
+        columns, rows, right="latency", text="versions", spare="checksum,part", headings=headings
+    )
     if len(record.siblings) > 1:
         print()
         _show_siblings(record)
+    if terminal.is_terminal():
+        print(f"\n{VOTES_NOTE}")
 
 
 def _rule(record: kvclient.Record) -> str:
-    return record.explain.rule if record.explain else "agreement"
+    return shown_rule(record.explain.rule) if record.explain else "agreement"
 
 
 def _replica(report: kvclient.ReplicaReport) -> list[str]:

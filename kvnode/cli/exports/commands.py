@@ -31,7 +31,7 @@ def _import(parser: Parser) -> None:
     )
     parser.add_argument(
         "--ttl", type=seconds_or_never, metavar="SECONDS|never",
-        help="for rows without an expiry (default: the keyspace's TTL)",
+        help="the TTL for rows without an expiry (default: the keyspace's TTL)",
     )  # fmt: skip
     parser.add_argument(
         "--ignore-expiry", action="store_true", help="treat the columns expires and ttl as data"

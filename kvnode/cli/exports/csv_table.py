@@ -150,7 +150,7 @@ class _Table:
         ):
             return True
         if self._options.is_export and not self._has_export_header:
-            self._notes.add("a row that equals the header was imported like any other")
+            self._notes.add("a row that is identical to the header row was imported as data")
             return True  # The line may be real data: the key "key" with the value "value".
         self._notes.add("rows that repeat the header were not imported")
         return False

@@ -175,7 +175,7 @@ def _about(job: Job) -> str:
     if job.rate is not None:
         pace = f"{job.rate:,.0f} per second, at most {pace}"
     about = WORKLOADS[job.workload].about
-    return f"{job.workload} ({about}), {job.draw} keys, {size}: {pace}, {job.seconds:g} s"
+    return f"workload {job.workload} ({about}), {job.draw} keys, {size}: {pace}, {job.seconds:g} s"
 
 
 # ---- results ---------------------------------------------------------------------------------
@@ -189,19 +189,20 @@ def show(done: Sequence[RunMetrics]) -> None:
             _COLUMNS, rows, right=",".join(_COLUMNS[2:]), spare="mean ms,p90 ms,p99.9 ms"
         )
     for metrics in done:
-        name = _name(metrics.job)
+        name = "loading the keys" if metrics.job.is_load else f"workload {metrics.job.workload}"
         if not metrics.is_whole:
             print(f"{name}: interrupted after {terminal.seconds(metrics.elapsed_s)}")
         if metrics.tally.faults:
             reasons = ", ".join(
                 f"{n:,} {reason}" for reason, n in metrics.tally.faults.most_common()
             )
-            print(f"{name}: failed: {reasons}")
+            print(f"{name}: failed operations: {reasons}")
         if metrics.tally.late.total:
             late = summary.latency_ms(metrics.tally.late)
             print(
-                f"{name}: operations started late by {late['p50']:.2f} ms (p50), "
-                f"{late['p99']:.2f} ms (p99)"
+                f"{name}: the load generator sent requests {late['p50']:.2f} ms (p50) and "
+                f"{late['p99']:.2f} ms (p99) later than --rate scheduled them; the latencies "
+                "above include this delay"
             )
 
 

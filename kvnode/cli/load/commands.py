@@ -137,7 +137,8 @@ def _load(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--strict", action="store_true",
-        help="use a strict-quorum keyspace, and check every read against real-time order",
+        help="use a strict-quorum keyspace, and check that no read returns a value that was "
+            "already overwritten when the read began",
     )  # fmt: skip
     parser.add_argument(
         "--timeout", type=seconds, default=5.0, metavar="S",

@@ -161,7 +161,7 @@ def _cancel(cluster_id: bytes, members: dict[str, str]) -> int:
     if not broken:
         print("nothing to cancel: no repair is running")
     else:
-        print(f"cancelled: {view.done:,} of {len(view.lines):,} comparisons were done")
+        print(f"repair cancelled after {view.done:,} of {len(view.lines):,} replica comparisons")
     if view.unresponsive:
         raise CommandError(f"no response from {', '.join(view.unresponsive)}")
     return 0

@@ -28,9 +28,9 @@ not change.
 _STATES_ON_TERMINAL = {
     "none": "no record",
     "value": "has a value",
-    "recent": "in its grace period for clock skew",
+    "recent": "tombstone is in its grace period for clock skew",
     "waits": "waiting",
-    "ready": "will be reaped in the next scan",
+    "ready": "tombstone will be removed in the next background scan",
     "unreadable": "corrupt record, being repaired",
 }
 
@@ -53,7 +53,7 @@ def why_not_reaped(arguments: Arguments) -> int:
         ("owner", "state", "waits for", "why", "lacks"),
         rows,
         text="state,why,lacks",
-        headings={"owner": "replica"},
+        headings={"owner": "replica", "lacks": "missing writes"},
     )
     if terminal.is_terminal():
         print(f"\n{_verdict([one.state for one in reported.values() if one.owner])}")
@@ -74,9 +74,11 @@ def _rows(node: str, reported: kv_pb2.WhyNotReapedResponse) -> Iterator[list[str
 
 def _verdict(states: list[str]) -> str:
     if all(state == "none" for state in states):
-        return "no tombstone is stored: it was reaped, or the key was never written"
+        return (
+            "no tombstone is stored: it was already removed (reaped), or the key was never written"
+        )
     if "value" in states:
-        return "there is nothing to reap: the key has a value"
+        return "there is no tombstone to remove: the key has a value"
     return (
         "a tombstone is reaped (removed) only when every replica has caught up on missed writes "
         "and has seen the delete, not on a timer"

@@ -182,7 +182,9 @@ class Fallback:
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = self._held(key, (owner,))
         if clashing := clashes(mine, theirs):
-            raise DamagedRecord(f"version {clashing[0]} has two different payloads")
+            raise DamagedRecord(
+                f"two copies of the same write (version {clashing[0]}) have different contents"
+            )
         if request.kind is WriteKind.WRITE:
             merged = accept(mine, theirs, theirs.versions[request.version].dot)
         else:

@@ -288,8 +288,8 @@ class Proposer:
                 return ProposalOutcome(ProposalResult.MADE, made.epoch)
         if proposal.epoch > topology.epoch:
             text = (
-                f"this node is at epoch {topology.epoch} and has not received epoch "
-                f"{proposal.epoch} yet"
+                f"this node has topology version (epoch) {topology.epoch} and has not "
+                f"received epoch {proposal.epoch} yet"
             )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
         # Rebalancing steps create epochs too, but an operator's plan becomes stale only when
@@ -396,11 +396,11 @@ class Proposer:
                 f"no majority: {reached} of {len(voters)} members are reachable, {need} are needed"
             )
         elif can_decide(self._topology, (), self._known_store_ids):
-            text = "the members did not reach agreement in time"
+            text = "the members did not reach agreement on the topology change in time"
         else:
             text = (
-                "too many members have lost their disks, and with them their votes; run `kvnode "
-                "recover`"
+                "too many members have lost their disks to form a majority for topology "
+                "changes; run `kvnode recover`"
             )
         return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
 

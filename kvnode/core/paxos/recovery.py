@@ -122,7 +122,11 @@ class QuorumRecovery:
 
         `near` holds the numbers of the reachable members.
         """
-        self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was requested"))
+        self._end(
+            ProposalOutcome(
+                ProposalResult.UNAVAILABLE, why="another `kvnode recover` was requested"
+            )
+        )
         self._proposal, self._again_at, self._backoff = proposal, Instant(0), ProposerBackoff()
         self.follow(topology)  # A retried recovery may already have been applied.
         try:

@@ -44,7 +44,10 @@ def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iter
     ):
         name = _name(topology, number)
         if view.is_reporting(number):
-            yield f"{name} has {count(times, 'partition')} of {what} left to compare"
+            yield (
+                f"{name} has {count(times, 'partition')} of {what} left to compare with the other "
+                "replicas"
+            )
         else:
             cancel = keyspace.stage is TransferStage.FILLING
             ways = "start it, or run `kvnode transfers --cancel`" if cancel else "start it"

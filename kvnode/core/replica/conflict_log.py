@@ -91,12 +91,19 @@ def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
         form, actor, counter, timestamp, length = _HEAD.unpack_from(value)
         rule = value[_HEAD.size : _HEAD.size + length].decode()
         if form != FORMAT or not is_storage_key(key):
-            raise DamagedEntry(f"format {form}, key of {len(name)} bytes")
+            raise DamagedEntry(
+                f"a conflict log entry has an unknown format ({form}) or an invalid key "
+                f"({len(name)} bytes)"
+            )
         loser = decode(key, value[_HEAD.size + length :])
     except (struct.error, UnicodeDecodeError, DamagedRecord) as exc:
-        raise DamagedEntry(f"entry of {len(value)} bytes: {exc}") from exc
+        raise DamagedEntry(
+            f"a conflict log entry of {len(value)} bytes cannot be decoded: {exc}"
+        ) from exc
     if len(loser.versions) != 1:
-        raise DamagedEntry(f"{len(loser.versions)} versions in an entry")
+        raise DamagedEntry(
+            f"a conflict log entry has {len(loser.versions)} versions instead of one"
+        )
     return ConflictLogEntry(time_ms, key, Dot(actor, counter), Timestamp(timestamp), rule, loser)
 
 

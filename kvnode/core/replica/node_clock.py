@@ -102,9 +102,14 @@ class ClockReport:
                     seen.runs[actor] = _decode_runs(report, at, count, floor)
                     at += count * _RUN.size
         except struct.error as exc:
-            raise BadClockReport("the node clock is truncated") from exc
+            raise BadClockReport(
+                "the node clock (a replica's summary of the writes it has) is truncated"
+            ) from exc
         if _TERM in seen.floors:
-            raise BadClockReport("the node clock contains the reserved actor 0")
+            raise BadClockReport(
+                "the node clock (a replica's summary of the writes it has) contains the reserved "
+                "writer id 0"
+            )
         return seen
 
     def has_seen(self, dot: Dot) -> bool:
@@ -391,11 +396,17 @@ def digest_of(report: bytes) -> int:
 def _decode_runs(report: bytes, at: int, count: int, floor: int) -> list[Run]:
     runs: list[Run] = []
     if count > SEEN_INTERVALS_MAX:
-        raise BadClockReport(f"the node clock has {count} intervals for one actor")
+        raise BadClockReport(
+            "the node clock (a replica's summary of the writes it has) has an invalid number of "
+            f"ranges for one writing node: {count}"
+        )
     for offset in range(at, at + count * _RUN.size, _RUN.size):
         first, last = _RUN.unpack_from(report, offset)
         if not floor + 1 < first <= last:
-            raise BadClockReport("the node clock's intervals are out of order")
+            raise BadClockReport(
+                "the ranges in the node clock (a replica's summary of the writes it has) are out "
+                "of order"
+            )
         runs.append((first, last))
         floor = last
     return runs

@@ -405,7 +405,9 @@ class Replica(RecordStore):
             # A record without live versions frees space, as a delete does.
             return self.refusal(is_delete=all(each.is_tombstone for each in theirs.versions))
         if request.version >= len(theirs.versions):
-            raise DamagedRecord("the write names a version that its record does not have")
+            raise DamagedRecord(
+                "a replicated write is malformed: it refers to a version that is not in its record"
+            )
         written = theirs.versions[request.version]
         if self.clock.is_too_far(written.timestamp, self.wall_ms):
             return Status.REFUSED_SKEW

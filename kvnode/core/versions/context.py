@@ -81,7 +81,10 @@ def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context
     if pairs < dots or rest or data[0] != FORMAT:
         raise ForgedContext("invalid context")
     if pairs > CONTEXT_ENTRIES_MAX:
-        raise ForgedContext(f"context must have at most {CONTEXT_ENTRIES_MAX} dots, got {pairs:,}")
+        raise ForgedContext(
+            f"the causal context must have at most {CONTEXT_ENTRIES_MAX} version vector entries, "
+            f"got {pairs:,}"
+        )
     body = data[:-MAC_BYTES]
     if not compare_digest(_mac(cluster_key, key, body), data[-MAC_BYTES:]):
         raise ForgedContext("context was not given out by this cluster for this key")
@@ -100,8 +103,8 @@ def open_watermark(data: bytes) -> Mapping[int, int]:
     """
     if len(data) % _PAIR.size or len(data) > WATERMARK_ENTRIES_MAX * _PAIR.size:
         raise ForgedContext(
-            f"watermark must be at most {WATERMARK_ENTRIES_MAX} pairs of 16 bytes, "
-            f"got {len(data):,} bytes"
+            "the session's watermark (a version vector of the writes it has seen) must be at "
+            f"most {WATERMARK_ENTRIES_MAX} pairs of 16 bytes, got {len(data):,} bytes"
         )
     return dict(_PAIR.iter_unpack(data))
 

@@ -295,15 +295,22 @@ def check(record: Record) -> None:
     every version, and that every vote refers to a version.
     """
     dots = _dots(record)
-    assert list(dots) == sorted(set(dots)), "versions must be sorted and have distinct dots"
-    assert all(covers(record.context, dot) for dot in dots), "the context must cover every version"
+    assert list(dots) == sorted(set(dots)), (
+        "a record's versions must be sorted and have distinct ids (dots)"
+    )
+    assert all(covers(record.context, dot) for dot in dots), (
+        "a record's causal context must cover every version in the record"
+    )
     assert all(counter > 0 for counter in record.context.vector.values())
     vector = Context(record.context.vector)
     assert not any(covers(vector, dot) for dot in record.context.dots), (
-        "single dots must lie above the vector"
+        "version ids (dots) that a causal context lists singly must lie above its version vector"
     )
     assert list(record.votes) == sorted(set(record.votes))
-    assert all(vote.dot in dots for vote in record.votes), "every vote must refer to a version"
+    assert all(vote.dot in dots for vote in record.votes), (
+        "every vote (a replica's mark that it accepted a write) must refer to a version in the "
+        "record"
+    )
 
 
 def _dots(record: Record) -> tuple[Dot, ...]:

@@ -341,7 +341,10 @@ def _check_head(key: StorageKey, data: bytes) -> _Head:
     if _hash(key, data[:end], votes) != VOTE_HEAD.unpack_from(data, end)[0]:
         raise DamagedRecord("the record's header does not match its checksum")
     if entries + dots > CONTEXT_ENTRIES_MAX or count > SIBLINGS_MAX or vote_count > VOTES_MAX:
-        raise DamagedRecord("the record has too many context entries, siblings or votes")
+        raise DamagedRecord(
+            "the record's header is invalid: it has too many context entries, siblings or votes "
+            "(marks of which replica accepted which sibling)"
+        )
     return head
 
 

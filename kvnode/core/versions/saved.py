@@ -86,5 +86,5 @@ def saved_versions(data: bytes) -> Sequence[SavedVersion]:
     except (struct.error, IndexError) as exc:
         raise DamagedSave("it is truncated") from exc
     if at != len(data):
-        raise DamagedSave(f"it ends at {at} of {len(data)} bytes")
+        raise DamagedSave(f"its contents end after {at} bytes, but it has {len(data)} bytes")
     return found

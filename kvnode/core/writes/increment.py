@@ -78,7 +78,10 @@ class Increment(Operation):
         """
         writer, number = _split(write.write_id)
         if writer < first_writer_id((site.now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
-            raise InvalidWrite("this counter writer id is more than a day old: use a new one")
+            raise InvalidWrite(
+                "the id under which this client increments counters (its writer id) is more than "
+                "a day old: use a new one"
+            )
         count = self._rebased(write, record, site.now_ms)
         try:
             count = count.add(writer, WriterTotal(number, int(self.value)))

@@ -36,8 +36,8 @@ SOON = timedelta(days=30)
 """From this long before a certificate or its authority expires, a daily alarm is logged."""
 _POLL_S = 5.0
 _REPEAT_ALARM_S = 86_400.0
-_RENEW = "run `kvnode certs` where ca.key is, or ask your own authority, and copy the files here"
-_ROTATE = "rotate the authority as docs/certificates.md describes"
+_RENEW = "run `kvnode certs` where ca.key is, or ask your own CA, and copy the files here"
+_ROTATE = "rotate the certificate authority as docs/certificates.md describes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,10 @@ class Certificates:
             ),
             (
                 "authority_seconds_left",
-                "Seconds until the first authority above the certificate in use expires.",
+                (
+                    "Seconds until the first CA certificate in the chain of this node's "
+                    "certificate expires."
+                ),
                 _seconds_until(loaded.authority_expires),
             ),
             (

@@ -206,20 +206,31 @@ class Conflicts:
         yield (
             "gauge",
             "conflict_log_entries",
-            ("Losing versions stored in the conflict log."),
+            ("Versions that lost a write conflict and are kept in the conflict log."),
             float(log.entries),
         )
-        yield "gauge", "conflict_log_bytes", "Size of the conflict log in bytes.", float(log.bytes)
+        yield (
+            "gauge",
+            "conflict_log_bytes",
+            (
+                "Size in bytes of the conflict log, which keeps the versions that lost write "
+                "conflicts."
+            ),
+            float(log.bytes),
+        )
         yield (
             "counter",
             "conflicts_settled",
-            ("Conflicts settled by this node."),
+            (
+                "Write conflicts that this node resolved by moving the losing versions to the "
+                "conflict log."
+            ),
             float(settling.settled),
         )
         yield (
             "counter",
             "conflict_walks",
-            ("Background passes over the open conflicts."),
+            ("Background passes over the keys that have unresolved concurrent versions."),
             float(settling.walks),
         )
 
@@ -323,7 +334,7 @@ class Conflicts:
         if not 0 < conflict.settled_ms <= latest_ms:
             when = f"ms since 1970, got {conflict.settled_ms:,}"
             raise InvalidOperation(
-                f"settled_ms must be the time at which a conflict was settled, in {when}"
+                f"settled_ms must be the time at which a conflict was resolved, in {when}"
             )
         if (size := len(conflict.rule)) > _RULE_MAX:
             raise InvalidOperation(f"rule must be at most {_RULE_MAX:,} characters, got {size:,}")

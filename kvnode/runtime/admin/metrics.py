@@ -82,7 +82,7 @@ def node_metrics(
         ("Extra (hedged) requests sent because a replica was slow."),
         node.coordinator.hedges,
     )
-    yield "counter", "turns", "Iterations (turns) of the node's event processing loop.", pump.turns
+    yield "counter", "turns", "Iterations of the node's event processing loop.", pump.turns
     yield "counter", "events", "Events handled by the node's event processing loop.", pump.events
     yield "counter", "writes", "Write batches submitted to the store.", engine.written
     readers = pump.cold_reads.readers

@@ -208,13 +208,13 @@ class RepairCalls:
         yield (
             "gauge",
             "exchanges_under_way",
-            ("Anti-entropy exchanges in progress."),
+            ("Anti-entropy repair sessions (exchanges) in progress."),
             float(under_way),
         )
         yield (
             "counter",
             "exchanges",
-            ("Anti-entropy exchanges started because Merkle roots differed."),
+            ("Anti-entropy repair sessions (exchanges) started because Merkle roots differed."),
             float(progress.exchanges),
         )
         yield (
@@ -240,7 +240,10 @@ class RepairCalls:
         yield (
             "gauge",
             "partitions_unproven",
-            "Partitions that may lack writes here, so that reads do not count towards quorums.",
+            (
+                "Partitions in which this node may be missing writes, and so does not count "
+                "towards read quorums."
+            ),
             unproven,
         )
         tombstones = float(background.reaper.tombstones)
@@ -253,14 +256,17 @@ class RepairCalls:
         yield (
             "counter",
             "reaped",
-            ("Records of deleted keys that were removed (reaped)."),
+            ("Tombstones that were garbage-collected (reaped)."),
             float(background.reaper.reaped),
         )
         known = float(background.reaper.expiry.remembered)
         yield (
             "gauge",
             "reaped_remembered",
-            ("Reaped keys that are remembered until no hint for them can arrive."),
+            (
+                "Keys whose tombstones were garbage-collected, and that are remembered so that a "
+                "late hint cannot bring the deleted value back."
+            ),
             known,
         )
         cleaned = float(background.cleanup.cleaned)
@@ -276,7 +282,7 @@ class RepairCalls:
 
 def _why(obstacle: ReapBlocker) -> str:
     if not obstacle.has_reported:
-        return "no anti-entropy exchange with it in this epoch"
+        return "no anti-entropy exchange with it since the last topology change"
     return (
         ("it was missing writes at the last anti-entropy exchange")
         if obstacle.is_proven

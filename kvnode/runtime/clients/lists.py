@@ -92,12 +92,15 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
     key = request.collection or b"any"
     get = validator.get(Read(request.keyspace, key, r=request.r), timeout_ms=timeout_ms)
     if not 0 <= request.what < len(_DETAILS):
-        raise InvalidOperation(f"unknown value {request.what} in the field 'what'")
+        raise InvalidOperation(f"unknown value {request.what} in the scan request's field 'what'")
     what = _DETAILS[request.what]
     span = _span(get.keyspace, request, what)
     if request.with_entries:
         if what is not ScanDetail.COLLECTIONS or request.collection:
-            raise InvalidOperation("with_entries needs LIST_COLLECTIONS and no collection")
+            raise InvalidOperation(
+                "a scan request with with_entries must set 'what' to LIST_COLLECTIONS and name "
+                "no collection"
+            )
         what = ScanDetail.ITEMS
     if request.cursor:
         span = _after_cursor(validator, get.keyspace, request.cursor, span)

@@ -220,7 +220,10 @@ class OrphanCollector:
             await self._store.delete(seen.keyspace, part)
             self.removed += 1
         await self._store.delete(seen.keyspace, seen.key)
-        log.info("leftovers_removed parts=%d", card.count)
+        log.info(
+            "leftovers_removed parts=%d note=removed chunks of a large value that no key refers to",
+            card.count,
+        )
 
 
 async def adopt(

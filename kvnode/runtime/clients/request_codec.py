@@ -49,13 +49,15 @@ from kvproto.expiry import requested_expiry
 
 def _increment(value: bytes, expires_ms: int) -> Increment:
     if not is_total(value):
-        raise InvalidOperation("an increment requires a decimal total as its value")
+        raise InvalidOperation(
+            "an increment request's value must be the client's running total, as a decimal integer"
+        )
     return Increment(value, expires_ms)
 
 
 def _touch(value: bytes, expires_ms: int) -> Touch:
     if value:
-        raise InvalidOperation("a touch must have no value")
+        raise InvalidOperation("a touch request only renews a TTL, so it must have no value")
     return Touch(expires_ms)
 
 

@@ -374,7 +374,7 @@ class ClientService:
         if stream.epoch < epoch:
             stream.epoch = epoch
             self._request_topology()
-        behind = f"this node has not received epoch {epoch} yet"
+        behind = f"this node has not received topology version (epoch) {epoch} yet"
         return [
             each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
             for each in failures

@@ -33,7 +33,8 @@ class StreamPairs:
         """
         if len(pair) != _PAIR_BYTES:
             raise InvalidOperation(
-                f"the id of a stream pair has {len(pair)} bytes; it must have {_PAIR_BYTES}"
+                "the id that pairs a client's two streams (for small and for large values) "
+                f"has {len(pair)} bytes; it must have {_PAIR_BYTES}"
             )
         if stream.pair:
             # A stream that changed roles could become its own partner, and would then forward large

@@ -113,7 +113,12 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None
     torn, missing = tail_of(store)
     if torn is not None:
         # The incomplete last write was never acknowledged, so dropping it needs no repair.
-        log.warning("log_torn file=%s dropped_bytes=%d", torn.log, torn.dropped)
+        log.warning(
+            "log_torn file=%s dropped_bytes=%d note=discarded the incomplete end of the "
+            "write-ahead log",
+            torn.log,
+            torn.dropped,
+        )
     if missing:
         # Record the gap now, because RocksDB will open the store without reporting it.
         add_damage(store, missing)

@@ -388,7 +388,11 @@ class Server:
 
     def _on_away(self, seconds: float) -> None:
         """End all streams after a process stall, because their buffered requests may be stale."""
-        log.warning("was_away ms=%d", 1_000 * seconds)
+        log.warning(
+            "was_away ms=%d note=this process was stalled or suspended, so it resets its "
+            "connections",
+            1_000 * seconds,
+        )
         self._clients.end_streams()
         self._peers.end_streams()
 
@@ -402,7 +406,7 @@ class Server:
         yield (
             "counter",
             "leftovers_removed",
-            ("Orphaned parts of large values that were removed."),
+            ("Chunks of large values that were removed because no value refers to them."),
             self._orphans.removed,
         )
         alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)

@@ -137,7 +137,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     if member is None:  # cluster.toml still lists the node, but is older than the stored topology
         raise ServeError(
             f"{start.node_id} is no longer a member of {topology.name}: it was removed in or "
-            f"before epoch {topology.epoch}"
+            f"before topology version (epoch) {topology.epoch}"
         )
     trees, limits = trees_of(topology), start.limits
     are_whole = trees.load(scan_all(engine, Family.TREES)) and not engine.damage
@@ -222,7 +222,12 @@ def _mark_unproven(
         for each in range(node.topology.partitions):
             replica.trees.mark_unknown(Partition(each))
     if not replica.is_proven:
-        log.warning("partitions_in_doubt count=%d", len(replica.proofs.unproven))
+        log.warning(
+            "partitions_in_doubt count=%d note=this node may be missing writes in these "
+            "partitions, and does not count towards their read quorums until it has "
+            "caught up",
+            len(replica.proofs.unproven),
+        )
     batch = WriteBatch()
     replica.save(batch)
     engine.write(batch)

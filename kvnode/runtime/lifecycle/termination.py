@@ -38,7 +38,7 @@ async def end_if_removed(identity: NodeIdentity, links: Links, stop: asyncio.Eve
     while not identity.is_removed:
         await identity.wait_for(identity.topology.epoch + 1)
     epoch, deadline = identity.topology.epoch, time.monotonic() + _REMOVED_S
-    log.warning("removed epoch=%d", epoch)
+    log.warning("removed epoch=%d note=this node was removed from the cluster and will stop", epoch)
     while time.monotonic() < deadline:
         peers = links.peers.values()
         if 2 * sum(peer.epoch >= epoch for peer in peers) > len(peers):

@@ -74,7 +74,11 @@ class WarmStart:
                 return
             self._engine.warm(Family.RECORDS, keys[at : at + _SLICE])
         if keys:
-            log.info("warmed keys=%d ms=%d", len(keys), 1_000 * (time.monotonic() - began))
+            log.info(
+                "warmed keys=%d ms=%d note=preloaded recently used keys into the cache",
+                len(keys),
+                1_000 * (time.monotonic() - began),
+            )
 
     def _load(self) -> list[bytes]:
         try:

@@ -233,7 +233,7 @@ class PeerCodec:
         try:
             return decode_control(sender, frame)
         except ValueError as exc:
-            raise BadFrame(f"malformed vote on a topology change: {exc}") from exc
+            raise BadFrame(f"malformed Paxos message about a topology change: {exc}") from exc
 
     def _encode_others(self, frame: peer_pb2.PeerFrame, kind: type, group: list[Any]) -> None:
         """Add messages of one type that is not a replica's read or write."""
@@ -285,7 +285,7 @@ def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
     frame = parse_frame(data)
     hello = frame.hello
     if max(hello.start_number, hello.known_start) > _START_MAX or hello.claimed_ms > _MOMENT_MS_MAX:
-        raise BadFrame("the start number or start time in the peer's handshake is out of range")
+        raise BadFrame("the restart counter or start time in the peer's handshake is out of range")
     return frame
 
 

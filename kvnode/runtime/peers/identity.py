@@ -198,7 +198,9 @@ class NodeIdentity:
         batch = WriteBatch()
         found = self._engine.multi_get(Family.META, [_OWN_START])[0]
         if isinstance(found, ReadFailure):
-            raise StorageDamaged(f"this node's start number cannot be read: {found.reason}")
+            raise StorageDamaged(
+                f"this node's restart counter cannot be read from its store: {found.reason}"
+            )
         self._start_before = found
         previous, *incarnations = _unpack_start(found) if found is not None else (0,)
         self._peers = known_peers(self._engine)
@@ -317,7 +319,10 @@ class NodeIdentity:
             self._engine.write(batch)
             self._engine.flush()
         except StorageError as exc:
-            why = f"{why} (its start number stays {self.start_number}: {exc})"
+            why = (
+                f"{why} (its restart counter could not be set back, and stays "
+                f"{self.start_number}: {exc})"
+            )
         self.pump.fail(ServeError(why))
 
     def begin_frame(self, *, with_topology: bool) -> peer_pb2.PeerFrame:
@@ -406,7 +411,10 @@ class NodeIdentity:
         if self._membership is not None:
             return self._membership.why_isolated
         if self.is_removed:
-            return f"{self.id} was removed from the cluster by epoch {self.topology.epoch}"
+            return (
+                f"{self.id} was removed from the cluster in or before topology version (epoch) "
+                f"{self.topology.epoch}"
+            )
         return ""
 
     @property
@@ -511,7 +519,8 @@ class NodeIdentity:
             raise ValueError("the topology belongs to another cluster")
         if topology.epoch <= self._replica.topology.epoch:
             raise ValueError(
-                f"epoch {topology.epoch} is not newer than that of this node's topology"
+                f"the received topology (epoch {topology.epoch}) is not newer than this "
+                "node's topology"
             )
         if self._membership is None:
             self._apply_or_restart(topology)

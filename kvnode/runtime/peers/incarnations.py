@@ -114,9 +114,10 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
     ):
         return ""
     return (
-        f"{node} last ran at {_words(known.place)} (start {known.start}, incarnation "
+        f"{node} last ran at {_words(known.place)} (restart counter {known.start}, incarnation "
         f"{known.incarnation:016x}, since {_moment(known.claimed_ms)}); this process, at "
-        f"{_words(claim.place)}, is only start {claim.start}, so it uses a copy or a backup "
+        f"{_words(claim.place)}, has the restart counter {claim.start}, which is not higher, so "
+        "it uses a copy or a backup "
         "of the data directory. Start the node from the original directory. Only if that is "
         "permanently lost, start this one with --restored"
     )
@@ -176,7 +177,7 @@ def refusal_of(
 
 def _refuse_beside(node: str, known: Incarnation, alive: int, address: str) -> str:
     where = f" at {_words(known.place)}" if known.incarnation == alive and known.place else ""
-    since = f", start {known.start}, since {_moment(known.claimed_ms)}" if where else ""
+    since = f", restart counter {known.start}, since {_moment(known.claimed_ms)}" if where else ""
     return (
         f"{node} is alive as incarnation {alive:016x}{where}, answering at {address}{since}: "
         "this is a copy of its data directory. Do not start it; --restored does not help "

@@ -426,7 +426,7 @@ def refused_by_epoch(
     refused, nothing = Status.REFUSED_EPOCH, Encoded(b"")
     is_stale = frame.epoch < epoch  # otherwise this node has no topology yet
     text = (
-        f"epoch {frame.epoch} is older than {epoch}"
+        f"the sender's topology is out of date: epoch {frame.epoch} is older than {epoch}"
         if is_stale
         else ("this node has not joined the cluster yet")
     )

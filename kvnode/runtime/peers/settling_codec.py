@@ -181,7 +181,7 @@ def _dots(dots: Iterable[Dot]) -> peer_pb2.Dots:
 def _decode_dots(dots: peer_pb2.Dots) -> tuple[Dot, ...]:
     if len(dots.actor) != len(dots.counter) or len(dots.actor) > SIBLINGS_MAX:
         raise BadSettling(
-            f"a list of version ids has {len(dots.actor)} actors and {len(dots.counter)} "
-            f"counters; expected equally many, and at most {SIBLINGS_MAX}"
+            f"a list of version ids from a peer has {len(dots.actor)} node ids and "
+            f"{len(dots.counter)} counters; expected equally many, and at most {SIBLINGS_MAX}"
         )
     return tuple(map(Dot, dots.actor, dots.counter))

@@ -437,5 +437,5 @@ def _described(
 
 def _default(setting: Setting) -> str:
     if setting.default in (toml.REQUIRED, None):
-        return "none (required)" if setting.default else "none"
+        return "none (required)" if setting.default else setting.derived_default or "none"
     return _quoted(setting.default)

@@ -70,8 +70,8 @@ NODE: Final = (
         key="data",
         kind=toml.name(toml.TEXT_BYTES_MAX),
         default=None,
-        doc="The node's data directory, relative to the cluster directory. Defaults to the "
-        "node's id.",
+        derived_default="the node's id",
+        doc="The node's data directory, relative to the cluster directory.",
     ),
 )
 KEYSPACE: Final = (

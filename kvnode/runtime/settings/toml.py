@@ -77,6 +77,8 @@ class Setting:
     key: str
     kind: Kind
     default: object = REQUIRED
+    derived_default: str = ""
+    """Describes the default, if it depends on other settings and `default` is None."""
     unit: str = ""
     doc: str
 

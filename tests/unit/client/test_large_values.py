@@ -125,7 +125,7 @@ def test_a_missing_part_raises_corrupt_data_instead_of_shortening_the_value(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     store(cluster, b"big", VALUE, but=(3,))
-    with pytest.raises(kvclient.CorruptData, match="starts at byte 150 is missing"):
+    with pytest.raises(kvclient.CorruptData, match="chunk at byte 150 is missing"):
         db.get("big")
     with pytest.raises(kvclient.PartialFailure) as caught:
         db.get_many(["absent", "big"])
@@ -220,7 +220,7 @@ def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(
 ) -> None:
     db.put("big", parts.manifest_of(size, parts.digest(b"gone"), part_bytes).encoded())
     for read in (db.get, db.get_record, lambda key: list(db.get_pieces(key))):
-        with pytest.raises(kvclient.CorruptData, match="starts at byte 0 is missing"):
+        with pytest.raises(kvclient.CorruptData, match="chunk at byte 0 is missing"):
             read("big")
 
 
@@ -228,7 +228,7 @@ def test_a_card_shows_that_a_manifest_of_another_part_size_had_parts(db, cluster
     manifest = store(cluster, b"big", VALUE, but=tuple(range(16)))
     card = parts.Card(count=manifest.count, key=b"big").encoded()
     cluster.table["default", manifest.card(b"big")] = (card, b"", 1)
-    with pytest.raises(kvclient.CorruptData, match="starts at byte 0 is missing"):
+    with pytest.raises(kvclient.CorruptData, match="chunk at byte 0 is missing"):
         db.get("big")
 
 

@@ -57,7 +57,7 @@ def test_rejected_command_raises_kit_error(links: Links) -> None:
 def test_dead_relay_raises_kit_error(links: Links) -> None:
     links._process.kill()
     links._process.wait()
-    with pytest.raises(KitError, match="relay"):
+    with pytest.raises(KitError, match="proxy"):
         links.cut([])
 
 

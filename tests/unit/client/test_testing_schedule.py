@@ -152,7 +152,7 @@ def test_toml_schedule_is_parsed_and_sorted_by_time() -> None:
         (json.dumps({"at_s": 1, "kind": "kill"}), "takes 1 distinct nodes, got 0"),
         (json.dumps({"at_s": 1, "kind": "cut", "nodes": ["n1", "n1"]}), "takes 2"),
         (json.dumps({"at_s": -1, "kind": "halves"}), "0 or more seconds"),
-        (json.dumps({"at_s": 1, "kind": "halves", "for_s": 0}), "for_s above 0"),
+        (json.dumps({"at_s": 1, "kind": "halves", "for_s": 0}), "its duration"),
         (json.dumps({"at_s": 1, "kind": "slow", "nodes": ["n1"]}), "slow needs amount_ms, above 0"),
         (json.dumps({"at_s": 1, "kind": "slow-disk", "nodes": ["n1"], "amount_ms": -5}), "above 0"),
         (json.dumps({"at_s": 1, "kind": "skew", "nodes": ["n1"], "amount_ms": 0}), "not 0"),

@@ -170,10 +170,16 @@ class CounterState(NamedTuple):
         if base is not None and base.value is not None and _number(base.value) is None:
             raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
-            raise NotCountable("the counter writer id has expired; retry with a new one")
+            raise NotCountable(
+                "the id under which this client increments counters (its writer id) has expired; "
+                "retry with a new one"
+            )
         known = totals.of.get(writer)
         if known is None and len(totals.of) >= COUNTER_WRITERS_MAX:
-            text = f"the counter has reached its limit of {len(totals.of):,} recent writers"
+            text = (
+                f"the counter has reached its limit of {len(totals.of):,} recent writers (clients "
+                "that increment it)"
+            )
             raise NotCountable(
                 f"{text}; increment it from fewer processes, or use the Increment RPC"
             )

@@ -222,7 +222,7 @@ def test_the_key_of_another_authority_signs_nothing(home, capsys):
     shutil.copy(Authority(home / "other").folder / "ca.key", home)
     before = contents(home)
     assert run(home, "--renew") == 1
-    assert "is not the key of any authority" in capsys.readouterr().err
+    assert "is not the key of any CA certificate" in capsys.readouterr().err
     assert contents(home) == before
 
 

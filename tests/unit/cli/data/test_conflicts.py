@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
+from kvnode.cli.data.resolution import VOTES_NOTE
+from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvproto import kv_pb2
 from tests.support.nodes import free_base
 from tests.unit.cli.cluster.test_status import STAMP, topology
-from tests.unit.cli.conftest import Run
+from tests.unit.cli.conftest import OnTerminal, Run
 from tests.unit.cli.fakes import FakeNode
 
 SETTLED_MS = 1_700_000_000_000
@@ -84,6 +88,22 @@ def test_a_settled_conflict_is_shown_after_the_open_ones_with_rule_losers_and_ti
         ["x", "a", f"{dot}8", instant, "1", "lost", "v8", instant],
         ["x", "a", f"{dot}9", instant, "1", "lost", "v9", instant],
     ]
+
+
+def test_a_terminal_shows_the_rule_in_plain_words_and_explains_votes(
+    run: Run, on_terminal: OnTerminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crowded = settled(b"a", 8)
+    crowded.rule = CROWDED_OUT
+    with FakeNode(conflicts=[conflict("x", b"z", 1, 2), crowded]) as node:
+        node.topology = topology(node.address)
+        shown = on_terminal()
+        monkeypatch.setenv("COLUMNS", "200")
+        assert run("conflicts", "--seeds", node.address)[0] == 0
+    text = shown()
+    assert "winning so far" in text
+    assert "won: newer, and the key had too many siblings to keep them all" in text
+    assert text.endswith(f"{VOTES_NOTE}\n1 conflict unresolved (open), 1 resolved (settled)\n")
 
 
 def test_the_state_option_is_validated_and_sent_to_the_nodes(run: Run) -> None:

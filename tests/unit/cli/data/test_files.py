@@ -129,7 +129,13 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
             (b"small3", "2 bytes stored, 1 in the file"),
         ],
         "failed": [
-            (b"small4", "the value starts with kvnode's reserved prefix, but is not a manifest"),
+            (
+                b"small4",
+                (
+                    "the value starts with the prefix that kvnode reserves for large values, "
+                    "but is not a valid manifest (the index of a large value's chunks)"
+                ),
+            ),
             (b"small5", "nobody is there"),
         ],
         "missing": [(b"small1", "no such key")],
@@ -139,9 +145,9 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("part", "damaged", "expected"),
     [
-        (1, None, ("missing", f"the part at byte {parts.PART_BYTES:,}")),
+        (1, None, ("missing", f"the chunk at byte {parts.PART_BYTES:,}")),
         (2, bytes(100), ("differ", f"first difference at byte {2 * parts.PART_BYTES:,}")),
-        (2, b"", ("differ", f"0 bytes stored in the part at byte {2 * parts.PART_BYTES:,}")),
+        (2, b"", ("differ", f"0 bytes stored in the chunk at byte {2 * parts.PART_BYTES:,}")),
     ],
 )
 def test_a_damaged_part_is_found(

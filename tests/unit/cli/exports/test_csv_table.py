@@ -160,7 +160,7 @@ def test_the_separator_and_the_absence_of_quoting_can_be_named():
         ("key,value\na,'007\n", "apostrophe"),
         ("key\tvalue\na\t\\N\n", "backslash"),
         ("key,value,ttl\na,b\n", "shorter than the header"),
-        ("key,value\nkey,value\n", "equals the header"),
+        ("key,value\nkey,value\n", "identical to the header"),
         ('key|value\n1|"foo\n2|bar\n3|baz"\n', "look like rows"),
         ("key,value,expires\na,1,0\n", "0 was read as an empty cell"),
         (written([Row(b"a", b"1\n2")]).replace("1\n2", "1\r\n2"), "carriage returns"),

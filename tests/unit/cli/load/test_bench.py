@@ -129,9 +129,12 @@ def test_results_have_a_row_per_operation_type_followed_by_the_problems(
         ["a", "all", "1,000", "1,000"],
     ]
     assert lines[4:] == [
-        "a: interrupted after 1.00 s",
-        "a: failed: 2 Timeout",
-        "a: operations started late by 1.00 ms (p50), 1.00 ms (p99)",
+        "workload a: interrupted after 1.00 s",
+        "workload a: failed operations: 2 Timeout",
+        (
+            "workload a: the load generator sent requests 1.00 ms (p50) and 1.00 ms (p99) later "
+            "than --rate scheduled them; the latencies above include this delay"
+        ),
     ]
 
 

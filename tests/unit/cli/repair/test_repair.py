@@ -168,7 +168,7 @@ def test_cancel_prints_the_progress_of_the_repair(run: Run) -> None:
     with cluster(one) as seed:
         code, out, _ = run("repair", "--seeds", seed, "--cancel")
     assert (code, one.asked) == (0, ["cancel"])
-    assert out == "cancelled: 1 of 2 comparisons were done\n"
+    assert out == "repair cancelled after 1 of 2 replica comparisons\n"
 
 
 def test_cancel_without_a_running_repair_says_so(run: Run) -> None:

@@ -51,8 +51,8 @@ def test_each_owner_is_shown_with_what_it_waits_for(run: Run) -> None:
 
 def test_a_conclusion_is_printed_on_a_terminal(run: Run, on_terminal: OnTerminal) -> None:
     cases = [
-        ("none", "it was reaped, or the key was never written"),
-        ("value", "nothing to reap: the key has a value"),
+        ("none", "removed (reaped), or the key was never written"),
+        ("value", "no tombstone to remove: the key has a value"),
         ("ready", "not on a timer"),
     ]
     shown = on_terminal()

@@ -91,13 +91,13 @@ def test_pending_hints_are_reported_by_storing_node_and_target() -> None:
     )
     assert found.hints == {"n1": {"n2": 1_200}}
     assert found.pending_hints == 1_200
-    assert str(found) == "n1 keeps hints: 1,200 for n2"
+    assert str(found) == "n1 has undelivered hints: 1,200 for n2"
 
 
 @pytest.mark.parametrize(
     ("more", "text"),
     [
-        ({"unproven": [0, 1]}, "n2 is unproven in 2 partitions"),
+        ({"unproven": [0, 1]}, "n2 is still catching up on missed writes in 2 partitions"),
         ({"unknown": [1]}, "n2 is rebuilding the Merkle trees of 1 partition"),
     ],
 )

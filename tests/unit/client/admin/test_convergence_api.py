@@ -89,7 +89,7 @@ def test_a_convergence_timeout_reports_what_is_outstanding(
     text = str(late.value)
     assert "not converged within 0.4 s" in text
     assert "no answer from n3" in text
-    assert "n1 keeps hints: 200 for n2" in text
+    assert "n1 has undelivered hints: 200 for n2" in text
     assert "16 partitions differ: 0 (n1 | n2)" in text
     assert [reply.node for reply in late.value.replies] == ["n3"]
 
@@ -109,7 +109,7 @@ def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
         return answers if rounds == 1 else dict.fromkeys(answers)
 
     monkeypatch.setattr(Known, "call_members", ask_once)
-    with pytest.raises(kvclient.Timeout, match="n1 keeps hints: 7 for n2") as late:
+    with pytest.raises(kvclient.Timeout, match="n1 has undelivered hints: 7 for n2") as late:
         db.wait_converged(1.5)
     assert rounds > 1
     assert not late.value.replies

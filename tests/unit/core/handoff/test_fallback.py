@@ -272,7 +272,7 @@ def test_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     fallback.write(record(a("b1")), "b1")
     reply = fallback.write(record(a("b1", b"other")), "b1")
     assert reply.status is Status.REFUSED_INVALID
-    assert fallback.replica.alarms[0].endswith("Dot(actor=2, counter=1) has two different payloads")
+    assert fallback.replica.alarms[0].endswith("Dot(actor=2, counter=1)) have different contents")
     assert fallback.kept() == record(a("b1"))
 
 

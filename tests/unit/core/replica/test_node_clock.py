@@ -284,7 +284,7 @@ def test_report_with_the_reserved_actor_is_refused() -> None:
     """That actor's entry stores the epoch since which the node has been a replica."""
     node_clock = NodeClock()
     node_clock.add(P, Dot(0, 1))
-    with pytest.raises(BadClockReport, match="reserved actor"):
+    with pytest.raises(BadClockReport, match="reserved writer id"):
         ClockReport.decode(node_clock.report(P))
 
 

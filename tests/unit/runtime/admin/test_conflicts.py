@@ -298,8 +298,8 @@ def test_restore_rejects_invalid_conflicts_and_a_full_disk() -> None:
     old.settle(b"k")
     (reported,) = old.all()
     for name, value, why in (
-        ("settled_ms", 0, "must be the time at which a conflict was settled"),
-        ("settled_ms", 1 << 60, "must be the time at which a conflict was settled"),
+        ("settled_ms", 0, "must be the time at which a conflict was resolved"),
+        ("settled_ms", 1 << 60, "must be the time at which a conflict was resolved"),
         ("rule", "r" * 1_001, "rule must be at most 1,000 characters, got 1,001"),
         ("keyspace", "none", "none"),
         ("key", b"", "key must be"),

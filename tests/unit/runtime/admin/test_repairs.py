@@ -173,7 +173,11 @@ def test_tombstone_waits_for_replicas_without_a_recent_exchange() -> None:
         "it was missing writes at the last anti-entropy exchange",
         [f"{dot('a3').actor:016x}:3 (at 0)"],
     )
-    assert waits["n2"] == waits["n3"] == ("no anti-entropy exchange with it in this epoch", [])
+    assert (
+        waits["n2"]
+        == waits["n3"]
+        == ("no anti-entropy exchange with it since the last topology change", [])
+    )
 
 
 def test_unproven_replica_is_reported_as_blocking_the_tombstone() -> None:

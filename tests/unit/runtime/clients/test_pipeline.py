@@ -403,6 +403,9 @@ def test_pair_id_of_the_wrong_length_ends_the_stream() -> None:
             await talk.send(paired(frame(gets=1), b"short"))
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
-            assert text == "the id of a stream pair has 5 bytes; it must have 16"
+            assert text == (
+                "the id that pairs a client's two streams (for small and for large values) "
+                "has 5 bytes; it must have 16"
+            )
 
     run(test)

@@ -246,7 +246,10 @@ def test_failures_under_a_newer_epoch_are_retryable_and_trigger_a_topology_reque
                 request.keyspaces.extend(["made since"])
                 answer = await asked(talk, request)
                 assert {one.code for one in answer.failures} == {kv_pb2.UNAVAILABLE}
-                assert "this node has not received epoch 2 yet: " in answer.failures[0].message
+                assert (
+                    "this node has not received topology version (epoch) 2 yet: "
+                    in answer.failures[0].message
+                )
             assert (await asked(talk, frame(puts=1, epoch=2))).puts.id == [101]
             assert asked_for == ["news"]
 

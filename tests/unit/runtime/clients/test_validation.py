@@ -104,7 +104,13 @@ def test_a_delete_has_no_value_and_never_expires() -> None:
         ({"r": [1 << 31]}, "r must be 1 to 3, got 2147483648"),
         ({"flags": [128]}, "flags 128 are not known here"),
         ({"context": [b"junk"]}, "invalid context"),
-        ({"watermark": [b"odd"]}, "watermark must be at most 512 pairs of 16 bytes, got 3 bytes"),
+        (
+            {"watermark": [b"odd"]},
+            (
+                "the session's watermark (a version vector of the writes it has seen) must be "
+                "at most 512 pairs of 16 bytes, got 3 bytes"
+            ),
+        ),
         ({"keyspace": [2]}, "keyspace index 2 is out of range for the frame's list of 1 keyspaces"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
@@ -165,8 +171,8 @@ def test_incomplete_or_overlong_collection_entry_is_rejected(
         ({"timestamp": [0]}, "a write needs a write id of 16 bytes (got 16) and the timestamp"),
         ({"context": [b"\x01" * 40]}, "invalid context"),
         ({"flags": [128]}, "flags 128 are not known here"),
-        ({"flags": [kv_pb2.PUT_INCREMENT]}, "an increment requires a decimal total"),
-        ({"flags": [kv_pb2.PUT_TOUCH]}, "a touch must have no value"),
+        ({"flags": [kv_pb2.PUT_INCREMENT]}, "running total, as a decimal integer"),
+        ({"flags": [kv_pb2.PUT_TOUCH]}, "so it must have no value"),
         (
             {"flags": [kv_pb2.PUT_TOUCH | kv_pb2.PUT_EXPLICIT]},
             "a write cannot combine the flags 36",

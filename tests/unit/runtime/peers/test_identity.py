@@ -231,14 +231,14 @@ def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
     identity.pump = pump
     engine.faults.is_full = True
     identity.on_rejected_permanently("no")
-    assert "its start number stays 1" in str(pump.failures[0])
+    assert "could not be set back, and stays 1" in str(pump.failures[0])
 
 
 def test_unreadable_start_number_is_damage_not_a_first_start() -> None:
     engine = MemoryEngine()
     start(engine)
     engine.spaces.unreadable[Family.META, b"start"] = "Corruption: injected"
-    with pytest.raises(StorageDamaged, match="start number"):
+    with pytest.raises(StorageDamaged, match="restart counter"):
         start(engine, 12)
 
 
@@ -354,7 +354,7 @@ def test_a_topology_that_cannot_be_stored_now_is_taken_when_it_comes_again() -> 
 
 
 def test_install_rejects_a_topology_that_is_not_newer() -> None:
-    with pytest.raises(ValueError, match="epoch 1 is not newer"):
+    with pytest.raises(ValueError, match=r"\(epoch 1\) is not newer"):
         start(MemoryEngine()).install(encode_topology(topology()))
 
 

@@ -132,4 +132,7 @@ def test_removed_node_is_isolated() -> None:
     members = topology().members
     identity.on_decided(encoded(topology().with_members(members[:2])))
     assert identity.is_removed
-    assert identity.why_isolated == "n3 was removed from the cluster by epoch 2"
+    assert (
+        identity.why_isolated
+        == "n3 was removed from the cluster in or before topology version (epoch) 2"
+    )

@@ -29,8 +29,8 @@ def hello(**reported: Any) -> peer_pb2.Hello:
 def test_claim_from_another_place_without_a_higher_start_is_rejected(start: int) -> None:
     why = incarnations.judge("n2", KNOWN, hello(start_number=start))
     assert "n2 last ran at box:/data/n2" in why
-    assert "start 5, incarnation 0000000000000016, since 2026-11-18 11:06:40 UTC" in why
-    assert f"at box:/copy, is only start {start}" in why
+    assert "counter 5, incarnation 0000000000000016, since 2026-11-18 11:06:40 UTC" in why
+    assert f"at box:/copy, has the restart counter {start}" in why
     assert "--restored" in why
     assert "\n" not in why
 

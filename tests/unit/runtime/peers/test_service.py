@@ -179,7 +179,7 @@ def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(reported: 
             await talk.send(first)
             assert await talk.end() == (
                 grpc.StatusCode.INVALID_ARGUMENT,
-                "the start number or start time in the peer's handshake is out of range",
+                "the restart counter or start time in the peer's handshake is out of range",
             )
             assert not site.pump.failed.done()
             assert site.identity.known("n2") == (0, 0)
@@ -354,7 +354,9 @@ def test_a_request_of_an_older_epoch_is_refused_with_the_topology_attached() -> 
             assert list(answer.write_replies.status) == [Status.REFUSED_EPOCH]
             assert list(answer.read_replies.status) == [Status.REFUSED_EPOCH]
             (failure,) = answer.forward_failures
-            assert failure.message == "epoch 1 is older than 2"
+            assert (
+                failure.message == "the sender's topology is out of date: epoch 1 is older than 2"
+            )
             assert site.engine.written == 2  # only this node's start and its peer's
             accepted = site.peers._streams[(2, "Link")]
             assert accepted.in_flight.count == 0
@@ -517,7 +519,7 @@ def test_copy_of_a_node_that_is_down_is_rejected_unless_restored() -> None:
             asked = answering(site, 0)
             no = await refused(site, incarnation=33, start=2, place=THERE)
             assert no.final
-            assert "last ran at box:/n2 (start 2" in no.reason
+            assert "last ran at box:/n2 (restart counter 2" in no.reason
             await linked(site, incarnation=33, start=2, place=THERE, restored=True)
             assert site.identity.known("n2") == (3, 33)
             assert len(asked) == 2

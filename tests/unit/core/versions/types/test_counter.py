@@ -82,7 +82,7 @@ def test_old_writers_are_folded_into_one_sum_and_cannot_increment_again() -> Non
     assert [*folded.totals.of] == [ord("c")]
     assert folded.value(NOW_MS) == whole.value(NOW_MS) == b"3"
     assert merge(folded, whole) == merge(whole, folded) == folded
-    with pytest.raises(NotCountable, match="writer id has expired"):
+    with pytest.raises(NotCountable, match=r"writer id\) has expired"):
         folded.add(ord("a"), WriterTotal(3, 9))
 
 
