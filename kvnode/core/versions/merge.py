@@ -138,7 +138,7 @@ def prune(record: Record, losers: Container[Dot]) -> Record:
     """
     kept = {version.dot: version for version in record.versions if version.dot not in losers}
     supersede(kept, record.versions)
-    assert kept, "resolving a conflict must not remove the winning version"
+    assert kept, "resolving a conflict must keep the winning version"
     return assemble(record.context, kept, record.votes)
 
 

@@ -171,8 +171,8 @@ def test_incomplete_or_overlong_collection_entry_is_rejected(
         ({"timestamp": [0]}, "a write needs a write id of 16 bytes (got 16) and the timestamp"),
         ({"context": [b"\x01" * 40]}, "invalid context"),
         ({"flags": [128]}, "flags 128 are not known here"),
-        ({"flags": [kv_pb2.PUT_INCREMENT]}, "running total, as a decimal integer"),
-        ({"flags": [kv_pb2.PUT_TOUCH]}, "so it must have no value"),
+        ({"flags": [kv_pb2.PUT_INCREMENT]}, "an increment request's value must be the client's"),
+        ({"flags": [kv_pb2.PUT_TOUCH]}, "a touch request only renews a TTL"),
         (
             {"flags": [kv_pb2.PUT_TOUCH | kv_pb2.PUT_EXPLICIT]},
             "a write cannot combine the flags 36",
