@@ -65,7 +65,7 @@ def test_counters_never_issued_cannot_be_claimed_without_the_cluster_key() -> No
 
 def test_a_context_of_ten_thousand_dots_is_refused_before_it_is_hashed() -> None:
     data = b"\x01\x00\x00" + bytes(16 * 10_000) + bytes(MAC_BYTES)
-    with pytest.raises(ForgedContext, match=r"at most 512 dots, got 10,000"):
+    with pytest.raises(ForgedContext, match=r"at most 512 version vector entries, got 10,000"):
         open_context(CLUSTER_KEY, KEY, data)
 
 

@@ -166,7 +166,7 @@ def test_removed_node_refuses_to_start_with_the_reason(tmp_path: Path) -> None:
     members = opened.node.topology.members
     opened.identity.install(encode_topology(opened.node.topology.with_members(members[1:])))
     opened.engine.close()
-    with pytest.raises(ServeError, match=r"^n1 is no longer a member of \w+: .* epoch 2$"):
+    with pytest.raises(ServeError, match=r"^n1 is no longer a member of \w+: .*epoch\) 2$"):
         open_in(tmp_path)
 
 
