@@ -145,7 +145,9 @@ def test_alter_strict_names_the_nodes_with_hints_when_it_times_out(
     flags = ("--strict", "--timeout", "0.2", "--seeds", far.node.address)
     status, out, output = run("keyspace", "alter", "default", *flags)
     assert (status, out.startswith("changed keyspace default: ")) == (1, True)
-    assert "is not strict until all hints are delivered: n1 has undelivered hints: 7 for n2" in output
+    assert (
+        "is not strict until all hints are delivered: n1 has undelivered hints: 7 for n2" in output
+    )
 
 
 def test_keyspace_drop_warns_and_requires_confirmation(
