@@ -17,6 +17,7 @@ from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.history import OK, Read
 from tests.sim.invariants import (
+    awaits_node_clock,
     busy,
     check_full,
     differences,
@@ -60,13 +61,28 @@ def end_well(world: Cluster, keys: Iterable[tuple[str, bytes]]) -> Client:
     wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
     for keyspace, key in keys:
         read_in_full(world, readers, keyspace, key)
+    _let_repairs_end(world)
+    # These reads, or the scrub, may have found a damaged record and so discarded a node clock.
+    end_us = world.now_us + _timeout_us(world)
+    while awaits_node_clock(world) and world.now_us < end_us:
+        world.run(_STEP_US)
+        _let_repairs_end(world)
+    check_full(world)
+    return readers[0]
+
+
+def _let_repairs_end(world: Cluster) -> None:
+    """Run until the nodes are idle, their counts are right and the replicas are equal."""
     wait_until(world, lambda: miscounts(world), "9-counts-are-true")
     wait_until(world, lambda: busy(world), "8-nothing-waits")
     wait_until(world, lambda: remains(world), "10-only-owners-hold")
     # Values may have expired meanwhile, and replicas reap them at different times.
     wait_until(world, lambda: describe_differences(world, world.hosts), "8-owners-equal")
-    check_full(world)
-    return readers[0]
+
+
+def _timeout_us(world: Cluster) -> int:
+    """Return how long a healed cluster may take to reach any one condition."""
+    return _WAIT_US + 5 * 1_000 * world.limits.exchange_interval_ms
 
 
 def let_end(world: Cluster, is_over: Callable[[], bool]) -> None:
@@ -84,7 +100,7 @@ def wait_until(
 
     The report has the event log of the first key that differs `among` these nodes (default: all).
     """
-    end_us = world.now_us + _WAIT_US + 5 * 1_000 * world.limits.exchange_interval_ms
+    end_us = world.now_us + _timeout_us(world)
     while message := describe():
         if world.now_us >= end_us:
             key = first_unequal(world, among or world.hosts)

@@ -37,7 +37,7 @@ from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.resolve import decide
 from kvnode.storage.port import StorageDamaged
 from tests.sim.checks import KEY_IN, cores
-from tests.sim.excuses import Excuse, Finding, Granted
+from tests.sim.excuses import ALL, Excuse, Finding, Granted
 from tests.sim.history import Write, is_seen_by
 from tests.sim.stores import WriteOutcomes, one_dot
 from tests.sim.story import Broken, brief_record, brief_value, brief_version
@@ -326,14 +326,48 @@ def _check_known(
     for dot in (*dots, *watch.dots_ahead_of(write)):
         if covers(joined.context, dot):
             return None
-        owners = cluster.owners(key)
-        lacking = {
-            node for node in owners if not watch.node_clock.has_seen(node, key, one_dot(dot))
-        }
+        lacking = _lacking(cluster, key, dot)
         if not lacking or _may_lack_floor(cluster, key, dot, lacking, granted):
             return None
-    message = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"
-    return Finding("1-acknowledged-kept", message)
+    what = "a delete" if write.value is None else brief_value(write.value)
+    nodes = {node for dot in dots for node in _lacking(cluster, key, dot)} or cluster.owners(key)
+    where = f"the record and the node clocks of nodes {sorted(nodes)}"
+    return Finding("1-acknowledged-kept", f"{what} was acknowledged, but is missing from {where}")
+
+
+def _lacking(cluster: Cluster, key: StorageKey, dot: Dot) -> set[NodeNumber]:
+    """Return the replicas of a key whose node clocks do not cover a dot."""
+    has_seen = cluster.watch.node_clock.has_seen
+    return {node for node in cluster.owners(key) if not has_seen(node, key, one_dot(dot))}
+
+
+def awaits_node_clock(cluster: Cluster) -> bool:
+    """Return whether a replica has yet to regain the dot of an acknowledged write from a peer.
+
+    A replica that finds a damaged record discards the partition's node clock, but stays proven. Its
+    hash tree is soon equal to its peers' again, whereas the clock returns only with the next
+    exchange. This excuses nothing: `check_kept` still requires the dot on every replica.
+    """
+    watch = cluster.watch
+    for key in watch.all_keys():
+        states = states_of(cluster, key)
+        joined = states[0][1] if states else EMPTY
+        for write in watch.of(key).acknowledged:
+            dots = (*watch.dots_of(write), *watch.dots_ahead_of(write))
+            if (
+                any(_can_be_regained(cluster, key, dot) for dot in dots)
+                and _check_write(cluster, write, joined, ALL) is not None
+            ):
+                return True
+    return False
+
+
+def _can_be_regained(cluster: Cluster, key: StorageKey, dot: Dot) -> bool:
+    """Return whether some replicas have a dot, and all the others were seen to discard it."""
+    lacking = _lacking(cluster, key, dot)
+    return 0 < len(lacking) < len(cluster.owners(key)) and all(
+        cluster.watch.steps.has_discarded(node, key, dot) for node in lacking
+    )
 
 
 def _may_lack_floor(

@@ -400,6 +400,11 @@ class Steps:
             return False
         return self._judge.node_clock.has_ever_seen(node, key, context)
 
+    def has_discarded(self, node: NodeNumber, key: StorageKey, dot: Dot) -> bool:
+        """Return whether a node was seen to discard a node clock entry that had reached a dot."""
+        before = self._dropped.get((node, self._cluster.partition_of(key)), {})
+        return before.get(dot.actor, 0) >= dot.counter
+
     def _is_dropped(self, node: NodeNumber, partition: Partition, replica: Replica) -> bool:
         """Return whether a node's floors are still below those that it discarded."""
         before = self._dropped.get((node, partition))

@@ -72,10 +72,14 @@ def test_only_replicas_of_a_keyspace_with_lower_n_may_lack_the_floor_of_a_reaped
         world.cluster.hosts[node].disk.write(batch)
     world.watch.write_outcomes.note_gone(write_id("a1"), WriteOutcomes.REAPED)
     raise_floors(world, "a1", at=tuple(set(world.owners) - {world.owners[lacks]}))
-    with pytest.raises(Broken, match="no owner knows"):
+    with pytest.raises(Broken, match="is missing from the record"):
         check_kept(world.cluster, NAME)  # no replica was seen to reap it
     world.watch.steps.reaped[NAME] = ctx("a1")
-    with nullcontext() if lacks < n < 3 else pytest.raises(Broken, match="no owner knows"):
+    with (
+        nullcontext()
+        if lacks < n < 3
+        else pytest.raises(Broken, match="is missing from the record")
+    ):
         check_kept(world.cluster, NAME)
         assert world.watch.excuses.used == {Excuse.MIXED_REPLICATION: 1}
 
@@ -429,7 +433,7 @@ def test_a_delete_may_be_forgotten_only_once_every_replica_has_dropped_its_floor
     world.watch.write_outcomes.note_version(NAME, tombstone("a1", key=NAME))
     world.watch.write_outcomes.note_gone(write_id("a1"), WriteOutcomes.REAPED)
     world.watch.steps.reaped[NAME] = ctx("a1")
-    with pytest.raises(Broken, match="no owner knows"):
+    with pytest.raises(Broken, match="is missing from the record"):
         check_kept(world.cluster, NAME)
     world.watch.steps.on_begun(world.owners[0])
     check_kept(world.cluster, NAME)
