@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
+from kvnode.core.antientropy import tree_rebuild
 from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints
@@ -22,7 +24,7 @@ from kvnode.core.reaping.reaper import ReapBlocker, ReapProof
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.record import absent_from, decode
+from kvnode.core.versions.record import DamagedRecord, absent_from, decode
 from tests.sim.planted import Place, mutant
 
 # ---- deletes and trees ---------------------------------------------------------------------------
@@ -64,20 +66,38 @@ def _no_tombstone() -> Sequence[Place]:
     return [(RecordStore, "commit", broken)]
 
 
-@mutant("trees skip tombstones", breaks="8-owners-equal", seed=2)
+@mutant("trees skip tombstones", breaks="8-trees-are-true", seed=4)
 def _trees_skip_tombstones() -> Sequence[Place]:
     """Hash trees leave out tombstones, so anti-entropy misses replicas that differ only by a
     tombstone.
     """
-    note = HashTrees.note
+    note, commit, fingerprint = HashTrees.note, RecordStore.commit, tree_rebuild.fingerprint_of_any
 
     def alive(key: StorageKey, data: bytes | None) -> bytes | None:
-        return None if data and _is_deleted(key, data) else data
+        with suppress(DamagedRecord):
+            if data and _is_deleted(key, data):
+                return None
+        return data
 
     def broken(self: HashTrees, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
-        note(self, key, alive(key, old), alive(key, new))
+        before, after = alive(key, old), alive(key, new)
+        note(self, key, before, after)
+        # Tombstones still count as records.
+        self.census.change((bool(new) - bool(after)) - (bool(old) - bool(before)))
 
-    return [(HashTrees, "note", broken)]
+    # The fast path and a rebuild bypass `note`. If they hashed tombstones, the trees of equal
+    # replicas would differ, which is another bug.
+    def commit_through_note(self: RecordStore, key: StorageKey, new: Any, **known: Any) -> None:
+        commit(self, key, new, **known | {"fingerprints": None})
+
+    def fingerprint_if_alive(key: StorageKey, data: bytes) -> int:
+        return fingerprint(key, data) if alive(key, data) else 0
+
+    return [
+        (HashTrees, "note", broken),
+        (RecordStore, "commit", commit_through_note),
+        (tree_rebuild, "fingerprint_of_any", fingerprint_if_alive),
+    ]
 
 
 @mutant("an aborted exchange counts as complete", breaks="1-nothing-vanishes", seed=59)

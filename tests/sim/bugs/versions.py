@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 from typing import Any
 
 from kvnode.core.background_messages import Fence
@@ -34,12 +35,13 @@ from tests.sim.planted import Place, everywhere, mutant
 
 @mutant("repair overwrites", breaks="4-superseded-stays-so", seed=1)
 def _repair_overwrites() -> Sequence[Place]:
-    """A repair overwrites the stored record instead of being merged with it."""
+    """A repair overwrites the stored versions and context instead of being merged with them."""
     merged = Replica._merged
 
     def broken(self: Replica, request: ReplicaWrite, mine: Record, theirs: Record) -> Record:
         if request.kind is WriteKind.REPAIR and theirs.versions:
-            return theirs
+            # Keep the votes. Otherwise their loss is found before any version is lost or revived.
+            return reduce(with_vote, mine.votes, theirs)
         return merged(self, request, mine, theirs)
 
     return [(Replica, "_merged", broken)]
