@@ -46,6 +46,10 @@ class PartitionRoot(NamedTuple):
     digest: int
     """A hash of the requester's node clock (its summary of the writes it has seen)."""
     is_proven: bool
+    paxos: bytes = b""
+    """The requester's encoded PaxosReport (kvnode.core.antientropy.closing), if conditional writes
+    are enabled.
+    """
 
 
 class RootsRequest(NamedTuple):
@@ -65,6 +69,8 @@ class RootResult(NamedTuple):
     """The responder's encoded node clock (the writes it has seen), if `verdict` is FLOORS or
     DIFFER.
     """
+    paxos: bytes = b""
+    """The responder's encoded PaxosReport, if conditional writes are enabled."""
 
 
 class RootsResponse(NamedTuple):
@@ -148,7 +154,7 @@ class TakeOver(NamedTuple):
     """Notifies the peer that an anti-entropy comparison of a partition is complete.
 
     The peer can then merge the node clock (summary of seen writes) that the initiator had when the
-    comparison began.
+    comparison began, and can use the Paxos state that the initiator reported then.
     """
 
     roots_id: int

@@ -73,6 +73,7 @@ from kvnode.core.replica.ack_ranges import apply_ordinary_puts
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
@@ -119,6 +120,7 @@ class Node:
         hints: Hints,
         trees: HashTrees | None = None,
         proofs: UnprovenPartitions | None = None,
+        marks: PaxosMarks | None = None,
         conflicts: ConflictLog | None = None,
         proposer: Proposer | None = None,
         job_failures: JobFailures | None = None,
@@ -128,15 +130,18 @@ class Node:
         self.limits = limits
         self.peer_levels = peer_levels or PeerLevels(number)
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
+        self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
+        proofs = proofs or UnprovenPartitions(number, topology, self.proposer.voter.store_id)
+        self.proposer.on_new_store_id = proofs.fences.on_new_store_id
         self.replica = Replica(
             number, actor, topology, self.clock, node_clock,
             trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
+            marks=marks,
         )  # fmt: skip
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF
-        self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
-        eligibility = Eligibility(self.replica, lambda: self.proposer.voter.store_id)
+        eligibility = Eligibility(self.replica, self.proposer.awaits_peers)
         self.acceptor = KeyAcceptor(self.replica, eligibility)
         switch = ConditionalWritesSwitch(lambda: self.topology, self.peer_levels, self.propose)
         self.coordinator = Coordinator(

@@ -685,6 +685,7 @@ class AskRoots(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     NODE_CLOCK_FIELD_NUMBER: _builtins.int
     PROVEN_FIELD_NUMBER: _builtins.int
+    PAXOS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     @_builtins.property
     def partition(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -698,6 +699,10 @@ class AskRoots(_message.Message):
     def proven(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """Whether the requester's partition is proven."""
 
+    @_builtins.property
+    def paxos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The requester's state for conditional writes. Omitted if no row has any."""
+
     def __init__(
         self,
         *,
@@ -706,10 +711,11 @@ class AskRoots(_message.Message):
         root: _abc.Iterable[_builtins.int] | None = ...,
         node_clock: _abc.Iterable[_builtins.int] | None = ...,
         proven: _abc.Iterable[_builtins.bool] | None = ...,
+        paxos: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "node_clock", b"node_clock", "partition", b"partition", "proven", b"proven", "root", b"root"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "node_clock", b"node_clock", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "root", b"root"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -912,6 +918,7 @@ class TellRoots(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     KEEPS_NOTHING_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    PAXOS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     keeps_nothing: _builtins.bool
     """The responder holds no hint for the requester."""
@@ -927,6 +934,10 @@ class TellRoots(_message.Message):
     def report(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The responder's node clock, unless the verdict is SAME."""
 
+    @_builtins.property
+    def paxos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The responder's state for conditional writes. Omitted if no row has any."""
+
     def __init__(
         self,
         *,
@@ -937,10 +948,11 @@ class TellRoots(_message.Message):
         report: _abc.Iterable[_builtins.bytes] | None = ...,
         keeps_nothing: _builtins.bool = ...,
         epoch: _builtins.int = ...,
+        paxos: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "partition", b"partition", "proven", b"proven", "report", b"report", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "id", b"id", "keeps_nothing", b"keeps_nothing", "partition", b"partition", "paxos", b"paxos", "proven", b"proven", "report", b"report", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

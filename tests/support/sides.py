@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
+from kvnode.core.antientropy.closing import BallotCloser
 from kvnode.core.antientropy.exchange import SharedRanges
 from kvnode.core.antientropy.responder import ExchangeResponder, Holdings, PeerClocks
 from kvnode.core.antientropy.schedule import ExchangeSchedule
@@ -34,6 +35,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica.hash_trees import HashTrees, fingerprint
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
@@ -82,6 +84,8 @@ class Side:
         self.proofs = UnprovenPartitions(number, topology)
         self.peer_clocks: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self.topology = topology
+        self.marks = PaxosMarks()
+        self.marks.follow(topology.epoch)
         self.holdings = Holdings(
             number,
             lambda _: Dot(1_000 + number, 0),
@@ -89,6 +93,14 @@ class Side:
             self.node_clock,
             self.proofs,
             lambda: self.topology,
+            BallotCloser(
+                number,
+                self.marks,
+                self.node_clock,
+                self.proofs,
+                topology=lambda: self.topology,
+                turn=lambda: 0,
+            ),
         )
         self.peer_levels = PeerLevels(number)
         self.registry = registry(1_000 + number)
@@ -133,17 +145,20 @@ class Side:
         for key in [key for key in self.records if partition_of_key(key, BITS) == partition]:
             self.keep(key, EMPTY)
         self.node_clock.drop(Partition(partition))
+        self.marks.drop_closed(Partition(partition))
         self.proofs.mark_unproven([Partition(partition)])
 
     def follow(self, topology: Topology, now: Instant) -> None:
         """Install a new topology."""
         changed = frozenset(changed_partitions(self.topology, topology))
         self.topology = topology
+        self.marks.follow(topology.epoch)
         self.proofs.follow(topology)
         terms = self.proofs.terms(topology)
         began = [each for each in terms if self.node_clock.term(each[0]) != each[1]]
         for partition, epoch in began:
             self.node_clock.begin_term(partition, epoch)
+            self.marks.drop_closed(partition)
         self.proofs.mark_unproven([partition for partition, _ in began])
         self.schedule.on_topology(changed, tick(now))
         self.answers.on_topology(changed, tick(now))

@@ -11,7 +11,8 @@ steps are:
 
 The pause exists because a write in flight makes replicas differ for a moment. A key is repaired
 only if neither fingerprint has changed after the pause. Otherwise it is checked a few more times. A
-key that keeps changing leaves the exchange incomplete, and the next exchange retries it.
+key that keeps changing, such as a busy lock, is then repaired too: it may never be seen equal, and
+the exchange only has to give each node what the other had at the start.
 
 An unproven node that lacks most of the peer's data, such as a new or wiped node, has whole records
 streamed to it instead. Streaming does not complete the exchange; the next exchange compares the
@@ -399,7 +400,8 @@ class _Spot(NamedTuple):
 def _recheck(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
     """Pause, list the differing keys again, and repair those whose hashes have not changed.
 
-    Returns whether every key is now equal on both nodes or repaired.
+    Keys that are still changing after several pauses are repaired as they are. Returns whether
+    every key was equal on both nodes or has been repaired.
     """
     is_repaired = True
     for _ in range(_RECHECKS):
@@ -422,7 +424,9 @@ def _recheck(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, An
         if not restless:
             return is_repaired
         spots = restless
-    return False
+    for spot in spots:
+        is_repaired &= yield from _repair(spot.suspects, tally)
+    return is_repaired
 
 
 def _repair(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, bool]:

@@ -260,7 +260,8 @@ class ExchangeRunner:
 
     @property
     def _running_max(self) -> int:
-        if self._holdings.proofs.is_whole and not any(r.begun.since for r in self._runs.values()):
+        is_urgent = any(r.begun.since or r.begun.fence_generation for r in self._runs.values())
+        if self._holdings.proofs.is_whole and not is_urgent:
             return 1 if self._is_busy else _RUNNING_MAX
         return self._together if self._is_busy else max(self._together, _RUNNING_MAX)
 

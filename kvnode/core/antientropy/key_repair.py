@@ -2,8 +2,10 @@
 
 The repair reads the local record, or the peer's if there is no local one, and sends it to the other
 node. The receiver merges the record with its own, and returns the result if that differs from the
-record it received. This continues until both nodes hold the same record. A record without versions
-is repaired too, because its causal context lists the ids (dots) of superseded versions.
+record it received. This continues until both nodes hold the same record, or for a few turns if
+writes keep changing it. Each node then has everything that the other had when the repair began. A
+record without versions is repaired too, because its causal context lists the ids (dots) of
+superseded versions.
 
 A repair only merges, so it is safe to repeat, reorder or abort at any point. At most `window` keys
 are repaired at once, and at most `per_s` repairs start each second.
@@ -38,8 +40,8 @@ agree after three merges, unless writes keep arriving.
 _TIMEOUT_US = 5_000_000
 
 Done = Callable[[bool, Instant, Outbox], None]
-"""A callback for the end of a key repair. It receives True if both nodes now hold the same record,
-or if the peer accepted a one-way repair.
+"""A callback for the end of a key repair. It receives True if each node has merged the other's
+record, or if the peer accepted a one-way repair.
 """
 
 
@@ -162,9 +164,9 @@ class KeyRepairer:
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:
             return
-        if reply.status is not Status.DONE or job.turns >= _TURNS_MAX:
+        if reply.status is not Status.DONE:
             self._end(reply.id, now, out, is_repaired=False)
-        elif not reply.record or job.is_one_way:
+        elif not reply.record or job.is_one_way or job.turns >= _TURNS_MAX:
             self._end(reply.id, now, out, is_repaired=True)
         else:
             self._send(reply.id, job, reply.record, now, out)

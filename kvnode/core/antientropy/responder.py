@@ -6,7 +6,7 @@
 - TakeOver merges the peer's node clock into this node's.
 
 Invariants:
-- The only state kept for a peer is its last request id for each partition and a bounded number of
+- The only state kept for a peer is its last comparison of each partition and a bounded number of
   scans.
 - A node clock is sent only once it is durable here, because the peer acts on it.
 - A peer's clock is adopted only after a comparison by this process, and only if no data was lost
@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from typing import NamedTuple, assert_never
 
+from kvnode.core.antientropy.closing import NO_REPORT, BallotCloser, PaxosReport
 from kvnode.core.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import (
@@ -60,7 +61,8 @@ _PAGE_MAX = 4 * PAGE
 
 class Holdings(NamedTuple):
     """The local state that anti-entropy reads: the Merkle trees, the node clock (a summary of the
-    writes that this node has seen), the catch-up state of each partition, and the topology.
+    writes that this node has seen), the catch-up state of each partition, the topology, and the
+    Paxos state of conditional writes.
     """
 
     number: NodeNumber
@@ -72,12 +74,17 @@ class Holdings(NamedTuple):
     node_clock: NodeClock
     proofs: UnprovenPartitions
     topology: Callable[[], Topology]
+    closer: BallotCloser
 
     @classmethod
     def of(cls, replica: Replica) -> Holdings:
         """Collect the state that anti-entropy needs from this node's `Replica`."""
         state = (replica.trees, replica.node_clock, replica.proofs)
-        return cls(replica.number, replica.last_own, *state, lambda: replica.topology)
+        closer = BallotCloser(
+            replica.number, replica.marks, replica.node_clock, replica.proofs,
+            topology=lambda: replica.topology, turn=lambda: replica.turn,
+        )  # fmt: skip
+        return cls(replica.number, replica.last_own, *state, lambda: replica.topology, closer)
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return the keyspaces of a partition that this node and a peer both own.
@@ -109,6 +116,7 @@ class Holdings(NamedTuple):
             self.trees.root(partition, view.least_n),
             0 if view.guest else self.node_clock.digest(partition),
             self.proofs.is_proven(partition),
+            self.closer.report(view),
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
@@ -130,6 +138,8 @@ class PeerClocks(NamedTuple):
 
     report: bytes
     is_proven: bool
+    paxos: PaxosReport = NO_REPORT
+    """The peer's Paxos state at the same time."""
 
 
 class ExchangeStart(NamedTuple):
@@ -163,13 +173,26 @@ class ExchangeStart(NamedTuple):
     """Whether this node may ask the peer to stream whole records instead of repairing key by key.
     It does so only if it turns out to lack most of the peer's records.
     """
+    epoch: int = 0
+    """This node's topology epoch when the comparison began."""
+    fence_generation: int = 0
+    """The result of `Fences.generation` when the comparison began."""
 
     @property
     def is_awaited(self) -> bool:
         """Whether this comparison is urgent, because this node needs it to catch up on the
-        partition, or a change of a keyspace's n, r or w waits for it.
+        partition or to fence it, or a change of a keyspace's n, r or w waits for it.
         """
-        return bool(self.unproven_generation or self.since)
+        return bool(self.unproven_generation or self.fence_generation or self.since)
+
+
+class _Comparison(NamedTuple):
+    """The latest comparison of a partition that a peer has started with this node."""
+
+    roots_id: int
+    drops: int
+    """How many times this node had discarded the partition's node clock by then."""
+    paxos: PaxosReport
 
 
 OnPeerClock = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
@@ -210,10 +233,7 @@ class ExchangeResponder(Service):
         self._on_peer_clocks = on_peer_floors
         self._legacy = LegacyGuard(peer_levels)
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
-        self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
-        """For each peer and partition: the request id of the last comparison, and how many times
-        this node had discarded the partition's node clock by then.
-        """
+        self._compared: dict[tuple[NodeNumber, Partition], _Comparison] = {}
         self._keeps_for = keeps_for
         self.alarms = alarms
 
@@ -235,7 +255,10 @@ class ExchangeResponder(Service):
         """
         match request:
             case RootsRequest():
-                answers = tuple(self._compare(sender, request.id, line) for line in request.lines)
+                answers = tuple(
+                    self._compare(sender, request.id, line, may_write=tick.has_disk_space)
+                    for line in request.lines
+                )
                 epoch = self._holdings.topology().epoch
                 response = RootsResponse(request.id, answers, not self._keeps_for(sender), epoch)
                 tick.out.send(sender, response, durable=True)
@@ -301,7 +324,9 @@ class ExchangeResponder(Service):
             is_busy=is_busy,
         )
 
-    def _compare(self, peer: NodeNumber, roots_id: int, line: PartitionRoot) -> RootResult:
+    def _compare(
+        self, peer: NodeNumber, roots_id: int, line: PartitionRoot, *, may_write: bool
+    ) -> RootResult:
         holdings = self._holdings
         view = holdings.compared(peer, line.partition)
         if view is None:
@@ -310,19 +335,23 @@ class ExchangeResponder(Service):
             mine = holdings.line(view)
             verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
             return RootResult(view.partition, verdict, mine.is_proven, b"")
+        theirs, mine = PaxosReport.decode(line.paxos), holdings.line(view)
         # A node clock digest of 0 means that the peer only wants our node clock (our summary of
         # seen writes) and is not comparing records.
         if line.digest:
             drops = holdings.node_clock.drops_of(view.partition)
-            self._compared[peer, view.partition] = (roots_id, drops)
-        mine = holdings.line(view)
+            self._compared[peer, view.partition] = _Comparison(roots_id, drops, theirs)
+            if mine.root == line.root and may_write:
+                holdings.closer.on_complete(peer, view, theirs)
         report = holdings.node_clock.report(view.partition)
         if mine.digest == line.digest:
-            self._on_peer_clocks(peer, view, PeerClocks(report, line.is_proven))
+            self._on_peer_clocks(peer, view, PeerClocks(report, line.is_proven, theirs))
             if mine.root == line.root:
-                return RootResult(view.partition, RootComparison.SAME, mine.is_proven, b"")
+                return RootResult(
+                    view.partition, RootComparison.SAME, mine.is_proven, b"", mine.paxos
+                )
         verdict = RootComparison.FLOORS if mine.root == line.root else RootComparison.DIFFER
-        return RootResult(view.partition, verdict, mine.is_proven, report)
+        return RootResult(view.partition, verdict, mine.is_proven, report, mine.paxos)
 
     def _hashes(
         self, view: SharedRanges | None, request: HashesRequest
@@ -382,8 +411,9 @@ class ExchangeResponder(Service):
             return
         # The message may have been delayed. Ignore it if this node has restarted or lost records
         # since the comparison, because the comparison then says nothing about the current data.
-        compared = (request.roots_id, self._holdings.node_clock.drops_of(view.partition))
-        if self._compared.get((peer, view.partition)) != compared:
+        began = self._compared.get((peer, view.partition))
+        drops = self._holdings.node_clock.drops_of(view.partition)
+        if began is None or (began.roots_id, began.drops) != (request.roots_id, drops):
             return
         try:
             self._holdings.take_over(view, request.report)
@@ -393,7 +423,8 @@ class ExchangeResponder(Service):
                 f"during anti-entropy, which this node ignored: {exc}"
             )
             return
-        self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven))
+        self._holdings.closer.on_complete(peer, view, began.paxos)
+        self._on_peer_clocks(peer, view, PeerClocks(request.report, request.is_proven, began.paxos))
 
 
 def page_of(

@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from typing import assert_never
 
+from kvnode.core.antientropy.closing import PaxosReport
 from kvnode.core.antientropy.exchange import ExchangeStats
 from kvnode.core.antientropy.exchange_runner import ANSWER_US, ExchangeRunner
 from kvnode.core.antientropy.former_replica import FormerReplica
@@ -296,13 +297,13 @@ class ExchangeSchedule(Service):
     def _wanting(self) -> Iterable[Partition]:
         """Return the partitions that this node compares urgently and on its own initiative.
 
-        These are the partitions that may be missing writes (unproven). Unless transfers are paused,
-        they also include those that must be compared before a keyspace's new n, r or w takes
-        effect.
+        These are the partitions that may be missing writes (unproven) or are not fenced. Unless
+        transfers are paused, they also include those that must be compared before a keyspace's new
+        n, r or w takes effect.
         """
         holdings = self._holdings
         more = () if holdings.topology().is_paused else holdings.proofs.comparisons.left
-        return dict.fromkeys((*holdings.proofs.unproven, *more))
+        return dict.fromkeys((*holdings.proofs.unproven, *holdings.proofs.fences.wanted, *more))
 
     def _gets_hints(self, number: NodeNumber, peer: _Peer) -> bool:
         """Return whether hints are being delivered to a peer: some exist, and their number is
@@ -333,8 +334,10 @@ class ExchangeSchedule(Service):
             is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
             since = comparisons.since if is_awaited else 0
             begun = ExchangeStart(
-                number, view, report, unproven_generation, nothing, drops, root=root, since=since
-            )
+                number, view, report, unproven_generation, nothing, drops, root=root, since=since,
+                epoch=holdings.topology().epoch,
+                fence_generation=holdings.proofs.fences.generation(partition),
+            )  # fmt: skip
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
         if lines:
@@ -362,11 +365,12 @@ class ExchangeSchedule(Service):
 
     def _on_answer(self, begun: ExchangeStart, answer: RootResult) -> None:
         report = begun.report if answer.verdict is RootComparison.SAME else answer.report
-        begun = begun._replace(peer_floors=PeerClocks(report, answer.is_proven))
+        clocks = PeerClocks(report, answer.is_proven, PaxosReport.decode(answer.paxos))
+        begun = begun._replace(peer_floors=clocks)
         match answer.verdict:
             case RootComparison.SAME | RootComparison.FLOORS:
                 if self.exchanges.is_valid(begun):
-                    self._complete(begun)
+                    self._complete(begun, were_equal=True)
             case RootComparison.DIFFER if begun.view.guest:
                 # Hand records over only to an owner that has caught up (is proven). Until then, the
                 # owner cannot know which of this former owner's versions are already superseded.
@@ -433,22 +437,24 @@ class ExchangeSchedule(Service):
         if begun.peer == self._predecessor(partition):
             self._sources.on_tried(partition)
         if is_complete:
-            self._complete(begun)
+            self._complete(begun, were_equal=False)
         if tally.copied or (begun.unproven_generation and is_complete):
             soon = Instant(now + _SOON_US)
             for peer in self._peers.values():
                 peer.next_at = min(peer.next_at, soon)
 
-    def _complete(self, begun: ExchangeStart) -> None:
+    def _complete(self, begun: ExchangeStart, *, were_equal: bool) -> None:
         """Finish a comparison after which the records are equal. Each node then merges the other's
-        node clock (its summary of the writes it has seen).
+        node clock (its summary of the writes it has seen) and Paxos state.
+
+        `were_equal` means that the root hashes were equal at once, which the peer has seen too.
         """
         holdings, view, theirs = self._holdings, begun.view, begun.peer_floors
         if view.guest:
             if theirs.is_proven:
                 self.former.on_complete(view.partition, begun.peer, begun.root)
             return
-        if begun.report != theirs.report:
+        if begun.report != theirs.report or (theirs.paxos.epoch and not were_equal):
             try:
                 holdings.take_over(view, theirs.report)
             except BadClockReport:
@@ -459,16 +465,31 @@ class ExchangeSchedule(Service):
             self._out.send(begun.peer, over, durable=True)
         self._on_peer_clocks(begun.peer, view, theirs)
         self.progress.on_complete(begun.peer, view.partition, self._now)
-        holdings.proofs.comparisons.on_complete(
-            view.partition, begun.peer, since=begun.since, is_peer_proven=theirs.is_proven
+        self._count_towards_proofs(begun)
+        holdings.closer.on_complete(begun.peer, view, theirs.paxos)
+
+    def _count_towards_proofs(self, begun: ExchangeStart) -> None:
+        """Count a complete comparison towards everything for which this node must catch up."""
+        proofs, partition, theirs = self._holdings.proofs, begun.view.partition, begun.peer_floors
+        # A peer in an earlier epoch could still accept the ballots that the fence must exclude.
+        if theirs.paxos.epoch >= begun.epoch:
+            proofs.fences.on_complete(
+                partition,
+                begun.peer,
+                generation=begun.fence_generation,
+                is_peer_fenced=theirs.paxos.is_fit,
+            )
+        has_all = theirs.paxos.is_fit if theirs.paxos.epoch else theirs.is_proven
+        proofs.comparisons.on_complete(
+            partition, begun.peer, since=begun.since, is_peer_proven=has_all
         )
-        if holdings.proofs.on_complete(
-            view.partition,
+        if proofs.on_complete(
+            partition,
             begun.peer,
             unproven_generation=begun.unproven_generation,
             is_peer_proven=theirs.is_proven,
         ):
-            self.on_proven(view.partition)
+            self.on_proven(partition)
 
     def _earliest(self) -> Instant | None:
         wakes = [_wakes_at(peer, self._now) for peer in self._peers.values()]

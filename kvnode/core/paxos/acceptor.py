@@ -15,6 +15,7 @@ from __future__ import annotations
 import struct
 
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.messages import Instant
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.topology import Topology
 
@@ -43,10 +44,10 @@ class Acceptor:
     __slots__ = (
         "_accepted",
         "_epoch",
-        "_meets_until",
         "_promised",
         "_topology",
         "is_meeting",
+        "meets_until",
         "store_id",
     )
 
@@ -63,15 +64,16 @@ class Acceptor:
         """True shortly after startup, while the node delays voting so that its peers can report
         whether its data directory is outdated, for example after a restore.
         """
-        self._meets_until: int | None = None
+        self.meets_until: Instant | None = None
+        """When the delay after startup ends, or None if it has not begun."""
 
     def on_time(self, now: int) -> None:
         """Update `is_meeting`, which delays voting after startup. The first call starts the
         delay.
         """
-        if self._meets_until is None:
-            self._meets_until = now + _MEETING_US
-        self.is_meeting = now < self._meets_until
+        if self.meets_until is None:
+            self.meets_until = Instant(now + _MEETING_US)
+        self.is_meeting = now < self.meets_until
 
     def load(self, store_id: bytes | None, ballot: bytes | None) -> None:
         """Load the stored values of the keys `VOTER` (`store_id`) and `BALLOT` (`ballot`) at

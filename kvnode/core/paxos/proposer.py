@@ -80,6 +80,7 @@ class Proposer:
         "_backoff",
         "_decided",
         "_encode",
+        "_met",
         "_naming_at",
         "_near",
         "_now",
@@ -90,6 +91,7 @@ class Proposer:
         "_round",
         "_store_ids",
         "_topology",
+        "on_new_store_id",
         "recovery",
         "voter",
     )  # fmt: skip
@@ -135,6 +137,10 @@ class Proposer:
         self._peer_levels = peer_levels
         self._near: dict[NodeNumber, None] = {}
         """The reachable members."""
+        self._met = {number}
+        """The members with which this process has completed a handshake."""
+        self.on_new_store_id: Callable[[int], None] = lambda _: None
+        """Called with the new id when `reset` changes the store id."""
         self._store_ids: dict[NodeNumber, int] = {}
         """The store id (data directory identity) that each member last reported."""
         self._naming_at: Instant | None = None
@@ -186,11 +192,21 @@ class Proposer:
         Also schedule a proposal that registers the new id, so that this member can vote again.
         """
         self.voter.reset(store_id, batch)
+        self.on_new_store_id(store_id)
         self._plan_naming()
+
+    def awaits_peers(self) -> bool:
+        """Return whether this process has only just started and has not met all members, one of
+        which may yet report that its store is outdated.
+        """
+        return self.voter.is_meeting and not all(
+            member.number in self._met for member in self._topology.members
+        )
 
     def on_up(self, node: NodeNumber) -> None:
         """Record that a member is reachable."""
         self._near[node] = None
+        self._met.add(node)
 
     def on_down(self, node: NodeNumber) -> None:
         """Record that a member is unreachable."""
@@ -258,7 +274,10 @@ class Proposer:
         """Return when `on_time` must be called next, or None if nothing is scheduled."""
         ends_at = min((proposal.ends_at for proposal in self._proposals), default=None)
         again_at = self._again_at if self._proposals else None
-        return earliest(ends_at, again_at, self._naming_at, self.recovery.next_wake())
+        # Conditional calls wait for the end of the startup delay, so it must be noticed in time.
+        is_awaited = self._topology.has_conditional_writes and self.awaits_peers()
+        meets_until = self.voter.meets_until if is_awaited else None
+        return earliest(ends_at, again_at, self._naming_at, meets_until, self.recovery.next_wake())
 
     # ---- proposing -----------------------------------------------------------------------
 

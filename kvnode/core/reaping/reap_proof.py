@@ -6,6 +6,10 @@ record's whole causal context. No owner would then accept a version that the rec
 clock counts only if its owner has caught up (is proven), and only if it was reported since the last
 change of owners. While a partition moves, both its old and its new replicas count as owners.
 
+A node clock does not cover the proposal of a conditional write that reached only a few nodes and
+failed. A record that holds a proposal therefore also waits until every owner has closed the ballots
+below it (kvnode.core.antientropy.closing). The owners then reject such a proposal.
+
 A later report replaces an earlier one, and the report of an owner that has gone down is discarded.
 """
 
@@ -20,6 +24,7 @@ from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.paxos_note import NO_BALLOT, Ballot, ballot_of
 
 
 class ReapBlocker(NamedTuple):
@@ -35,6 +40,8 @@ class ReapBlocker(NamedTuple):
     """The writes in the record's causal context that this owner has not seen, according to its node
     clock.
     """
+    unclosed: Ballot | None = None
+    """The ballot of the record's conditional write, if the owner's `closed` has not reached it."""
 
 
 class ReapProof:
@@ -99,7 +106,18 @@ class ReapProof:
         else:
             lacks = self._seen_by(node, partition).lacks(record.context)
         is_proven = self._is_proven(node, partition)
-        return ReapBlocker(node, True, is_proven, tuple(lacks)) if lacks or not is_proven else None
+        ballot = max(map(ballot_of, record.versions), default=NO_BALLOT)
+        unclosed = None if self.has_closed(node, partition, ballot) else ballot
+        if is_proven and not lacks and unclosed is None:
+            return None
+        return ReapBlocker(node, True, is_proven, tuple(lacks), unclosed)
+
+    def has_closed(self, node: NodeNumber, partition: Partition, ballot: Ballot) -> bool:
+        """Return whether an owner's `closed` is known to have reached a ballot."""
+        if node == self._replica.number:
+            return self._replica.marks.of(partition).closed >= ballot
+        clocks = self._reports.get((node, partition))
+        return (NO_BALLOT if clocks is None else clocks.paxos.marks.closed) >= ballot
 
     def _is_proven(self, node: NodeNumber, partition: Partition) -> bool:
         """Return whether an owner has reported its node clock and has caught up (is proven)."""

@@ -17,8 +17,8 @@ has three steps:
 
 Each owner reaps independently. All start a pass at the same wall-clock time and use that time as
 the cutoff, so they normally remove the same records. A blocked record is not read again until the
-node clock that blocks it has advanced. A pass is throttled while the node serves clients, unless
-the pass has fallen behind schedule.
+node clock, or the closed ballot, that blocks it has advanced. A pass is throttled while the node
+serves clients, unless the pass has fallen behind schedule.
 
 See docs/internals/anti-entropy.md, and DottedDB (SRDS 2017), section 4.4.
 """
@@ -30,6 +30,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvnode.core.antientropy.closing import PaxosReport
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.background_messages import (
     BackgroundResponse,
@@ -47,12 +48,12 @@ from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
 from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.reaping.reaped_expiry import ReapedExpiry
-from kvnode.core.replica.node_clock import MissingDots
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import due_at, key_at
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
+from kvnode.core.versions.paxos_note import Ballot
 
 _SLICE, _SLICE_BUSY = 512, 128
 """How many tombstone index entries one step of tombstone purging reads in total. The smaller number
@@ -98,6 +99,8 @@ class _Left:
     owner must have seen that actor's writes to unblock a record. Actor 0 means that the owner must
     first catch up and report which writes it has seen.
     """
+    ballots: dict[NodeNumber, Ballot] = field(default_factory=dict)
+    """For each owner, the lowest ballot that its `closed` must reach to unblock a record."""
 
 
 class Reaper(Service):
@@ -194,7 +197,8 @@ class Reaper(Service):
             self.expiry.on_nothing_kept(sender)
         for answer in response.answers:
             if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
-                report = PeerClocks(answer.report, answer.is_proven)
+                paxos = PaxosReport.decode(answer.paxos)
+                report = PeerClocks(answer.report, answer.is_proven, paxos)
                 self.proof.on_report(sender, answer.partition, report)
         self._unanswered -= 1
         if self._is_collecting and not self._unanswered:
@@ -242,6 +246,8 @@ class Reaper(Service):
         if not due and not any(map(self._is_meant, self._replica.tombstones.remembered)):
             self._wakes_at = self._next_pass
             return
+        for partition in due:
+            self._holdings.closer.close(partition)  # An only replica has no exchange that does it.
         self._request_clocks(due, out)
         self._is_collecting = True
         self._wakes_at = Instant(now + _ANSWERS_US if self._unanswered else now)
@@ -284,15 +290,19 @@ class Reaper(Service):
     def _plan_pass(self) -> None:
         self.proof.clear_cache()
         for partition, left in [*self._left.items()]:
-            if self._is_meant(partition) and any(
-                self.proof.is_met(partition, *need) for need in left.needs.items()
-            ):
+            if self._is_meant(partition) and self._may_be_unblocked(partition, left):
                 self._rescan(partition)
         self._todo.extend((partition, None) for partition in sorted(self._due()))
         tombstones = self._replica.tombstones
         self._todo.extend(
             (partition, tombstones.start(partition) + b"\x01")
             for partition in filter(self._is_meant, self.expiry.due())
+        )
+
+    def _may_be_unblocked(self, partition: Partition, left: _Left) -> bool:
+        proof = self.proof
+        return any(proof.is_met(partition, *need) for need in left.needs.items()) or any(
+            proof.has_closed(node, partition, ballot) for node, ballot in left.ballots.items()
         )
 
     def _rescan(self, partition: Partition) -> None:
@@ -408,11 +418,21 @@ class Reaper(Service):
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
         elif obstacles := self.proof.obstacles(key, record):
-            lacks = obstacles[0].lacks or (MissingDots(0, 0, 0),)
-            self._leave(partition, name, obstacles[0].node, lacks[0].actor, lacks[0].needed)
+            self._leave_for(partition, name, obstacles[0])
         elif self.proof.is_owner(key):
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)
             self.reaped += 1
+
+    def _leave_for(self, partition: Partition, name: bytes, blocker: ReapBlocker) -> None:
+        """Record the first thing that an owner must do before a tombstone can be purged."""
+        node = blocker.node
+        if blocker.lacks:
+            self._leave(partition, name, node, blocker.lacks[0].actor, blocker.lacks[0].needed)
+        elif blocker.is_proven and blocker.unclosed is not None:
+            ballots = self._count_blocked(partition, name).ballots
+            ballots[node] = min(blocker.unclosed, ballots.get(node, blocker.unclosed))
+        else:
+            self._leave(partition, name, node, 0, 0)
 
     def _leave(
         self, partition: Partition, name: bytes, node: NodeNumber, actor: int, needed: int
@@ -420,10 +440,14 @@ class Reaper(Service):
         """Record that a tombstone cannot be purged until the owner `node` has seen the writes of
         `actor` up to counter `needed`.
         """
+        needs = self._count_blocked(partition, name).needs
+        needs[node, actor] = min(needed, needs.get((node, actor), needed))
+
+    def _count_blocked(self, partition: Partition, name: bytes) -> _Left:
         left = self._left.setdefault(partition, _Left(name))
         left.first = min(left.first, name)
         left.count += 1
-        left.needs[node, actor] = min(needed, left.needs.get((node, actor), needed))
+        return left
 
     def is_over(self, record: Record, wall_ms: int) -> bool:
         """Return whether a record was deleted or expired at least `max_skew_ms` ago.

@@ -13,7 +13,8 @@ unproven. For each keyspace, the node must have completed a comparison with eith
   recover among themselves.
 
 While a keyspace's n changes, the owners under both values of n take part. As with reads, a write
-with a smaller w than its keyspace's is not guaranteed to be found.
+with a smaller w than its keyspace's is not guaranteed to be found. Conditional writes need a
+stricter proof, which kvnode.core.replica.fences tracks.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from collections.abc import Iterable
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
+from kvnode.core.replica.fences import Fences
 from kvnode.core.ring.keyspaces.comparisons import Comparisons, has_compared_enough
 from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
@@ -47,9 +49,10 @@ class UnprovenPartitions:
         "_topology",
         "_unproven",
         "comparisons",
+        "fences",
     )  # fmt: skip
 
-    def __init__(self, number: NodeNumber, topology: Topology) -> None:
+    def __init__(self, number: NodeNumber, topology: Topology, store_id: int = 0) -> None:
         self._number = number
         self._topology = topology
         self._unproven: dict[Partition, int] = {}
@@ -65,6 +68,7 @@ class UnprovenPartitions:
         self._is_missed: bool | None = None
         """The cached value of `is_missed`, or None if it must be recomputed."""
         self.comparisons = Comparisons(number, topology)
+        self.fences = Fences(number, topology, store_id)
 
     @property
     def unproven(self) -> tuple[Partition, ...]:
@@ -84,6 +88,13 @@ class UnprovenPartitions:
         """
         return partition not in self._unproven
 
+    def is_fit(self, partition: Partition) -> bool:
+        """Return whether this node has every conditional write that it may have accepted in a
+        partition: its store is named, and the partition is both proven and fenced.
+        """
+        fences = self.fences
+        return fences.is_named and partition not in self._unproven and fences.is_fenced(partition)
+
     @property
     def is_missed(self) -> bool:
         """Whether this node is still catching up in a partition for which it already serves reads.
@@ -98,7 +109,11 @@ class UnprovenPartitions:
     def has_all(self, partition: Partition) -> bool:
         """Return whether this node has caught up on a partition, and has also completed the
         anti-entropy comparisons required by a pending change of a keyspace's n, r or w.
+
+        Once conditional writes are enabled, the partition must also be fenced.
         """
+        if self._topology.has_conditional_writes and not self.is_fit(partition):
+            return False
         return partition not in self._unproven and self.comparisons.is_done(partition)
 
     def may_lack_most(self, partition: Partition) -> bool:
@@ -127,6 +142,8 @@ class UnprovenPartitions:
         """
         self._is_missed = None
         self._generation += 1
+        partitions = list(partitions)
+        self.fences.unfence(partitions)
         for partition in partitions:
             self._unproven[partition] = self._generation
             self._compared.pop(partition, None)
@@ -152,6 +169,7 @@ class UnprovenPartitions:
         """Apply a new topology, which can change the owners that this node must catch up with."""
         self._topology = topology
         self.comparisons.follow(topology)
+        self.fences.follow(topology)
         self._is_missed = None
         owned = frozenset(self.owned())
         for partition in [each for each in self._unproven if each not in owned]:
@@ -197,8 +215,10 @@ class UnprovenPartitions:
 
     def save(self, batch: WriteBatch) -> None:
         """Add the bitmap of unproven partitions (those still catching up) to a write batch, unless
-        the bitmap is unchanged.
+        the bitmap is unchanged. The same goes for the unfenced partitions.
         """
+        if self.fences.is_changed:
+            self.fences.save(batch)
         if not self._is_changed:
             return
         self._is_changed = False

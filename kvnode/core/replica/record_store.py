@@ -102,6 +102,7 @@ class RecordStore:
         proofs: UnprovenPartitions,
         conflicts: ConflictLog,
         request_ids: RequestIdAllocator,
+        marks: PaxosMarks | None = None,
     ) -> None:
         self.node_clock = node_clock
         self.trees = trees
@@ -110,7 +111,7 @@ class RecordStore:
         self.request_ids = request_ids
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
-        self.marks = PaxosMarks()
+        self.marks = marks or PaxosMarks()
         self.turn = 0
         self.synced_turn = 0
         """The last turn whose batch is known to be durable."""

@@ -36,6 +36,7 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.hash_trees import HashTrees, trees_of
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.record_store import RecordLimitExceeded as RecordLimitExceeded
 from kvnode.core.replica.record_store import RecordStore
@@ -130,6 +131,7 @@ class Replica(RecordStore):
         proofs: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
         peer_levels: PeerLevels | None = None,
+        marks: PaxosMarks | None = None,
     ) -> None:
         """Start with the state that was loaded from disk. The defaults describe an empty store."""
         trees, proofs = (
@@ -137,7 +139,8 @@ class Replica(RecordStore):
             proofs or UnprovenPartitions(number, topology),
         )
         conflicts = conflicts or ConflictLog(bytes_max=0)
-        super().__init__(topology, node_clock, trees, proofs, conflicts, RequestIdAllocator(actor))
+        request_ids = RequestIdAllocator(actor)
+        super().__init__(topology, node_clock, trees, proofs, conflicts, request_ids, marks)
         self.number = number
         self.clock = clock
         self.peer_levels = peer_levels or PeerLevels(number)

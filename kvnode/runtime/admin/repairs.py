@@ -283,8 +283,11 @@ class RepairCalls:
 def _why(obstacle: ReapBlocker) -> str:
     if not obstacle.has_reported:
         return "no anti-entropy exchange with it since the last topology change"
+    if not obstacle.is_proven:
+        return "unproven"
+    if obstacle.lacks:
+        return "it was missing writes at the last anti-entropy exchange"
     return (
-        ("it was missing writes at the last anti-entropy exchange")
-        if obstacle.is_proven
-        else "unproven"
+        "the key was written conditionally, and this replica must first complete anti-entropy "
+        "exchanges with all other replicas of the partition"
     )

@@ -31,9 +31,10 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.paxos.recovery import RECOVERY
 from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.fences import FENCES
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
-from kvnode.core.replica.paxos_marks import marks_key
+from kvnode.core.replica.paxos_marks import PaxosMarks, marks_key
 from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
@@ -145,12 +146,8 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
     counted = None if isinstance(counted, ReadFailure) else counted
     trees.recount(counted, estimate=engine.approximate_count())
     peer_levels = PeerLevels(member.number)
-    marks = engine.multi_get(Family.META, [*map(marks_key, range(topology.partitions))])
     proposer = _known_agreement(engine, topology, member.number, start.incarnation, peer_levels)
-    if any(isinstance(each, ReadFailure) for each in marks):
-        batch = WriteBatch()
-        proposer.reset(start.incarnation, batch)  # A promise for conditional writes may be lost.
-        engine.write(batch)
+    marks, fences = _known_paxos_state(engine, topology, proposer, start.incarnation)
     node = Node(
         number=member.number,
         actor=start.incarnation,
@@ -160,16 +157,35 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
         node_clock=_known_node_clock(engine),
         hints=_known_hints(engine, limits.hint_bytes),
         trees=trees,
+        marks=marks,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
         proposer=proposer,
         job_failures=start.job_failures,
         disk_usage=start.disk_usage,
         peer_levels=peer_levels,
     )
-    for partition, stored in enumerate(marks):
-        if isinstance(stored, bytes):
-            node.replica.marks.load(Partition(partition), stored)
+    node.replica.proofs.fences.load(fences)
     return node, are_whole
+
+
+def _known_paxos_state(
+    engine: Engine, topology: Topology, proposer: Proposer, incarnation: int
+) -> tuple[PaxosMarks, bytes | None]:
+    """Return the acceptor state for conditional writes, and the stored fences.
+
+    If any of it is unreadable, a promise may be lost, and the store takes a new id.
+    """
+    found = engine.multi_get(Family.META, [FENCES, *map(marks_key, range(topology.partitions))])
+    if any(isinstance(each, ReadFailure) for each in found):
+        batch = WriteBatch()
+        proposer.reset(incarnation, batch)
+        engine.write(batch)  # made durable by the later sync that records this start
+    fences, *stored = (each if isinstance(each, bytes) else None for each in found)
+    marks = PaxosMarks()
+    for partition, data in enumerate(stored):
+        if data is not None:
+            marks.load(Partition(partition), data)
+    return marks, fences
 
 
 def _known_agreement(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeVar, assert_never
 
+from kvnode.core.antientropy.closing import PAXOS_REPORT_BYTES
 from kvnode.core.background_messages import (
     ExchangeRequest,
     ExchangeResponse,
@@ -57,6 +58,7 @@ def encode_exchange_requests(
                     root=[line.root for line in lines],
                     node_clock=[line.digest for line in lines],
                     proven=[line.is_proven for line in lines],
+                    paxos=_encode_paxos(lines),
                 )
             case HashesRequest(number, partition, groups):
                 columns.hashes.add(id=number, partition=partition, group=groups)
@@ -83,10 +85,9 @@ def decode_exchange_requests(
     """
     requests: list[ExchangeRequest | SliceRequest] = []
     for roots in columns.roots:
-        rows = _rows(roots.partition, roots.root, roots.node_clock, roots.proven)
-        lines = tuple(
-            PartitionRoot(Partition(p), root, node_clock, ok) for p, root, node_clock, ok in rows
-        )
+        paxos = _decode_paxos(roots.paxos, len(roots.partition))
+        rows = _rows(roots.partition, roots.root, roots.node_clock, roots.proven, paxos)
+        lines = tuple(PartitionRoot(Partition(p), *fields) for p, *fields in rows)
         requests.append(RootsRequest(roots.id, lines))
     requests += [
         HashesRequest(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes
@@ -121,6 +122,7 @@ def encode_exchange_responses(
                     verdict=[answer.verdict for answer in answers],
                     proven=[answer.is_proven for answer in answers],
                     report=[answer.report for answer in answers],
+                    paxos=_encode_paxos(answers),
                 )
             case HashesResponse(number, is_known, hashes):
                 columns.hashes.add(id=number, known=is_known, hash=hashes)
@@ -151,10 +153,10 @@ def decode_exchange_responses(
     """
     responses: list[ExchangeResponse | SliceResponse] = []
     for roots in columns.roots:
-        rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report)
+        paxos = _decode_paxos(roots.paxos, len(roots.partition))
+        rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report, paxos)
         answers = tuple(
-            RootResult(Partition(p), _verdict(verdict), ok, report)
-            for p, verdict, ok, report in rows
+            RootResult(Partition(p), _verdict(verdict), *fields) for p, verdict, *fields in rows
         )
         responses.append(RootsResponse(roots.id, answers, roots.keeps_nothing, roots.epoch))
     responses += [
@@ -179,9 +181,9 @@ def payload(message: ExchangeRequest | ExchangeResponse | SliceRequest | SliceRe
     """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case RootsRequest(_, lines):
-            return 24 * len(lines)
+            return sum(24 + len(line.paxos) for line in lines)
         case RootsResponse(_, answers):
-            return sum(16 + len(answer.report) for answer in answers)
+            return sum(16 + len(answer.report) + len(answer.paxos) for answer in answers)
         case TakeOver():
             return len(message.report)
         case HashesResponse():
@@ -199,6 +201,18 @@ def payload(message: ExchangeRequest | ExchangeResponse | SliceRequest | SliceRe
             return 64
         case _:
             assert_never(message)
+
+
+def _encode_paxos(rows: Sequence[PartitionRoot | RootResult]) -> list[bytes]:
+    reports = [row.paxos for row in rows]
+    return reports if any(reports) else []
+
+
+def _decode_paxos(column: Sequence[bytes], rows: int) -> Sequence[bytes]:
+    """Return the Paxos reports of a message. Releases up to 0.2.0 never send the column."""
+    if not {*map(len, column)} <= {0, PAXOS_REPORT_BYTES}:
+        raise BadExchange(f"a partition's Paxos state must have {PAXOS_REPORT_BYTES} bytes")
+    return column or [b""] * rows
 
 
 def _rows(*columns: Sequence[Any]) -> list[tuple[Any, ...]]:

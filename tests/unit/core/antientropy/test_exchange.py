@@ -218,7 +218,7 @@ def test_write_in_flight_is_not_repaired() -> None:
     assert_equal(one, two)
 
 
-def test_constantly_changing_key_is_skipped_and_leaves_the_exchange_incomplete() -> None:
+def test_constantly_changing_key_is_repaired_last_and_the_exchange_completes() -> None:
     sides, one, two = pair()
     one.node_clock.add(P, dot("z9"))
     one.hold(K, of(K, "a1"))
@@ -229,11 +229,13 @@ def test_constantly_changing_key_is_skipped_and_leaves_the_exchange_incomplete()
         one.hold(K, of(K, name))
 
     sides.on_turn = write
-    sides.run(SWEEP_S)
+    sides.run(5)
     assert one.writes == two.writes == 0
+    sides.run(SWEEP_S - 5)
     line = one.schedule.progress.line(2, P)
-    assert (line.completed, line.broken_off) == (0, 1)
-    assert not two.node_clock.has_seen(P, dot("z9"))
+    assert (line.completed, line.broken_off) == (1, 0)
+    assert two.state(K).versions[0].dot > dot("a1")
+    assert two.node_clock.has_seen(P, dot("z9"))
     sides.on_turn = lambda: None
     settle(sides)
     assert_equal(one, two)

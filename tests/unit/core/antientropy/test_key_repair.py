@@ -153,7 +153,7 @@ def test_refused_merge_fails_the_repair() -> None:
     assert harness.done == [False]
 
 
-def test_repair_gives_up_if_the_replicas_never_converge() -> None:
+def test_repair_of_a_key_that_keeps_changing_ends_once_both_nodes_have_merged() -> None:
     harness = Harness()
     harness.repair()
     harness.time(0)
@@ -161,7 +161,7 @@ def test_repair_gives_up_if_the_replicas_never_converge() -> None:
     for _ in range(5):
         harness.merged(PEER, BOTH)
         harness.merged(ME, OURS)
-    assert harness.done == [False]
+    assert harness.done == [True]
 
 
 def test_response_from_the_wrong_node_is_ignored() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background_messages import (
     ExchangeRequest,
     ExchangeResponse,
@@ -68,7 +69,7 @@ def filled() -> Side:
 def test_equal_summaries_return_same_and_record_the_requesters_node_clock() -> None:
     side = filled()
     assert compared(side, line(side, is_proven=False)) == (RootComparison.SAME, b"")
-    assert side.peer_clocks[ASKER, P] == (side.node_clock.report(P), False)
+    assert side.peer_clocks[ASKER, P] == PeerClocks(side.node_clock.report(P), False)
 
 
 def test_differing_node_clocks_return_the_local_node_clock() -> None:
@@ -116,7 +117,7 @@ def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
             side, RootsRequest(9, (PartitionRoot(P, root, 0, is_proven=True),)), asker=7
         )
         assert isinstance(reported, RootsResponse)
-        assert reported.answers[0][1:] == (verdict, True, b"")
+        assert reported.answers[0][1:] == (verdict, True, b"", b"")
     before = side.node_clock.report(P)
     other = one()
     other.node_clock.add(P, dot("b1"))
@@ -234,7 +235,7 @@ def test_node_clock_is_merged_after_a_complete_exchange() -> None:
     compared(side, line(other))
     asked(side, TakeOver(9, P, other.node_clock.report(P), is_proven=True))
     assert side.node_clock.floor(P, 2) == 1
-    assert side.peer_clocks[ASKER, P] == (other.node_clock.report(P), True)
+    assert side.peer_clocks[ASKER, P] == PeerClocks(other.node_clock.report(P), True)
 
 
 def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison() -> None:

@@ -165,8 +165,8 @@ def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
     assert sides[1].records == sides[2].records == sides[3].records
 
 
-def test_peer_node_clock_is_recorded_even_if_the_exchange_never_completes() -> None:
-    """Otherwise one constantly changing key would block all reaping in its partition."""
+def test_peer_node_clock_is_recorded_before_the_exchange_completes() -> None:
+    """Otherwise one constantly changing key would delay all reaping in its partition."""
     sides = linked(2)
     fill(sides)
     key = keys_of(0, 31)[-1]
@@ -177,7 +177,7 @@ def test_peer_node_clock_is_recorded_even_if_the_exchange_never_completes() -> N
         sides[1].hold(key, record(version(f"b{next(counter)}", key=key)))
 
     sides.on_turn = write
-    sides.run(8)
+    sides.run(5)
     assert sides[1].schedule.progress.line(2, P).completed == 0
     assert sides[1].peer_clocks[2, P].report == sides[2].node_clock.report(P)
 
