@@ -189,13 +189,17 @@ def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(short_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["repair", "wait-converged"])
-def test_a_command_that_waits_for_a_paused_job_names_it(nodes, command):
+def test_commands_that_wait_for_a_paused_job_name_it(nodes):
     nodes.kill("n3")
     with nodes.client() as db:
         db.put("missed", b"x")
     plant(nodes, JobName.ANTI_ENTROPY)
     nodes.local.start(["n3"])
     wait_for_failure(nodes, JobName.ANTI_ENTROPY)
-    with finished(nodes.command(command, "--data", str(nodes.local.directory))) as process:
-        assert any("Background job anti-entropy on n" in line for line in process.stdout)
+    data = ("--data", str(nodes.local.directory))
+    with (
+        finished(nodes.command("repair", *data)) as repair,
+        finished(nodes.command("wait-converged", *data)) as wait,
+    ):
+        for process in (repair, wait):
+            assert any("Background job anti-entropy on n" in line for line in process.stdout)
