@@ -311,9 +311,13 @@ def refusal(request: ReplicaWrite | ReplicaRead | ClientWrite) -> PeerMessage:
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_acknowledged_write_is_on_w_replicas_of_each_preference_list(seed: int, part: int) -> None:
-    world = World(seed + part, is_rough=True)
-    world.play(3_000)
-    assert world.found["ok while it moves"]
+    # With a few seeds no write succeeds during a transfer. Another seed is then played as well.
+    for extra in range(0, 80, 8):
+        world = World(seed + part + extra, is_rough=True)
+        world.play(3_000)
+        if world.found["ok while it moves"]:
+            return
+    pytest.fail("no write was acknowledged during a transfer, so nothing was tested")
 
 
 @pytest.mark.slow
@@ -353,5 +357,5 @@ def test_breaking_any_part_of_the_joint_quorum_rule_is_detected(
 ) -> None:
     monkeypatch.setattr(*BUGS[bug])
     with pytest.raises(AssertionError, match="PutResult"):
-        for part in range(20):
+        for part in range(60):  # The first violation ends the loop.
             World(seed + part, is_rough=True).play(3_000)
