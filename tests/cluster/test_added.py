@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
 
 import kvclient
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import Nodes, free_base
+from tests.support.nodes import NO_SUSPICION, Nodes, free_base
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +32,7 @@ def add(nodes: Nodes) -> LocalCluster:
 def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
     cluster: Callable[..., Nodes], *, is_down: bool
 ) -> None:
-    nodes = cluster()
+    nodes = cluster(settings=NO_SUSPICION)
     with nodes.client() as client:
         client.put("k", b"v")
     if is_down:
@@ -46,10 +47,10 @@ def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
         assert printed.count(OUT) == len(ADDED)
         for name in ADDED:
             node = local.nodes[name]
-            connection = HTTPConnection(node.host, node.http_port, timeout=10)
-            connection.request("GET", "/ready")
-            answer = connection.getresponse()
-            assert (answer.status, OUT in answer.read().decode()) == (503, True)
+            with closing(HTTPConnection(node.host, node.http_port, timeout=10)) as connection:
+                connection.request("GET", "/ready")
+                answer = connection.getresponse()
+                assert (answer.status, OUT in answer.read().decode()) == (503, True)
             assert OUT in node.log.read_text()
         with ThreadPoolExecutor(len(ADDED)) as pool:  # Each client retries until its timeout.
             addresses = [local.nodes[name].address for name in ADDED]

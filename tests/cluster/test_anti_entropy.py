@@ -20,10 +20,11 @@ from kvnode.core.replica.proofs import mark_all_unproven
 from kvnode.storage.engine import open_engine
 from tests.support.journaled import journal_of, program
 from tests.support.load import Writers
-from tests.support.nodes import Nodes, until
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 from tests.support.powercut import cut_power
 
-BRISK = "\n[limits]\nexchange_interval_ms = 500\nexchange_grace_ms = 300\nmax_skew_ms = 1000\n"
+BRISK = NO_SUSPICION + "exchange_interval_ms = 500\nexchange_grace_ms = 300\nmax_skew_ms = 1000\n"
+"""Writes bypass a suspected replica, and anti-entropy would then have keys to repair."""
 CONVERGE_S = 60.0
 """The timeout for convergence. The requirement for a wiped node allows twice this."""
 EXCHANGES = 20
@@ -32,7 +33,7 @@ EXCHANGES = 20
 
 @pytest.fixture
 def kit() -> Iterator[Cluster]:
-    with Cluster(3, settings=BRISK) as cluster:
+    with Cluster(3, settings=BRISK, links=False) as cluster:
         yield cluster
 
 

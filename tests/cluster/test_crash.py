@@ -17,7 +17,7 @@ from kvnode.core.keys import encode_key, partition_of_key
 from tests.support import seeds
 from tests.support.journaled import journal_of, program, trouble_of
 from tests.support.load import Writers, acked_by, missing_on
-from tests.support.nodes import Nodes
+from tests.support.nodes import Nodes, until
 from tests.support.powercut import cut_power
 from tests.support.scale import scaled
 from tests.support.stores import flip_bit, newest
@@ -87,6 +87,11 @@ def test_a_node_that_does_not_sync_is_caught_by_a_power_cut_and_not_by_a_kill(
     nodes = cluster(program=program("hasty"), settings=_PATIENT)
     with nodes.client(timeout=_SOON_S) as client, Writers(client) as writers:
         writers.wait_for(100)
+        # A put names only the two fastest replicas, and a node may seldom be one of them.
+        until(
+            lambda: all(acked_by(name, writers.acked) for name in nodes.ids),
+            what="acknowledgements by every node",
+        )
         nodes.kill()
     for name in nodes.ids:
         promised = acked_by(name, writers.acked)

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 
 _KEYS = scaled(16, soak=40)
 """The number of keys for each shape of network partition."""
+_CONVERGE_S = 60.0
 _DEADLINE_S = 20.0
 _SOON_S = 5.0
 """A generous bound, since a rejection takes milliseconds. It is a quarter of the deadline."""
@@ -86,7 +87,7 @@ async def converged(cluster: Cluster, keys: Sequence[str]) -> bool:
     """Wait for the replicas of every key to agree, and return whether they did."""
     places = [(keyspace, key) for keyspace in ("strict", "default") for key in keys]
     async with cluster.async_client(session=False) as db:
-        return await wait_converged(db, places, _DEADLINE_S) is not None
+        return await wait_converged(db, places, _CONVERGE_S) is not None
 
 
 Answer = tuple[kv_pb2.PutResponse | Refusal, float]

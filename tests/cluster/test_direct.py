@@ -8,7 +8,7 @@ import pytest
 
 import kvclient
 from kvclient._routing import direct_reads
-from tests.support.nodes import Nodes
+from tests.support.nodes import PATIENT_CLIENT, Nodes
 from tests.support.scale import soak_bound
 
 pytestmark = pytest.mark.slow
@@ -91,8 +91,9 @@ def test_every_read_takes_one_hop_when_replicas_agree(
 
 async def at_rest(nodes: Nodes) -> list[int]:
     """Read all keys repeatedly, and return the number of one-hop reads in each round."""
-    patient = kvclient.Bounds(silence_ms=60_000, hedge_share=0, hedge_burst=0)
-    async with kvclient.AsyncClient(nodes.seeds, timeout=20.0, session=False, bounds=patient) as db:
+    async with kvclient.AsyncClient(
+        nodes.seeds, timeout=20.0, session=False, bounds=PATIENT_CLIENT
+    ) as db:
         keys = [f"still{number}" for number in range(_KEYS)]
 
         async def read_all() -> int:

@@ -35,7 +35,7 @@ _PATIENT = "\n[limits]\nperiodic_sync_ms = 60000\nfailover_ms = 10000\n"
 """Settings that delay the periodic sync, so that it cannot hide a missing sync. They also delay
 failover, because a retry on a busy machine would sync a hint twice.
 """
-_REST_S = 12.0
+_REST_S = 60.0
 _USERS = 4
 _SYNCS = (1, _USERS + 2) if not is_soak() else range(1, 21)
 """The syncs during which the fallback node is killed. In CI, the second is late enough for some

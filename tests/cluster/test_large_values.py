@@ -14,7 +14,7 @@ from kvnode.storage import chunks
 from kvnode.storage.engine import open_read_only
 from tests.cluster.test_hints import are_alone, keys_of, pending
 from tests.cluster.test_members import grown
-from tests.support.nodes import Nodes, until
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ def held(store: Path, family: Family) -> tuple[int, int]:
 def test_large_hints_and_rebalanced_values_are_stored_in_chunks(
     cluster: Callable[..., Nodes],
 ) -> None:
-    nodes = cluster(4)
+    nodes = cluster(4, settings=NO_SUSPICION)  # A suspicion would change the number of hints.
     value = os.urandom(2 * STAGED_FROM)
     with grown(nodes), nodes.client("n1") as db:
         keys = keys_of(db, "n4", count=16)

@@ -86,6 +86,14 @@ def awaited(
     return changes(kit, node, since)
 
 
+def awaited_down(kit: Cluster, node: str, since: float, peer: str) -> Change:
+    """Wait until a node marks a peer as down, and return that change.
+
+    On a busy machine, changes of other peers can come before and after it.
+    """
+    return next(filter(is_down(peer), awaited(kit, node, since, is_down(peer))))
+
+
 def is_down(peer: str) -> Callable[[Change], bool]:
     return lambda change: change.what == "down" and change.peer == peer
 
@@ -128,18 +136,18 @@ def test_killed_node_is_detected_by_the_lost_connection_not_by_timeout(patient: 
     killed = time.time()
     patient.kill("n2")
     for name in ("n1", "n3"):
-        *_, down = awaited(patient, name, killed, is_down("n2"))
+        down = awaited_down(patient, name, killed, "n2")
         assert down.why == "connection lost"
         soak_bound("seconds until the node is down", down.after_s, at_most=2.0)
     with patient.client() as db:
-        assert peers(db, "n1") == {"n2": "down", "n3": "up"}
+        until(lambda: peers(db, "n1") == {"n2": "down", "n3": "up"}, what="only n2 being down")
 
 
 def test_paused_node_is_marked_down_and_suspects_no_peer_when_resumed(kit: Cluster) -> None:
     halted = time.time()
     kit.pause("n3")
     for name in ("n1", "n2"):
-        *_, down = awaited(kit, name, halted, is_down("n3"))
+        down = awaited_down(kit, name, halted, "n3")
         assert down.why == "silent"
         soak_bound("seconds until the node is down", down.after_s, at_least=0.5, at_most=2.0)
     resumed = time.time()

@@ -7,6 +7,7 @@ import shutil
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ import pytest
 import kvclient
 from kvnode.cli import admin_rpc
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import Nodes, finished, free_base, until
+from tests.support.nodes import NO_SUSPICION, Nodes, finished, free_base, output, until
 
 pytestmark = pytest.mark.slow
 
@@ -31,12 +32,13 @@ def grown(nodes: Nodes) -> Iterator[LocalCluster]:
 
 
 def members(nodes: Nodes) -> dict[str, str]:
+    """Return each member's state. On a busy machine it is stable only with NO_SUSPICION."""
     shown = json.loads(nodes.run("status", "--json")[1])
     return {node["id"]: node["state"] for node in shown["nodes"]}
 
 
 def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster()
+    nodes = cluster(settings=NO_SUSPICION)
     with grown(nodes), nodes.client() as db:
         db.put_many({key: key.encode() for key in KEYS})
         status, printed = nodes.run("add", "and", "add", "--yes")
@@ -57,7 +59,7 @@ def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[...
 
 
 def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(4)
+    nodes = cluster(4, settings=NO_SUSPICION)
     with grown(nodes), nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
         nodes.kill("n4")
@@ -74,7 +76,7 @@ def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> Non
 def test_node_started_with_join_replaces_a_member(
     cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:
-    nodes, place = cluster(), f"127.0.0.1:{free_base(1)}"
+    nodes, place = cluster(settings=NO_SUSPICION), f"127.0.0.1:{free_base(1)}"
     shutil.copy(nodes.local.directory / "cluster.key", tmp_path)
     words = ("serve", "--node", "far", "--join", nodes.seeds, "--address", place)
     where = ("--config", str(tmp_path / "cluster.toml"), "--data", str(tmp_path / "far"))
@@ -91,14 +93,14 @@ def test_node_started_with_join_replaces_a_member(
 
 
 def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster()
+    nodes = cluster(settings=NO_SUSPICION)
     with grown(nodes), nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 1000))
         data = str(nodes.local.directory)
-        both = [nodes.command("add", "--yes", "--data", data) for _ in range(2)]
-        for one in both:
-            printed, _ = one.communicate(timeout=90)
-            assert one.returncode == 0, printed
+        add = partial(nodes.command, "add", "--yes", "--data", data)
+        with finished(add()) as first, finished(add()) as second:
+            output(first, within_s=120)
+            output(second, within_s=120)
         assert members(nodes) == dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "up")
         assert db.get_many(KEYS) == [b"v" * 1_000] * len(KEYS)
 
@@ -106,16 +108,15 @@ def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]
 def test_rebalancing_continues_after_the_watching_command_is_interrupted(
     cluster: Callable[..., Nodes],
 ) -> None:
-    nodes = cluster(4)
+    nodes = cluster(4, settings=NO_SUSPICION)
     with nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 2000))
         db.change("transfers --pause")
-        watching = nodes.command(
-            "set", "n4", "--weight", "0", "--yes", "--data", str(nodes.local.directory)
-        )
-        until(lambda: not db.transfers().is_over, what="a plan")
-        watching.send_signal(signal.SIGINT)
-        watching.communicate(timeout=20)
+        words = ("set", "n4", "--weight", "0", "--yes", "--data", str(nodes.local.directory))
+        with finished(nodes.command(*words)) as watching:
+            until(lambda: not db.transfers().is_over, what="a plan")
+            watching.send_signal(signal.SIGINT)
+            watching.communicate(timeout=20)
         assert watching.returncode == 130
         assert db.transfers().is_paused
         db.change("transfers --resume")

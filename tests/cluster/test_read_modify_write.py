@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -79,10 +80,13 @@ def test_concurrent_read_modify_writes_of_one_key_all_succeed_and_none_is_lost(
             replaced.add(read.value)
 
     async def change_together() -> None:
-        clients = [kvclient.AsyncClient(nodes.seeds) for _ in range(8)]
-        await clients[0].put("hot", b"first")
-        await asyncio.gather(*(change(db, f"c{at}") for at, db in enumerate(clients)))
-        await asyncio.gather(*(db.close() for db in clients))
+        async with AsyncExitStack() as stack:
+            clients = [
+                await stack.enter_async_context(kvclient.AsyncClient(nodes.seeds, timeout=60))
+                for _ in range(8)
+            ]
+            await clients[0].put("hot", b"first")
+            await asyncio.gather(*(change(db, f"c{at}") for at, db in enumerate(clients)))
 
     asyncio.run(change_together())
     with nodes.client() as db:

@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from tests.cluster.test_members import members
-from tests.support.nodes import Nodes, until
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -17,9 +17,9 @@ KEYS = [f"k{number}" for number in range(300)]
 
 
 def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(5)
+    nodes = cluster(5, settings=NO_SUSPICION)
     with nodes.client("n1") as db:
-        db.put_many(dict.fromkeys(KEYS, b"before"))
+        db.put_many(dict.fromkeys(KEYS, b"before"), w=3)
         for node in ("n3", "n4", "n5"):
             nodes.kill(node)
         status, printed = nodes.run("recover", "--lost", "n2,n3,n4", "--yes")
@@ -39,7 +39,7 @@ def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[...
 
 
 def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[..., Nodes]) -> None:
-    nodes = cluster(4)
+    nodes = cluster(4, settings=NO_SUSPICION)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
         status, printed = nodes.run("recover", "--yes")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -27,9 +28,12 @@ def test_concurrent_updates_with_a_merge_function_lose_no_item(trio: Nodes) -> N
             )
 
     async def add_together() -> None:
-        clients = [kvclient.AsyncClient(trio.seeds) for _ in range(6)]
-        await asyncio.gather(*(add(db, f"c{at}") for at, db in enumerate(clients)))
-        await asyncio.gather(*(db.close() for db in clients))
+        async with AsyncExitStack() as stack:
+            clients = [
+                await stack.enter_async_context(kvclient.AsyncClient(trio.seeds, timeout=60))
+                for _ in range(6)
+            ]
+            await asyncio.gather(*(add(db, f"c{at}") for at, db in enumerate(clients)))
 
     asyncio.run(add_together())
 

@@ -11,6 +11,7 @@ import json
 import random
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -22,7 +23,7 @@ import kvnode
 from kvnode.cli.cluster.local import LocalCluster
 from kvproto import kv_pb2
 from tests.support import upgrade_client
-from tests.support.nodes import NO_SUSPICION, Nodes, finished, until
+from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.upgrade_client import KEYS
 
@@ -165,12 +166,17 @@ def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees
         upgrade_client.write_values(db)
         stack.enter_context(working_client(nodes, trees("0.1.0"), "old"))
         for name in nodes.ids:
-            for change in (db.create_keyspace, functools.partial(db.alter_keyspace, n=2)):
-                # The call retries until its timeout, and is uncertain if that interrupts a retry.
+            # Each call retries until its timeout, and is uncertain if that interrupts a retry.
+            with ThreadPoolExecutor(2) as pool:
+                changes = [
+                    pool.submit(db.create_keyspace, "default", timeout=2.0),
+                    pool.submit(db.alter_keyspace, "default", n=2, timeout=2.0),
+                ]
+            for change in changes:
                 with pytest.raises(
                     (kvclient.Unavailable, kvclient.Uncertain), match="node's version"
                 ):
-                    change("default", timeout=2.0)
+                    change.result()
             assert {nodes.status(each).epoch for each in nodes.ids} == {1}
             upgrade(nodes, name)
         db.create_keyspace("orders")
@@ -184,7 +190,7 @@ def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees
 def test_collections_wait_for_a_node_newer_than_0_1_0(released: Released) -> None:
     """A node of 0.1.0 stores the entries that it is sent, and keeps them apart from plain keys."""
     nodes = released("0.1.0")
-    with nodes.client() as db:
+    with kvclient.Client(nodes.seeds, timeout=20, bounds=PATIENT_CLIENT) as db:
         room = db.collection("room")
         db.put("k", b"plain")
         with pytest.raises(kvclient.Unavailable, match="upgrade"):
@@ -313,9 +319,8 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
 """
     run(old.python(create_users, nodes.seeds, directory / "certs"))
     # A denied write that was also sent to a second node, which has not answered, is uncertain.
-    patient = kvclient.Bounds(silence_ms=60_000, hedge_share=0, hedge_burst=0)
     connect = functools.partial(
-        kvclient.Client, tls=directory / "certs", timeout=20, bounds=patient
+        kvclient.Client, tls=directory / "certs", timeout=20, bounds=PATIENT_CLIENT
     )
     for name in nodes.ids:
         nodes.stop(name)

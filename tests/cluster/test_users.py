@@ -21,7 +21,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvproto import kv_pb2
 from kvproto.tls import TLS
-from tests.support.nodes import until, wait_for_topology
+from tests.support.nodes import PATIENT_CLIENT, until, wait_for_topology
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,14 @@ def certs(cluster: Cluster) -> Path:
 
 
 def client(cluster: Cluster, user: str, password: str) -> kvclient.Client:
-    return kvclient.Client(cluster.seeds, tls=certs(cluster), user=user, password=password)
+    return kvclient.Client(
+        cluster.seeds,
+        tls=certs(cluster),
+        user=user,
+        password=password,
+        timeout=60,
+        bounds=PATIENT_CLIENT,
+    )
 
 
 def command(cluster: Cluster, *words: str, typed: str = "") -> tuple[int, str]:
@@ -151,6 +158,7 @@ def page(cluster: Cluster, path: str, login: str = "") -> int:
         with urllib.request.urlopen(request, timeout=20, context=context) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
+        error.close()
         is_challenged = error.headers.get("WWW-Authenticate", "").startswith("Basic")
         return error.code if is_challenged is (error.code == 401) else 0
 

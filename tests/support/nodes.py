@@ -41,6 +41,12 @@ NO_SUSPICION = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
 """Settings with which no node suspects another, however busy the machine is. They are for tests
 that send a request once, without a client's retries. A dead node is still detected.
 """
+PATIENT_CLIENT = kvclient.Bounds(
+    silence_ms=60_000, hedge_share=0, hedge_burst=0, last_attempt_ms=1_000
+)
+"""Bounds with which a client has one attempt of an operation in flight, and starts none in the last
+second. A refused write then does not become uncertain because the machine is busy.
+"""
 _KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 _PROGRESS = re.compile(
     r"^(loaded|verified|saved|restored|imported|exported|counted) [\d,]+( of [\d,]+)? "
