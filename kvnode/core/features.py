@@ -58,16 +58,28 @@ class PeerLevels:
     harm, pass `unknown=FeatureLevel.V0_1`.
     """
 
-    __slots__ = ("_levels",)
+    __slots__ = ("_levels", "_remembered")
 
     def __init__(self, own_number: int) -> None:
         self._levels = {own_number: CURRENT_LEVEL}
+        self._remembered: dict[int, FeatureLevel] = {}
 
     def record(self, node: int, level: FeatureLevel) -> None:
         """Record the feature level that a peer announced. A downgrade of the peer lowers its
         level.
         """
         self._levels[node] = level
+
+    def remember(self, node: int, level: FeatureLevel) -> None:
+        """Record the level that a peer announced to an earlier process of this node."""
+        self._remembered[node] = level
+
+    def unconfirmed(self, feature: FeatureLevel, members: Iterable[Member]) -> list[str]:
+        """Return the ids of the members whose last known level, even from before a restart of this
+        node, does not include a feature. The peer may have been downgraded since.
+        """
+        known = self._remembered | self._levels
+        return [member.id for member in members if known.get(member.number, 0) < feature]
 
     def supports(self, node: int, feature: FeatureLevel) -> bool:
         """Return whether one peer supports a feature."""

@@ -60,8 +60,10 @@ def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
 
 
 def _request_bytes_max(limits: Limits) -> int:
-    """Return the size limit of a request, which must fit a full frame or the largest value."""
-    return max(limits.value_bytes, limits.frame_bytes) + _BESIDE_BYTES
+    """Return the size limit of a request, which must fit a full frame, or a conditional write
+    with its new value and its expected one.
+    """
+    return max(2 * limits.value_bytes, limits.frame_bytes) + _BESIDE_BYTES
 
 
 OTHER_CLUSTER = "this node belongs to another cluster"

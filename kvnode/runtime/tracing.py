@@ -16,6 +16,7 @@ See https://www.w3.org/TR/trace-context/. kvnode.runtime.span_export exports the
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import compress
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvnode.core.messages import (
@@ -26,8 +27,10 @@ from kvnode.core.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
     Status,
+    WriteKind,
 )
 from kvproto import kv_pb2, peer_pb2
+from kvproto.conditional import Action
 from kvproto.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
@@ -57,26 +60,35 @@ class Tracing:
     """Tracks the operations on one node that carry a distributed trace context.
 
     Given the id of a request sent to a peer, `origin_of` returns the client session or peer
-    and the id of the operation that caused the request.
+    and the id of the operation that caused the request. A Paxos request serves a whole batch of
+    conditional operations, for which `origins_of_round` returns the same.
     """
 
-    def __init__(self, origin_of: Callable[[int], tuple[int, int] | None]) -> None:
+    def __init__(
+        self,
+        origin_of: Callable[[int], tuple[int, int] | None],
+        origins_of_round: Callable[[int], Iterable[tuple[int, int]]] = lambda _: (),
+    ) -> None:
         self.open: dict[tuple[int, int], Open] = {}
         """The traced operations by origin and id. Callers skip tracing while this is empty."""
         self._origin_of = origin_of
+        self._origins_of_round = origins_of_round
         self.begin_span: Callable[[str, Trace], Span] | None = None
         """Starts a named span. None if spans are not exported."""
 
     def on_client_frame(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
         """Start tracking the traced operations in a client's frame."""
         names = dict.fromkeys(frame.gets.id, "get") | dict.fromkeys(frame.puts.id, "put")
-        self._begin_traced(session, frame, names)
+        self._begin_traced(session, frame, names | conditional_names(frame.puts))
 
     def on_peer_frame(self, node: int, frame: peer_pb2.PeerFrame) -> None:
         """Start tracking the traced requests in a peer's frame."""
-        names = dict.fromkeys(frame.reads.id, "replica get")
-        names |= dict.fromkeys(frame.writes.id, "replica put")
-        names |= dict.fromkeys(frame.forwards.puts.id, "put")
+        reads, writes, forwards = frame.reads, frame.writes, frame.forwards.puts
+        names = dict.fromkeys(reads.id, "replica get") | dict.fromkeys(writes.id, "replica put")
+        names |= dict.fromkeys(compress(reads.id, reads.ballot), "replica prepare")
+        are_proposals = (kind == WriteKind.PROPOSAL for kind in writes.kind)
+        names |= dict.fromkeys(compress(writes.id, are_proposals), "replica accept")
+        names |= dict.fromkeys(forwards.id, "put") | conditional_names(forwards)
         self._begin_traced(-node, frame, names)
 
     def _begin_traced(self, origin: int, frame: Carrier, names: Mapping[int, str]) -> None:
@@ -93,8 +105,13 @@ class Tracing:
     def propagate(self, frame: Carrier, messages: Iterable[Any]) -> None:
         """Add the trace context of the requests among `messages` to the frame that carries them."""
         requests = [message.id for message in messages if isinstance(message, _REQUESTS)]
-        found = ((number, self.open.get(self._origin_of(number) or (0, 0))) for number in requests)
+        found = ((number, self._cause_of(number)) for number in requests)
         inject(frame, [(number, each.trace) for number, each in found if each is not None])
+
+    def _cause_of(self, request_id: int) -> Open | None:
+        """Return the first traced operation that a request to a peer serves, if there is one."""
+        origins = (self._origin_of(request_id), *self._origins_of_round(request_id))
+        return next((self.open[each] for each in origins if each in self.open), None)
 
     def end(self, origin: int, answers: Iterable[Any]) -> None:
         """End the spans of the operations that these answers complete."""
@@ -139,6 +156,21 @@ class Tracing:
 
     def _begin_span(self, name: str, trace: Trace) -> Span | None:
         return self.begin_span(name, trace) if self.begin_span else None
+
+
+def conditional_name(action: int) -> str:
+    """Return the name of a conditional operation in spans and metrics."""
+    return "get_latest" if action == Action.READ else "conditional"
+
+
+def conditional_names(puts: kv_pb2.Puts) -> dict[int, str]:
+    """Return the names of the conditional operations in a frame, by id. It may be malformed."""
+    places = range(min(len(puts.id), len(puts.flags), len(puts.value)))
+    return {
+        puts.id[place]: conditional_name(int.from_bytes(puts.value[place][:1]))  # the action
+        for place in places
+        if puts.flags[place] & kv_pb2.PUT_CONDITIONAL
+    }
 
 
 def trace_of(metadata: Iterable[tuple[str, Any]]) -> Trace | None:

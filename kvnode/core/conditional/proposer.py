@@ -78,6 +78,7 @@ _BACKOFF_US = 2_000
 _DOUBLINGS_MAX = 6
 _NOTHING = Encoded(b"")
 _DAMAGED = "the key's record on this node is damaged"
+_RECEIPT_LOST = "later writes have replaced the receipt that would show whether it has"
 
 Reason = tuple[ErrorCode, str]
 
@@ -115,6 +116,7 @@ class ProposerStats:
     """How often this node took a new ballot for a partition."""
     retries: int = 0
     """How many rounds were refused or timed out, and started again."""
+    failed_conditions: int = 0
 
 
 class KeyProposer:
@@ -206,6 +208,12 @@ class KeyProposer:
         if round_ is None or (phase is Phase.ACCEPT and len(round_.calls) == round_.size):
             return None
         return round_.key
+
+    def origins_of(self, round_id: int) -> list[tuple[int, int]]:
+        """Return the origin and the id of each operation that a round decides, for tracing."""
+        round_ = self.rounds.get(round_id)
+        calls = round_.calls[: round_.size] if round_ else ()
+        return [(call.origin, call.write.id) for call in calls]
 
     def run(self) -> None:
         """Handle the timers that are due, and start the rounds that are ready."""
@@ -437,9 +445,14 @@ class KeyProposer:
         context = sign_context(self._cluster_key, round_.key, round_.context)
         acked = tuple(round_.granted)
         for call, result in zip(round_.calls, round_.results, strict=False):
+            if call.is_proposed and result.verdict is Verdict.FORGOTTEN:
+                # The client would repeat the write under a new id, although it may have succeeded.
+                self._answer(call, failure_of(call, ErrorCode.UNCERTAIN, _RECEIPT_LOST))
+                continue
             self._answer(
                 call, PutResult(call.write.id, context, acked, 0, 0, encode_result(result))
             )
+            self.stats.failed_conditions += result.verdict in (Verdict.FAILED, Verdict.UNRECORDED)
         del round_.calls[: round_.size]
         round_.failures, round_.results = 0, []
         if round_.calls:

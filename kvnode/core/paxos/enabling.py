@@ -41,7 +41,7 @@ class ConditionalWritesSwitch:
     def enable(self, now: Instant) -> str:
         """Propose the change, unless that is in progress. Return why it is impossible, or ""."""
         members, feature = self._topology().members, FeatureLevel.CONDITIONAL_WRITES
-        if unknown := self._peer_levels.lacking(feature, members, unknown=FeatureLevel.V0_1):
+        if unknown := self._peer_levels.unconfirmed(feature, members):
             return (
                 "the cluster's first conditional call needs every node to confirm that it runs "
                 f"version 0.3.0 or later, and {listed(unknown)} could not be asked: start or "

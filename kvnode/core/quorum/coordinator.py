@@ -135,8 +135,6 @@ class Coordinator:
         """Return who requested an operation (a client session, or minus the number of a forwarding
         node) and the id that the requester gave it. Return None if the operation has ended.
         """
-        if (round_ := self.conditional.rounds.get(op_id)) is not None:
-            return round_.calls[0].origin, round_.calls[0].write.id
         op = self._ops.table.get(op_id)
         if isinstance(op, WriteOp):
             return op.origin, op.writes[op_id - op.id].id

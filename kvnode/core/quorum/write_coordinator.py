@@ -298,6 +298,8 @@ class WriteCoordinator:
         """
         replica, operation = self._replica, write.operation
         assert operation.feature is not None
+        if type(operation) is Conditional and replica.topology.has_conditional_writes:
+            return False  # A downgraded member is turned away, and is then like any that is down.
         if not (older := replica.peer_levels.lacking(operation.feature, replica.topology.members)):
             return False
         text = f"{older[0]} runs a version that does not support {operation.feature_name}"

@@ -12,6 +12,7 @@ from itertools import accumulate
 from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.registry import Collector
 
+from kvnode.core.conditional.proposer import ProposerStats
 from kvnode.core.node import Node
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies
@@ -82,6 +83,7 @@ def node_metrics(
         ("Extra (hedged) requests sent because a replica was slow."),
         node.coordinator.hedges,
     )
+    yield from _conditional_metrics(node.coordinator.conditional.stats)
     yield "counter", "turns", "Iterations of the node's event processing loop.", pump.turns
     yield "counter", "events", "Events handled by the node's event processing loop.", pump.events
     yield "counter", "writes", "Write batches submitted to the store.", engine.written
@@ -107,6 +109,38 @@ def node_metrics(
         engine.free_bytes,
     )
     yield "counter", "busy_seconds", "Seconds that the node's main thread was busy.", busy_seconds()
+
+
+def _conditional_metrics(stats: ProposerStats) -> Iterable[Metric]:
+    """Yield the metrics of the conditional operations for which this node was the proposer."""
+    for name, text, count in (
+        (
+            "conditions_failed",
+            "Attempts of conditional writes that this node decided, and whose condition was false.",
+            stats.failed_conditions,
+        ),
+        (
+            "conditional_prepares",
+            "Paxos PREPARE rounds (quorum reads) that this node began for conditional calls.",
+            stats.prepares,
+        ),
+        (
+            "conditional_accepts",
+            "Paxos ACCEPT rounds (quorum writes) that this node began for conditional calls.",
+            stats.accepts,
+        ),
+        (
+            "conditional_retries",
+            "Paxos rounds for conditional calls that were refused or timed out, and began again.",
+            stats.retries,
+        ),
+        (
+            "conditional_ballots",
+            "Paxos ballots that this node took in order to become the proposer of a partition.",
+            stats.ballots,
+        ),
+    ):
+        yield "counter", name, text, count
 
 
 class Timings(Collector):

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 
 from kvnode.core.messages import ErrorCode, Failure, Result
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.tracing import Tracing
+from kvnode.runtime.tracing import Tracing, conditional_names
 from kvproto import kv_pb2
 
 BOUNDS_US = tuple(
@@ -27,7 +27,9 @@ BOUNDS_US = tuple(
 
 One more bucket holds all slower operations.
 """
-OPERATIONS = ("get", "put", "delete", "increment", "touch", "list", "restore")
+OPERATIONS = (
+    "get", "put", "delete", "increment", "touch", "conditional", "get_latest", "list", "restore",
+)  # fmt: skip
 OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
 """Outcome labels, indexed by error code. Index 0 is success."""
 
@@ -99,7 +101,7 @@ class PendingOperations:
             puts = frame.puts
             self._since.update(dict.fromkeys(puts.id[:], (self._puts, now)))
             if puts.flags:  # without flags, the usual case, all are plain puts
-                self._classify_puts(puts.id, puts.flags, now)
+                self._classify_puts(puts, now)
 
     def end(self, answers: Iterable[Result]) -> None:
         """Record the latencies of answered operations. Results with unknown ids are ignored."""
@@ -125,14 +127,20 @@ class PendingOperations:
         if self._tracing.open:
             self._tracing.forget(self._session)
 
-    def _classify_puts(self, ids: Iterable[int], flags: Iterable[int], now: int) -> None:
+    def _classify_puts(self, puts: kv_pb2.Puts, now: int) -> None:
         deletes, increments = self._latencies["delete"], self._latencies["increment"]
         touches = self._latencies["touch"]
+        has_conditional = False
         # The lengths need not be checked here: a malformed frame ends its stream anyway.
-        for number, flag in zip(ids, flags, strict=False):
+        for number, flag in zip(puts.id, puts.flags, strict=False):
             if flag & kv_pb2.PUT_DELETE:
                 self._since[number] = (deletes, now)
             elif flag & kv_pb2.PUT_INCREMENT:
                 self._since[number] = (increments, now)
             elif flag & kv_pb2.PUT_TOUCH:
                 self._since[number] = (touches, now)
+            elif flag & kv_pb2.PUT_CONDITIONAL:
+                has_conditional = True
+        if has_conditional:
+            for number, name in conditional_names(puts).items():
+                self._since[number] = (self._latencies[name], now)

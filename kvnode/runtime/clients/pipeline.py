@@ -5,7 +5,7 @@ that stream wherever its request arrived, so that it never delays small response
 
 Invariants:
 - A read whose value does not fit in this stream's queue, or in the memory budget of all clients, is
-  answered with a short OVERLOADED failure.
+  answered with a short OVERLOADED failure. A failed condition is then reported without the value.
 - A client that keeps sending requests without reading the responses loses its stream.
 - A client with outstanding operations receives a frame in at least every second heartbeat interval.
 
@@ -26,10 +26,12 @@ from kvnode.core.messages import (
     Failure,
     GetResult,
     Outcome,
+    PutResult,
     Result,
     SessionId,
 )
 from kvnode.core.settings import Limits
+from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.clients.latencies import Latencies, PendingOperations
 from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import Outgoing, ResponseTime
@@ -190,6 +192,8 @@ class ClientStream:
             self.read_task.cancel()
 
     def _is_large(self, result: Result) -> bool:
+        if type(result) is PutResult:
+            return len(result.number) > self._bulk_bytes
         if type(result) is not GetResult:
             return False
         if result.detail is not None:
@@ -233,7 +237,9 @@ class ClientStream:
 
 
 def shortened(result: Result, *, retry_ms: int = OVERLOADED_RETRY_MS) -> Result:
-    """Return an OVERLOADED failure in place of a read's result, if the failure is smaller."""
+    """Return a short response in place of a result with a value. A read fails as OVERLOADED."""
+    if isinstance(result, PutResult):
+        return without_value(result, _QUEUE_FULL, retry_ms)
     if not isinstance(result, GetResult):
         return result
     failure = Failure(result.id, ErrorCode.OVERLOADED, Outcome.NONE, _QUEUE_FULL, retry_ms, ())
@@ -250,8 +256,12 @@ def payload(results: Iterable[Result]) -> int:
                 size += _detail_bytes(result.detail)
         elif isinstance(result, DigestResult):
             size += 16
+        elif isinstance(result, Failure):
+            size += 128 + len(result.message)
         else:
-            size += 128 + len(result.message if isinstance(result, Failure) else result.context)
+            size += 128 + len(result.context)
+            if result.number:  # The result of a conditional operation can hold a whole value.
+                size += len(result.number)
     return size
 
 

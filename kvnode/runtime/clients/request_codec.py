@@ -62,6 +62,10 @@ def _touch(value: bytes, expires_ms: int) -> Touch:
 
 
 def _conditional(value: bytes, expires_ms: int) -> Conditional:
+    if expires_ms:
+        raise InvalidOperation(
+            "a conditional operation takes its TTL from its request, so expires_ms must be 0"
+        )
     try:
         return Conditional.decode(value)
     except MalformedConditional as exc:
@@ -81,6 +85,7 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
 
 # These are copied because an attribute of the generated module is slow to look up.
 _IN_COLLECTION, _EXPLICIT = int(kv_pb2.IN_COLLECTION), int(kv_pb2.PUT_EXPLICIT)
+_CONDITIONAL = int(kv_pb2.PUT_CONDITIONAL)
 _DIRECT, _EXPLAIN = int(kv_pb2.GET_DIRECT), int(kv_pb2.GET_EXPLAIN)
 
 _BUILDERS = {flags: build for flags, _, build in _OPERATIONS}
@@ -154,7 +159,8 @@ def decode_puts(
 ) -> tuple[list[ClientWrite], list[Failure]]:
     """Decode the writes of a frame.
 
-    The expiry of a forwarded write is final, because its sender has applied the default TTL.
+    The expiry of a forwarded write is final, because its sender has applied the default TTL. A
+    conditional operation has no expiry until its proposer computes one.
     """
     writes: list[ClientWrite] = []
     failures: list[Failure] = []
@@ -173,7 +179,8 @@ def decode_puts(
                 _check_entry_flags(flags, collection)
             if (build := _BUILDERS.get(flags & _WRITE_FLAGS)) is None:
                 raise InvalidOperation(f"a write cannot combine the flags {flags & _WRITE_FLAGS}")
-            operation = build(value, requested_expiry(expires_ms) if is_forwarded else expires_ms)
+            is_final = is_forwarded and not flags & _CONDITIONAL
+            operation = build(value, requested_expiry(expires_ms) if is_final else expires_ms)
             writes.append(
                 validator.build_write(
                     op_id, spaces[space], key, collection, w, deadline, context, write_id,

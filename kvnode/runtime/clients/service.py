@@ -430,7 +430,8 @@ class ClientService:
         limit = self.limits.operations_per_client
         if stream.outstanding > limit:
             return ErrorCode.OVERLOADED, f"this client has more than {limit:,} operations in flight"
-        if stream.outstanding_bytes > self.limits.client_bytes:
+        # A single operation may exceed the limit, because a conditional one can carry two values.
+        if stream.outstanding_bytes > self.limits.client_bytes and stream.outstanding > 1:
             text = f"this client has more than {self.limits.client_bytes:,} bytes in flight"
             return ErrorCode.OVERLOADED, text
         if not self._requests.has_room(size, held=stream.held_bytes):

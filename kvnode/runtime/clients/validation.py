@@ -36,8 +36,10 @@ from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
+from kvnode.runtime.clients.conditional_checks import check_conditional
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvnode.runtime.clients.requests import Read
 from kvproto.expiry import NEVER
@@ -149,7 +151,9 @@ class Validator:
         stored_key = storage_key(keyspace, key, collection)
         if w > keyspace.n:
             raise InvalidOperation(f"w must be 1 to {keyspace.n}, got {w}")
-        if (size := len(operation.value)) > (limit := self._limits.value_bytes):
+        if type(operation) is Conditional:
+            check_conditional(operation.request, stored_key, value_bytes=self._limits.value_bytes)
+        elif (size := len(operation.value)) > (limit := self._limits.value_bytes):
             raise InvalidOperation(f"value must be at most {limit:,} bytes, got {size:,}")
         if len(write_id) != WRITE_ID_BYTES or not timestamp:
             raise InvalidOperation(

@@ -24,6 +24,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, ClientWrite, Event, PeerRequests, ReplicaWrite
 from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, metadata_end
+from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clock import Clock
 from kvnode.storage.port import Engine
 
@@ -74,8 +75,11 @@ def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
         ends = [(Family.RECORDS, key, _payload(record)) for key, record in copies]
     for put in puts:
         is_owned = put.key in needs.records
-        place = (Family.RECORDS, put.key) if is_owned else (Family.HINTS, needs.hints[0])
-        ends.append((*place, put.operation.value))
+        if type(put.operation) is not Conditional:
+            place = (Family.RECORDS, put.key) if is_owned else (Family.HINTS, needs.hints[0])
+            ends.append((*place, put.operation.value))
+        elif is_owned:  # A conditional write never becomes a hint.
+            ends.append((Family.RECORDS, put.key, put.operation.request.value))
     return [end for end in ends if len(end[2]) >= STAGED_FROM]
 
 

@@ -57,6 +57,7 @@ from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.peers.codec import FORMAT, BadFrame
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
+from kvnode.runtime.peers.remembered_levels import LEVELS, decode_levels, encode_levels
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, digest_of_owners, encode_topology
 from kvnode.storage.port import (
@@ -180,6 +181,8 @@ class NodeIdentity:
         them.
         """
         self._peers: dict[str, Incarnation] = {}
+        self._levels: dict[int, FeatureLevel] = {}
+        """The feature level of each incarnation in `_peers`, if it is known."""
         self._unwritten: deque[WriteBatch] = deque()
         """Metadata writes that wait for a stalled or full store to accept writes again.
 
@@ -196,7 +199,7 @@ class NodeIdentity:
         This must happen before the node coordinates any write.
         """
         batch = WriteBatch()
-        found = self._engine.multi_get(Family.META, [_OWN_START])[0]
+        found, levels = self._engine.multi_get(Family.META, [_OWN_START, LEVELS])
         if isinstance(found, ReadFailure):
             raise StorageDamaged(
                 f"this node's restart counter cannot be read from its store: {found.reason}"
@@ -204,11 +207,19 @@ class NodeIdentity:
         self._start_before = found
         previous, *incarnations = _unpack_start(found) if found is not None else (0,)
         self._peers = known_peers(self._engine)
+        if isinstance(levels, bytes):  # Unreadable levels are announced again in the handshakes.
+            self._load_levels(levels)
         self.start_number = previous + 1
         self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
         batch.put(Family.META, _OWN_START, self._packed_start())
         self._engine.write(batch)
         self._engine.flush()
+
+    def _load_levels(self, data: bytes) -> None:
+        self._levels = decode_levels(data)
+        for member in self.topology.members:
+            if level := self._levels.get(self.known_incarnation(member.id).incarnation):
+                self._node.peer_levels.remember(member.number, level)
 
     def on_linked(self, frame: peer_pb2.PeerFrame) -> None:
         """Record a peer's feature level after a successful handshake in either direction."""
@@ -239,20 +250,39 @@ class NodeIdentity:
 
         A node that missed many changes or lost its disk may know none of the current members.
         """
-        return self.is_older(frame) and level_of(frame.hello) >= FeatureLevel.TOPOLOGY_CHANGES
+        is_understood = level_of(frame.hello) >= FeatureLevel.TOPOLOGY_CHANGES
+        return self.is_older(frame) and is_understood and not self.outdated(frame.hello)
 
     def outdated(self, hello: peer_pb2.Hello) -> str | None:
         """Return why the sender's kvnode version is too old for this cluster, or None if it is not.
 
         A version that does not support online topology changes cannot join a cluster that has had
         one. It would store and forward only part of the topology, and find nothing in the keyspaces
-        created since.
+        created since. A version without conditional writes cannot join a cluster that uses them,
+        because it would treat two Paxos proposals as siblings.
         """
+        is_old = level_of(hello) < FeatureLevel.CONDITIONAL_WRITES
+        if is_old and self.topology.has_conditional_writes:
+            return self._lacks_conditional_writes(hello.node)
         if level_of(hello) >= FeatureLevel.TOPOLOGY_CHANGES or self.topology.epoch <= FIRST_EPOCH:
             return None
         return (
             f"{hello.node} runs a version of kvnode that is too old for cluster "
             f"{self.topology.name}, whose topology was changed online: upgrade that node"
+        )
+
+    def outdated_since_handshake(self, number: int) -> str | None:
+        """Return why a connected peer's version has become too old for this cluster, or None."""
+        topology, feature = self.topology, FeatureLevel.CONDITIONAL_WRITES
+        if not topology.has_conditional_writes or self._node.peer_levels.supports(number, feature):
+            return None
+        member = topology.by_number(number)
+        return self._lacks_conditional_writes(f"#{number}" if member is None else member.id)
+
+    def _lacks_conditional_writes(self, peer: str) -> str:
+        return (
+            f"{peer} runs a version of kvnode that is too old for cluster {self.topology.name}, "
+            "which uses conditional writes: start that node with version 0.3.0 or later"
         )
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:
@@ -292,8 +322,13 @@ class NodeIdentity:
             # A peer restored from backup will raise its start count to this value once it learns
             # the count that we have recorded.
             claim = claim._replace(start=known.start + 1)
+        batch = WriteBatch()
         if claim.incarnation != known.incarnation and claim.start > known.start:
-            self._remember(hello.node, claim)
+            self._peers[hello.node] = claim
+            batch.put(Family.META, _PEER_START + hello.node.encode(), claim.pack())
+        self._remember_level(hello, batch)
+        if batch:
+            self._write(batch)
         if hello.known_incarnation not in (0, *self._incarnations):
             self._on_unknown_incarnation(hello)
         # Raise our start count above the peer's record only after the peer has accepted this node.
@@ -343,11 +378,13 @@ class NodeIdentity:
         if hlc > clock.last:
             clock.observe(Timestamp(hlc), self._wall_ms())
 
-    def _remember(self, peer: str, incarnation: Incarnation) -> None:
-        self._peers[peer] = incarnation
-        batch = WriteBatch()
-        batch.put(Family.META, _PEER_START + peer.encode(), incarnation.pack())
-        self._write(batch)
+    def _remember_level(self, hello: peer_pb2.Hello, batch: WriteBatch) -> None:
+        """Add the feature levels of the peers' newest incarnations to `batch`, if they changed."""
+        known = self._levels | {hello.incarnation: level_of(hello)}
+        newest = (each.incarnation for each in self._peers.values())
+        if (levels := {each: known[each] for each in newest if each in known}) != self._levels:
+            self._levels = levels
+            batch.put(Family.META, LEVELS, encode_levels(levels))
 
     def _on_unknown_incarnation(self, hello: peer_pb2.Hello) -> None:
         """Mark the store as possibly missing writes (unproven).
@@ -604,6 +641,8 @@ class NodeIdentity:
         self._followed.set()
         self._ownership.follow(topology)
         log.info("topology_changed epoch=%d members=%d", topology.epoch, len(topology.members))
+        if topology.has_conditional_writes and not self.topology.has_conditional_writes:
+            log.info("conditional_writes_enabled epoch=%d", topology.epoch)
         self._replica.follow(topology)
         if self.pump is not None:
             self.pump.submit(TopologyChanged(topology))

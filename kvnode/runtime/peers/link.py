@@ -6,6 +6,7 @@ transport (kvnode.runtime.peers.links.Transport) opens and closes the streams.
 
 Invariants:
 - Requests on one stream keep their order.
+- A request is sent at most once. It is dropped with a lost stream, and never sent on the next one.
 - A newer topology travels ahead of the first request that depends on it.
 - The queue towards a peer is bounded. If it overflows, the peer's streams are ended.
 - The pause between connection attempts never exceeds `reconnect_ms`, unless this node is not a
@@ -30,6 +31,7 @@ from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     ClientWrite,
     PeerMessage,
+    PutResult,
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
@@ -84,6 +86,8 @@ def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a lar
         return 32 + len(message.key)
     if kind is ClientWrite:
         return 128 + len(message.key) + len(message.operation.value)
+    if kind is PutResult and message.number:
+        return 64 + len(message.number)
     if kind in _EXCHANGED:
         return 64 + exchanged(message)
     if kind in _SETTLING:

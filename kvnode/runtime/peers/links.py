@@ -103,6 +103,8 @@ class Links:
                 self._drop(number, "its address changed")
             if number not in self.peers:
                 self._add(member, address)
+            elif why := self._identity.outdated_since_handshake(number):
+                self.peers[number].end(why)
         self.beat()  # the heartbeat carries the new topology
 
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:

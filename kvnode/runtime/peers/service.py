@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc
 
+from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
@@ -27,6 +28,7 @@ from kvnode.core.messages import (
     Outcome,
     PeerMessage,
     PeerRequests,
+    PutResult,
     ReplicaReadReply,
     ReplicaWriteReply,
     Status,
@@ -37,6 +39,7 @@ from kvnode.core.scan_messages import SliceResponse, refuse_slice
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import InFlight, Outgoing
@@ -182,8 +185,15 @@ class PeerService:
             accepted.end()
 
     def broadcast_topology(self) -> None:
-        """Send the new topology to every peer now, ahead of any reply that depends on it."""
+        """Send the new topology to every peer now, ahead of any reply that depends on it.
+
+        A peer that is too old for the topology is disconnected instead, and learns the reason in
+        its next handshake.
+        """
         for accepted in self._streams.values():
+            if self.identity.outdated_since_handshake(accepted.number):
+                accepted.end()
+                continue
             accepted.needs_topology = True
             if not accepted.is_bulk:
                 accepted.answer_heartbeat()
@@ -207,6 +217,8 @@ class PeerService:
         self._require_room()
         accepted = await self._handshake(kind, stream)
         self._require_room()  # again, because the store may have blocked during the handshake
+        if why := self.identity.outdated_since_handshake(accepted.number):
+            raise StreamEnded(Code.FAILED_PRECONDITION, why)
         place = (accepted.number, kind)
         for earlier in self._of(accepted.number):
             # End the peer's old stream of the same kind, and any streams from its previous run.
@@ -295,12 +307,13 @@ class PeerService:
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
         """Return the rejection for a peer's handshake, or None if the peer is accepted."""
+        if why := self.identity.outdated(frame.hello):
+            log.error("peer_refused peer=%s why=%s", frame.hello.node, why)
+            return incarnations.ClaimRefusal(why, is_final=True)
         if member is None:
             return incarnations.ClaimRefusal(
                 f"{frame.hello.node!r} is not a member", is_final=False
             )
-        if why := self.identity.outdated(frame.hello):
-            return incarnations.ClaimRefusal(why, is_final=True)
         if dissent := self.identity.dissent(frame):
             return incarnations.ClaimRefusal(dissent, is_final=False)
         number, hello = member.number, frame.hello
@@ -442,6 +455,9 @@ def _shortened(message: PeerMessage) -> PeerMessage:
     """Return a short rejection to send instead of a reply that does not fit in the queue."""
     if isinstance(message, SliceResponse):
         return refuse_slice(message, Status.REFUSED_LOAD)
+    if isinstance(message, PutResult):
+        why = "too many responses are waiting to be read by the node that forwarded the request"
+        return without_value(message, why, OVERLOADED_RETRY_MS)
     if not isinstance(message, ReplicaReadReply):
         return message
     return ReplicaReadReply(message.id, Status.REFUSED_LOAD, Encoded(b""), False)

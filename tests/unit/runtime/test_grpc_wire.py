@@ -33,10 +33,9 @@ def serve(port: int, streams: int = 4) -> grpc.aio.Server:
     return server
 
 
-@pytest.mark.parametrize("key", ["value_bytes", "frame_bytes"])
-def test_request_size_limit_fits_the_largest_value_or_frame(key: str) -> None:
-    largest = 16 << 20
-    limits = Limits(**{key: largest})
+@pytest.mark.parametrize(("key", "count"), [("value_bytes", 2), ("frame_bytes", 1)])
+def test_request_size_limit_fits_two_values_or_a_frame(key: str, count: int) -> None:
+    limits, largest = Limits(**{key: 16 << 20}), count * (16 << 20)
     taken = dict(server_options(limits))["grpc.max_receive_message_length"]
     assert largest < taken <= largest + (1 << 20)
 

@@ -27,10 +27,12 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
+from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal, denial, login_failed
 from kvnode.runtime.clients.lists import list_of
 from kvnode.runtime.clients.validation import InvalidOperation, Op, Validator, rejection
 from kvproto import kv_pb2
+from kvproto.conditional import Action
 
 _FLUSH_S = 0.5
 
@@ -94,9 +96,7 @@ def _refusal(user: User | None, op: ClientGet | ClientWrite) -> InvalidOperation
     if user is None:
         return _user_removed()
     keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
-    roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
-    if isinstance(op, ClientWrite) and op.operation.reveals_value:
-        roles.append(Role.READ)  # the response reveals the counter's value
+    roles = _roles_for(op)
     for role in roles:
         if not is_part(op.key):
             is_allowed = user.may(role, keyspace, key)
@@ -108,6 +108,17 @@ def _refusal(user: User | None, op: ClientGet | ClientWrite) -> InvalidOperation
         if not is_allowed:
             return denied(user, role, keyspace)
     return None
+
+
+def _roles_for(op: ClientGet | ClientWrite) -> tuple[Role, ...]:
+    """Return the roles that an operation needs for its key."""
+    if isinstance(op, ClientGet):
+        return (Role.READ,)
+    operation = op.operation
+    if type(operation) is Conditional and operation.request.action is Action.READ:
+        return (Role.READ,)
+    # An increment returns the counter's value, and a failed condition the key's.
+    return (Role.WRITE, Role.READ) if operation.reveals_value else (Role.WRITE,)
 
 
 def limited_user() -> User | None:

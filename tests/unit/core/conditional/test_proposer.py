@@ -7,11 +7,14 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.conditional.proposer import BATCH_MAX
+from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
+    Failure,
     Outcome,
+    PeerReplies,
     PeerSuspect,
     ReplicaRead,
     ReplicaReadReply,
@@ -183,6 +186,43 @@ def test_a_write_that_is_proposed_but_not_accepted_ends_as_uncertain(cluster):
     failure = cluster.result(write)
     assert (failure.code, failure.outcome) == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
     assert "has not responded" in failure.message
+
+
+def test_a_proposed_write_whose_receipt_was_replaced_ends_as_uncertain(cluster):
+    cluster.drops = lambda sender, receiver, message: isinstance(message, ReplicaWriteReply)
+    write = cluster.attempt(ADD, amount=1)
+    cluster.send(write)
+    cluster.settle()
+    cluster.drops = lambda *_: False
+    cluster.advance(10)
+    cluster.run(cluster.write(Put(b"5")))
+    cluster.advance(600)
+    assert cluster.result(write)[1:3] == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
+
+
+def test_an_old_member_blocks_conditional_calls_only_until_they_are_enabled(cluster):
+    first, _, old = cluster.replicas
+    cluster.nodes[first].peer_levels.record(old, FeatureLevel.V0_2)
+    cluster.disconnect(old)
+    assert cluster.call(PUT, value=b"v").verdict is Verdict.WON
+    cluster.install(replace(cluster.topology, epoch=9, has_conditional_writes=False))
+    assert "does not support conditional writes" in cluster.call(READ).message
+
+
+def test_an_older_proposer_that_rejects_a_forwarded_call_gives_a_clear_error(cluster):
+    first = cluster.replicas[0]
+    other = next(node for node in cluster.nodes if node not in cluster.replicas)
+    cluster.nodes[other].peer_levels.record(first, FeatureLevel.V0_2)
+    write = cluster.attempt(PUT, value=b"v")
+    cluster.send(write, to=other)
+    (forward,) = [each for _, _, each in cluster.network if isinstance(each, ClientWrite)]
+    cluster.network.clear()
+    code, outcome = ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED
+    rejection = Failure(forward.id, code, outcome, "flags 128 are not known here", 0, ())
+    cluster.turn(other, PeerReplies(first, forwards=[rejection]))
+    failure = cluster.result(write)
+    assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, outcome)
+    assert "supports this kind of write" in failure.message
 
 
 def test_a_lost_accept_is_sent_again_and_the_write_is_applied_once(cluster):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -190,5 +191,23 @@ def test_a_member_with_a_new_address_is_dialled_there() -> None:
             assert rig.peer.address != second.address
             rig.links.stop()
             await there.server.stop(None)
+
+    run(test)
+
+
+def test_the_link_to_an_old_version_ends_when_conditional_writes_are_enabled(caplog):
+    async def test():
+        async with Rig() as rig:
+            await rig.up()
+            enabled = replace(rig.cluster, epoch=9, has_conditional_writes=True)
+            rig.identity.follow = lambda: rig.links.follow(rig.identity.topology)
+            rig.identity.install(encode_topology(enabled))
+            assert not rig.peer.is_up
+            while "peer_refused peer=n2" not in caplog.text:
+                await rig.other.dialled.get()
+            assert "which uses conditional writes" in caplog.text
+            rig.other.hello.feature_level = 3
+            await rig.events.next(PeerDown)
+            await rig.events.next(PeerUp)
 
     run(test)

@@ -476,3 +476,29 @@ def test_feature_level_is_derived_from_the_hello_of_every_release(fields, level)
 def test_hello_has_the_feature_level_and_the_flags_that_older_releases_read() -> None:
     hello = new().hello("n2")
     assert (hello.feature_level, hello.votes, hello.counts) == (CURRENT_LEVEL, True, True)
+
+
+def unconfirmed(identity):
+    """Return the nodes, of n1 and n2, that may lack conditional writes."""
+    members = identity.topology.members[:2]
+    return identity._node.peer_levels.unconfirmed(FeatureLevel.CONDITIONAL_WRITES, members)
+
+
+def test_the_feature_level_of_a_peer_is_remembered_until_the_peer_is_downgraded():
+    engine = MemoryEngine()
+    first = start(engine)
+    assert unconfirmed(first) == ["n2"]
+    meet(first, start(MemoryEngine(), 21, name="n2"))
+    second = start(engine, 12)
+    assert unconfirmed(second) == []
+    second.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2, votes=True))
+    assert unconfirmed(start(engine, 13)) == ["n2"]
+
+
+def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incarnation(monkeypatch):
+    engine = MemoryEngine()
+    meet(start(engine), start(MemoryEngine(), 21, name="n2"))
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeIdentity, "_remember_level", lambda *_: None)
+        start(engine, 12).on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2))
+    assert unconfirmed(start(engine, 13)) == ["n2"]

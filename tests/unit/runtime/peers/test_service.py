@@ -217,6 +217,37 @@ def test_old_version_is_rejected_permanently_after_a_topology_change() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("node", ["n2", "joining"])
+@pytest.mark.parametrize("votes", [False, True], ids=["0.1.0", "0.2.0"])
+def test_old_version_is_rejected_permanently_once_conditional_writes_are_enabled(
+    node, votes, caplog
+):
+    async def test():
+        async with Site(replace(topology(), epoch=2, has_conditional_writes=True)) as site:
+            talk = site.open("Peer/Link")
+            await talk.send(hello(node, votes=votes))
+            answer = await next_response(talk)
+            assert (answer.hello.refused, answer.hello.final) == (True, True)
+            assert "which uses conditional writes" in answer.hello.reason
+            assert answer.hello.reason in caplog.text
+            assert not answer.HasField("topology")
+            await linked(site, feature_level=3)
+
+    run(test)
+
+
+def test_connected_old_version_loses_its_stream_when_conditional_writes_are_enabled():
+    async def test():
+        async with Site() as site:
+            talk = await linked(site)
+            site.identity.follow = site.peers.broadcast_topology
+            enabled = replace(topology(), epoch=2, has_conditional_writes=True)
+            site.identity.install(encode_topology(enabled))
+            await talk.end()
+
+    run(test)
+
+
 def test_requests_are_answered_on_the_stream_that_they_came_on() -> None:
     async def test() -> None:
         async with Site() as site:
