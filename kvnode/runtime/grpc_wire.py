@@ -87,8 +87,8 @@ class Stream(Protocol):
     async def read_each(self, handle: Callable[[bytes], object]) -> bool:
         """Pass each message to `handle`; see `kvproto.stream.Stream.read_each`."""
 
-    async def write(self, message: bytes) -> None:
-        """Send a message; calls must not overlap. Raise StreamEnded if the stream broke."""
+    async def write(self, *messages: bytes) -> None:
+        """Send messages; calls must not overlap. Raise StreamEnded if the stream broke."""
 
 
 UnaryMethod = Callable[[bytes, "grpc.aio.ServicerContext[bytes, bytes]"], Awaitable[bytes]]
@@ -131,9 +131,10 @@ class _Foreign:
                 return True
         return False
 
-    async def write(self, message: bytes) -> None:
+    async def write(self, *messages: bytes) -> None:
         try:
-            await self._context.write(message)
+            for message in messages:
+                await self._context.write(message)
         except Exception as exc:
             raise _Gone from exc
 

@@ -15,9 +15,9 @@ See https://www.w3.org/TR/trace-context/. kvnode.runtime.span_export exports the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import compress
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from kvnode.core.messages import (
     ClientWrite,
@@ -36,7 +36,6 @@ from kvproto.traces import Carrier, Trace, extract, inject, of_header
 OPEN_MAX = 4_096
 """The most operations that are traced at a time. Further ones run untraced."""
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientWrite)
-AnswerT = TypeVar("AnswerT")
 
 
 class Span(Protocol):
@@ -139,18 +138,6 @@ class Tracing:
     def _end_all(self, origin: int, error: str) -> None:
         for key in [key for key in self.open if key[0] == origin]:
             span = self.open.pop(key).span
-            if span is not None:
-                span.end(error)
-
-    async def step(self, name: str, trace: Trace | None, work: Awaitable[AnswerT]) -> AnswerT:
-        """Await `work`, within a span if `trace` is given. This is for work such as scans."""
-        span = None if trace is None else self._begin_span(name, trace)
-        error = "gone"
-        try:
-            answer = await work
-            error = _error_of(answer)
-            return answer
-        finally:
             if span is not None:
                 span.end(error)
 

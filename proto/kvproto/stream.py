@@ -125,17 +125,19 @@ class Stream(asyncio.Protocol):
             if error is not None:
                 raise error
 
-    async def write(self, message: bytes) -> None:
-        """Send a message, and wait while the peer applies backpressure.
+    async def write(self, *messages: bytes) -> None:
+        """Send messages in one write to the socket, and wait while the peer applies backpressure.
 
-        If this is cancelled, the message may have been sent, but never in part.
+        If this is cancelled, the messages may have been sent, but never in part.
 
         Raises:
             StreamEnded: The stream has ended.
         """
         if not self.is_writable:
             await self._wait_writable()  # a cancelled earlier write may have left unsent data
-        self.write_nowait(message)
+        for message in messages:
+            self._connection.send(message)
+        self._flush()
         if self._is_full or self._connection.unsent:
             await self._wait_writable()
 

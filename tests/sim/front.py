@@ -31,7 +31,6 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT, encode_results
-from kvnode.runtime.clients.lists import encode_page, list_of
 from kvnode.runtime.clients.request_codec import (
     decode_digests,
     decode_gets,
@@ -42,6 +41,7 @@ from kvproto import kv_pb2
 from tests.sim.host import CLUSTER_KEY, Host
 from tests.sim.listing import check_page
 from tests.sim.story import Broken
+from tests.support.list_pages import encode_page, list_of
 
 if TYPE_CHECKING:
     from tests.sim.client_stream import Stream

@@ -1,10 +1,10 @@
-"""The entry point for all reads and writes that do not arrive as frames of the Python client.
+"""The entry point for all reads, writes and scans that do not arrive on a client's stream.
 
 The unary gRPC calls and the node's own jobs use it, and so should any further front end. `Executor`
 does for these callers what the client library does for its users: it assigns write ids and
 timestamps, converts TTLs to expiry times, keeps the totals of counters, and repeats a write that
 met a newer timestamp. The operations pass through the same validation, permission checks and
-admission control as those of a frame.
+admission control as those of a frame. Scans are limited by the core's scan coordinator instead.
 
 Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
@@ -18,7 +18,7 @@ import asyncio
 import os
 from collections.abc import Hashable, Sequence
 from copy import copy
-from typing import Protocol
+from typing import Any, Protocol
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import (
@@ -33,11 +33,22 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.increments import IncrementCombiner
-from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
+from kvnode.runtime.clients.requests import (
+    Caller,
+    Read,
+    Request,
+    ScanRequest,
+    ScanResult,
+    Write,
+    WriteResult,
+)
+from kvnode.runtime.clients.rights.permits import scan_for_caller
+from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.tracing import Tracing
@@ -46,22 +57,25 @@ from kvproto.expiry import NEVER
 from kvproto.timestamps import ms_of_hlc, should_restamp
 from kvproto.traces import Trace
 
-Response = GetResult | WriteResult | Failure
-_Op = ClientGet | ClientWrite
+Response = GetResult | WriteResult | ScanResult | Failure
+_Op = ClientGet | ClientWrite | ClientList
+_Result = Result | ListResult
+_SPAN_NAMES = {ClientGet: "get", ClientWrite: "put", ClientList: "list"}
 
 
 class PendingBatch:
     """Collects the results of operations that were submitted together."""
 
     def __init__(self, ops: Sequence[_Op]) -> None:
-        self.results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
-        """The results, in no particular order."""
+        self.results: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        """The results (a `ListResult` for a scan), in no particular order."""
+        self.scans = [op for op in ops if isinstance(op, ClientList)]
         self.size = sum(map(_size, ops))
         """The approximate size of the operations in bytes."""
         self._unanswered = {op.id: op for op in ops}
-        self._received: list[Result] = []
+        self._received: list[_Result] = []
 
-    def push(self, results: list[Result]) -> None:
+    def push(self, results: Sequence[_Result]) -> None:
         """Add results, and complete the batch once all have arrived."""
         self._received += [each for each in results if self._unanswered.pop(each.id, None)]
         if not self._unanswered and not self.results.done():
@@ -72,7 +86,7 @@ class PendingBatch:
         self.push(
             [
                 rejection(op, ErrorCode.UNAVAILABLE, why)
-                if isinstance(op, ClientGet)
+                if not isinstance(op, ClientWrite)
                 else Failure(op.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, why, 0, ())
                 for op in self._unanswered.values()
             ]
@@ -87,7 +101,7 @@ class BatchHost(Protocol):
         """The reason why new operations are rejected, or "" if they are accepted."""
 
     def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
-        """Submit operations through admission control in a new session, and return the session."""
+        """Submit operations and the batch's scans in a new session, and return the session."""
 
     def forget(self, session: SessionId) -> None:
         """End a session."""
@@ -97,7 +111,7 @@ class BatchHost(Protocol):
 
 
 class Executor:
-    """Runs reads and writes with this node as their coordinator."""
+    """Runs reads, writes and scans with this node as their coordinator."""
 
     def __init__(
         self, host: BatchHost, validator: Validator, clock: HybridClock, tracing: Tracing
@@ -110,7 +124,7 @@ class Executor:
 
     async def execute(
         self,
-        requests: Sequence[Read | Write],
+        requests: Sequence[Request],
         caller: Caller,
         *,
         timeout_ms: int = 0,
@@ -123,15 +137,15 @@ class Executor:
         may still be applied after this call is cancelled.
 
         Args:
-            requests: The reads and writes.
+            requests: The reads, writes and scans.
             caller: Determines the permissions, the fair-queuing share and the trace.
             timeout_ms: The time for the whole batch. 0 means the node's default.
             require_all_valid: If any request is invalid or not permitted, run none of them, and
                 return that failure for each.
 
         Returns:
-            For each request a `Failure`, or else a `GetResult` for a read and a `WriteResult` for a
-            write.
+            For each request a `Failure`, or else a `GetResult` for a read, a `WriteResult` for a
+            write and a `ScanResult` for a scan.
         """
         token = CALLER.set(caller.principal)
         try:
@@ -144,16 +158,21 @@ class Executor:
             await self._restamp(requests, valid, results, caller)
         finally:
             CALLER.reset(token)
-        return [op if isinstance(op, Failure) else _response(valid[op.id], results) for op in ops]
+        return [
+            op if isinstance(op, Failure) else _response(self._validator, valid[op.id], results)
+            for op in ops
+        ]
 
-    def _prepare(self, op_id: int, request: Read | Write, timeout_ms: int) -> _Op | Failure:
+    def _prepare(self, op_id: int, request: Request, timeout_ms: int) -> _Op | Failure:
         """Return the core's operation for a request, or the reason why it must not run."""
         try:
             if isinstance(request, Read):
                 return self._validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
+            if isinstance(request, ScanRequest):
+                return scan_for_caller(self._validator, op_id, request, timeout_ms)
             return self._prepare_write(op_id, request, timeout_ms)
         except InvalidOperation as exc:
-            outcome = Outcome.NONE if isinstance(request, Read) else Outcome.NOT_APPLIED
+            outcome = Outcome.NOT_APPLIED if isinstance(request, Write) else Outcome.NONE
             return Failure(op_id, exc.code, outcome, str(exc), 0, ())
 
     def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
@@ -179,7 +198,7 @@ class Executor:
         )  # fmt: skip
         return validator.require_permission(write)
 
-    async def _run(self, ops: Sequence[_Op], caller: Caller) -> dict[int, Result]:
+    async def _run(self, ops: Sequence[_Op], caller: Caller) -> dict[int, _Result]:
         """Run one attempt of each operation, and return the results by operation id."""
         increments, others = {}, list[_Op]()
         for op in ops:
@@ -200,9 +219,9 @@ class Executor:
 
     async def _restamp(
         self,
-        requests: Sequence[Read | Write],
+        requests: Sequence[Request],
         ops: dict[int, _Op],
-        results: dict[int, Result],
+        results: dict[int, _Result],
         caller: Caller,
     ) -> None:
         """Repeat the writes that met a newer version, and update them in `ops` and `results`.
@@ -237,7 +256,7 @@ class Executor:
 
     def _submit(
         self, ops: Sequence[_Op], share: Hashable, traces: Sequence[Trace]
-    ) -> asyncio.Future[list[Result]]:
+    ) -> asyncio.Future[list[Any]]:
         """Pass operations to the core in a session of their own, which ends with the future."""
         batch = PendingBatch(ops)
         if why := self._host.why_closed:
@@ -247,11 +266,11 @@ class Executor:
         writes = [op for op in ops if isinstance(op, ClientWrite)]
         session = self._host.begin(batch, share, ClientOps(SessionId(0), gets, writes))
         # Each trace gets a span. Only the first operation passes a trace context on to peers.
-        name = "get" if isinstance(ops[0], ClientGet) else "put"
+        name = _SPAN_NAMES[type(ops[0])]
         for number, trace in enumerate(traces, ops[0].id):
             self._tracing.begin(session, number, name, trace)
 
-        def end_session(done: asyncio.Future[list[Result]]) -> None:
+        def end_session(done: asyncio.Future[list[Any]]) -> None:
             if traces and done.cancelled():
                 self._tracing.forget(session)
             elif traces:
@@ -267,14 +286,19 @@ def first_failure(results: Sequence[object]) -> Failure | None:
     return next((result for result in results if isinstance(result, Failure)), None)
 
 
-def _response(op: _Op, results: dict[int, Result]) -> Response:
+def _response(validator: Validator, op: _Op, results: dict[int, _Result]) -> Response:
     result = results[op.id]
     if isinstance(result, GetResult | Failure):
         return result
+    if isinstance(result, ListResult):
+        assert isinstance(op, ClientList)
+        return scan_result(validator, op, result)
     assert isinstance(op, ClientWrite)
     assert isinstance(result, PutResult)
     return WriteResult(result.context, op.timestamp, result.acked, result.number)
 
 
 def _size(op: _Op) -> int:
+    if isinstance(op, ClientList):
+        return 0
     return len(op.key) + (len(op.operation.value) if isinstance(op, ClientWrite) else 0)

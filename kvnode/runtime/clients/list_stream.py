@@ -1,5 +1,8 @@
 """The `Lists` RPC: a stream on which a client requests several scan pages concurrently.
 
+Each request is passed to the pump as soon as its bytes arrive, so requests that arrive together
+share a turn and the frames to other replicas. The pages that a turn completes share one write.
+
 Invariants:
 - A page that fails is answered with its failure, and the stream stays open.
 - A request that cannot be parsed ends the stream.
@@ -9,15 +12,18 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.scan_messages import ClientList
+from kvnode.core.messages import ErrorCode, Event, Failure, Instant, Outcome, SessionId
+from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.lists import ListCalls, encode_in_steps
+from kvnode.runtime.clients.lists import STEP_ROWS, decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
-from kvnode.runtime.clients.rights.permits import list_for_caller
+from kvnode.runtime.clients.requests import ScanRequest
+from kvnode.runtime.clients.rights.permits import scan_for_caller
+from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import now_us
@@ -29,106 +35,139 @@ from kvproto.traces import extract
 CONCURRENT_PAGES = 32
 
 
-class ListStreams:
-    """Serves the `Lists` streams of one node."""
+class _PendingPage(NamedTuple):
+    """A request whose response has not been written yet."""
+
+    wire_id: int
+    began: Instant
+    valid: tuple[ScanRequest, ClientList] | None
+    """The request and the core's form of it, or None if it was rejected."""
+
+
+class ListStream:
+    """Serves the `Lists` stream of one client.
+
+    Args:
+        session: The session under which the core returns this stream's pages.
+        validator: Checks the requests.
+        latencies: Records the latency and the trace of each page.
+        submit: Passes an event to the core.
+        why_closed: Requests are rejected while this returns a reason.
+    """
 
     def __init__(
         self,
-        listings: ListCalls,
+        session: SessionId,
         validator: Validator,
         latencies: Latencies,
         *,
+        submit: Callable[[Event], None],
         why_closed: Callable[[], str],
-        fail: Callable[[BaseException], None],
     ) -> None:
-        """Create the handler.
-
-        Requests are rejected while `why_closed` returns a reason. `fail` is called with any
-        unexpected exception.
-        """
-        self._listings = listings
+        self._session = session
         self._validator = validator
         self._latencies = latencies
+        self._tracing = latencies.tracing
+        self._submit = submit
         self._why_closed = why_closed
-        self._fail = fail
-        self._readers: dict[asyncio.Task[None], None] = {}
-
-    def end(self) -> None:
-        """End every stream, including those with pages in flight."""
-        for reader in self._readers:
-            reader.cancel()
+        self._last_id = 0
+        self._pending: dict[int, _PendingPage] = {}
+        """The pages in flight, by ids of the stream's own, because a client may repeat an id."""
+        self._finished: deque[ListResult | Failure] = deque()
+        self._has_finished, self._has_written = asyncio.Event(), asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def serve(self, calls: Stream) -> None:
-        """Serve one client's stream until it ends.
+        """Serve the stream until it ends.
 
         Raises:
             StreamEnded: The stream broke, or a request could not be parsed.
         """
-        reader = asyncio.create_task(self._read_requests(calls))
-        self._readers[reader] = None
+        self._tasks = [asyncio.create_task(work(calls)) for work in (self._read, self._write)]
         try:
-            await asyncio.wait((reader,))
+            await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            del self._readers[reader]
-            reader.cancel()
-        if not reader.cancelled():
-            reader.result()
+            self.end()
+            self._tracing.forget(self._session)
+            outcomes = await asyncio.gather(*self._tasks, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, Exception):
+                raise outcome
 
-    async def _read_requests(self, calls: Stream) -> None:
-        in_flight: dict[asyncio.Task[None], None] = {}
-        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
+    def end(self) -> None:
+        """End the stream, even if it has pages in flight."""
+        for task in self._tasks:
+            task.cancel()
 
-        def start(data: bytes) -> bool:
-            """Start a page, and return whether the stream has reached its limit."""
-            task = loop.create_task(self._answer(parse(kv_pb2.ListRequest, data), calls, writing))
-            in_flight[task] = None
-            task.add_done_callback(ended)
-            return len(in_flight) >= CONCURRENT_PAGES
+    def push(self, pages: Sequence[ListResult | Failure]) -> None:
+        """Queue finished pages for the next write."""
+        if self._tracing.open:
+            self._tracing.end(self._session, pages)
+        self._finished.extend(pages)
+        self._has_finished.set()
 
-        def ended(task: asyncio.Task[None]) -> None:
-            del in_flight[task]
-            if not task.cancelled() and (bug := task.exception()) is not None:
-                self._fail(bug)
-
+    async def _read(self, calls: Stream) -> None:
         try:
-            while await calls.read_each(start):
-                if len(in_flight) >= CONCURRENT_PAGES:
-                    await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
-            await asyncio.gather(*in_flight)
+            while await calls.read_each(self._on_request):
+                await self._wait_for_fewer_than(CONCURRENT_PAGES)
         except InvalidOperation as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
-        finally:
-            left = [*in_flight]
-            for task in left:
-                task.cancel()
-            await asyncio.gather(*left, return_exceptions=True)
+        # A client that has closed its side still receives its outstanding pages.
+        await self._wait_for_fewer_than(1)
 
-    async def _answer(self, wire: kv_pb2.ListRequest, calls: Stream, writing: asyncio.Lock) -> None:
-        """Send the page for one request, or its failure."""
-        began = now_us()
+    async def _wait_for_fewer_than(self, pages: int) -> None:
+        while len(self._pending) >= pages:
+            self._has_written.clear()
+            await self._has_written.wait()
+
+    def _on_request(self, data: bytes) -> bool:
+        """Start a page, and return whether the stream has reached its limit."""
+        wire, began = parse(kv_pb2.ListRequest, data), now_us()
+        self._last_id = page_id = self._last_id + 1
         try:
-            request = self._validated(wire)
-            trace = extract(wire).get(0)
-            page = self._listings.page(request)
-            result = await self._latencies.tracing.step("list", trace, page)
+            if wire.cluster_id not in (b"", self._validator.topology.cluster_id):
+                raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
+            if why := self._why_closed():
+                raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+            request = decode_scan(wire)
+            scan = scan_for_caller(self._validator, page_id, request, wire.timeout_ms)
         except InvalidOperation as exc:
-            result = Failure(0, exc.code, Outcome.NONE, str(exc), 0, ())
-        if isinstance(result, Failure):
-            response = kv_pb2.ListResponse(failure=encode_failure(result, self._validator))
+            self._pending[page_id] = _PendingPage(wire.id, began, None)
+            self.push([Failure(page_id, exc.code, Outcome.NONE, str(exc), 0, ())])
         else:
-            response = await encode_in_steps(self._validator, request, result)
-        self._latencies.note("list", began, result.code if isinstance(result, Failure) else 0)
-        response.id = wire.id
-        if calls.is_writable:
-            calls.write_nowait(response.SerializeToString())
-            return
-        with suppress(StreamEnded):  # the read loop reports why the stream ended
-            async with writing:
-                await calls.write(response.SerializeToString())
+            self._pending[page_id] = _PendingPage(wire.id, began, (request, scan))
+            if wire.trace and (trace := extract(wire).get(0)) is not None:
+                self._tracing.begin(self._session, page_id, "list", trace)
+            self._submit(ClientLists(self._session, (scan,)))
+        return len(self._pending) >= CONCURRENT_PAGES
 
-    def _validated(self, wire: kv_pb2.ListRequest) -> ClientList:
-        if wire.cluster_id not in (b"", self._validator.topology.cluster_id):
-            raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
-        if why := self._why_closed():
-            raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
-        return list_for_caller(self._validator, wire, wire.timeout_ms)
+    async def _write(self, calls: Stream) -> None:
+        """Write the finished pages, about `STEP_ROWS` rows or one large page at a time."""
+        while True:
+            await self._has_finished.wait()
+            responses, rows = {}, 0
+            while self._finished and rows < STEP_ROWS:
+                page = self._finished.popleft()
+                response = await self._encode(page)
+                responses[page.id] = response.SerializeToString()
+                rows += len(response.entries)
+            await calls.write(*responses.values())
+            for page_id in responses:
+                del self._pending[page_id]
+            self._has_written.set()
+            if self._finished:
+                await asyncio.sleep(0)
+            else:
+                self._has_finished.clear()
+
+    async def _encode(self, page: ListResult | Failure) -> kv_pb2.ListResponse:
+        wire_id, began, valid = self._pending[page.id]
+        if isinstance(page, Failure):
+            response = kv_pb2.ListResponse(failure=encode_failure(page, self._validator))
+        else:
+            assert valid is not None
+            request, scan = valid
+            response = await encode_page(request, scan_result(self._validator, scan, page))
+        self._latencies.note("list", began, page.code if isinstance(page, Failure) else 0)
+        response.id = wire_id
+        return response

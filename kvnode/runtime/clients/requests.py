@@ -1,4 +1,4 @@
-"""The requests that `Executor` runs, and the result of a write. They contain no protobuf types.
+"""The requests that `Executor` runs, and their results. They contain no protobuf types.
 
 A request names its key as a user does, and has not been validated. In all of them, an empty
 keyspace name means "default", and a quorum size of 0 means the keyspace's own.
@@ -6,10 +6,11 @@ keyspace name means "default", and a quorum size of 0 means the keyspace's own.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
+from kvnode.core.scan_messages import ListedKey, ScanDetail
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
 from kvproto.traces import Trace
@@ -61,6 +62,44 @@ class WriteResult(NamedTuple):
     acked: tuple[NodeNumber, ...]
     number: bytes
     """As in PutResult: a counter's new value, or "0" if a touch found no value."""
+
+
+class ScanRequest(NamedTuple):
+    """Reads one page of a keyspace's keys, or of the ordered entries of a collection."""
+
+    keyspace: str
+    what: ScanDetail = ScanDetail.KEYS
+    collection: bytes = b""
+    prefix: bytes = b""
+    start: bytes = b""
+    end: bytes = b""
+    """The range is [start, end), and an empty bound means no bound. It needs a collection."""
+    is_reverse: bool = False
+    limit: int = 0
+    """The most keys to return. 0 means a full page."""
+    cursor: bytes = b""
+    """From the previous page of the same scan, which any node may have returned."""
+    r: int = 0
+    with_entries: bool = False
+    """With `ScanDetail.COLLECTIONS`, return the entries as items instead of only the names."""
+    is_bare: bool = False
+    """Whether to omit the context of each item."""
+
+
+class ScanResult(NamedTuple):
+    """One page of a scan. It can be short or empty even though the scan is not complete."""
+
+    keys: Sequence[bytes]
+    """The keys, entry keys or collection names, in scan order."""
+    rows: Sequence[ListedKey]
+    """For each of `keys`, its storage key and the details that were requested."""
+    total: int
+    """The number of keys in the page. `ScanDetail.COUNT` returns only this."""
+    cursor: bytes
+    """Where the next page begins, or empty if the scan is complete."""
+
+
+Request = Read | Write | ScanRequest
 
 
 class Caller(NamedTuple):

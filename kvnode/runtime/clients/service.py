@@ -30,14 +30,14 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.node import Node
+from kvnode.core.scan_messages import ClientLists, ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
 from kvnode.runtime.clients.executor import Executor, PendingBatch
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.list_stream import ListStreams
-from kvnode.runtime.clients.lists import ListCalls
+from kvnode.runtime.clients.list_stream import ListStream
 from kvnode.runtime.clients.local_client import LocalClient
 from kvnode.runtime.clients.part_guard import PartGuard
 from kvnode.runtime.clients.pipeline import ClientStream, payload, shortened
@@ -101,7 +101,7 @@ class ClientService:
         self.operations = 0
         self._node = node
         self._pump = pump
-        self._sessions: dict[SessionId, ClientStream | PendingBatch] = {}
+        self._sessions: dict[SessionId, ClientStream | ListStream | PendingBatch] = {}
         self._last_session = 0
         self._streams = 0
         self._pairs = StreamPairs()
@@ -117,20 +117,10 @@ class ClientService:
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
         )
         self.latencies, self.busy_keys = Latencies(pump.tracing), HotKeys()
-        self.listings = ListCalls(pump.submit)
-        self._unary = UnaryCalls(
-            self, self.executor, validator, limits, self.listings, self.latencies
-        )
-        self._lists = ListStreams(
-            self.listings,
-            validator,
-            self.latencies,
-            why_closed=lambda: self.why_closed,
-            fail=pump.fail,
-        )
+        self._unary = UnaryCalls(self, self.executor, validator, limits, self.latencies)
         self.streams: dict[str, StreamMethod] = {
             "Pipeline": self._pipeline,
-            "Lists": self._lists.serve,
+            "Lists": self._lists,
         }
         """The service's streaming methods, by name."""
 
@@ -167,9 +157,15 @@ class ClientService:
         self._parts.deliver(session, results)
         self.gate.on_answered(session, results)
 
+    def answer_scan(self, session: SessionId, page: ListResult | Failure) -> None:
+        """Send a scan page to a client. It is dropped if the client has disconnected."""
+        found = self._sessions.get(session)
+        if isinstance(found, (ListStream, PendingBatch)):
+            found.push((page,))
+
     def _push(self, session: SessionId, results: list[Result]) -> None:
         found = self._sessions.get(session)
-        if found is not None:
+        if isinstance(found, (ClientStream, PendingBatch)):
             found.push(results)
 
     def _encode(self, stream: ClientStream, results: Sequence[Result]) -> bytes:
@@ -200,15 +196,13 @@ class ClientService:
 
     def end_streams(self) -> None:
         """End every stream, because the requests buffered in them may be arbitrarily old."""
-        self._lists.end()
         for session in self._sessions.values():
-            if isinstance(session, ClientStream):
+            if isinstance(session, ClientStream | ListStream):
                 session.end()
 
     def turn_away(self) -> None:
         """Fail all pending requests, so that clients try other nodes while this one is blocked."""
         self.end_streams()
-        self.listings.fail_all(BLOCKED)
         for session in self._sessions.values():
             if isinstance(session, PendingBatch):
                 session.abort(BLOCKED)
@@ -442,12 +436,34 @@ class ClientService:
     def _memory_error(self) -> str:
         return f"clients have nearly {self.limits.clients_bytes:,} bytes in flight at this node"
 
+    # ---- scans ---------------------------------------------------------------------------
+
+    async def _lists(self, calls: Stream) -> None:
+        session = self._open_session()
+        stream = self._sessions[session] = ListStream(
+            session,
+            self.validator,
+            self.latencies,
+            submit=self._pump.submit,
+            why_closed=lambda: self.why_closed,
+        )
+        try:
+            await stream.serve(calls)
+        except StreamEnded:
+            raise
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._pump.fail(exc)
+        finally:
+            del self._sessions[session]
+
     # ---- unary ---------------------------------------------------------------------------
 
     def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
         """Submit the executor's operations through admission control, and return their session."""
         ops.session, size = self._open_session(), batch.size
         self._sessions[ops.session] = batch
+        if batch.scans:
+            self._pump.submit(ClientLists(ops.session, batch.scans))
         has_room = self._requests.has_room(size)
         self._requests.take(size)
         self.operations += len(ops.gets) + len(ops.puts)
@@ -458,8 +474,8 @@ class ClientService:
             batch.push(
                 refuse_all(*ids, ErrorCode.OVERLOADED, self._memory_error, OVERLOADED_RETRY_MS)
             )
-            return ops.session
-        self._parts.admit(ops, partial(self._enter_unary, share, size))
+        elif ops.gets or ops.puts:
+            self._parts.admit(ops, partial(self._enter_unary, share, size))
         return ops.session
 
     def _enter_unary(self, share: object, size: int, ops: ClientOps) -> None:

@@ -30,10 +30,9 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
 from kvnode.runtime.clients.executor import Executor, Response, first_failure
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.lists import ListCalls, encode_in_steps
+from kvnode.runtime.clients.lists import decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
-from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
-from kvnode.runtime.clients.rights.permits import list_for_caller
+from kvnode.runtime.clients.requests import Caller, Read, Request, ScanResult, Write, WriteResult
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
@@ -57,10 +56,6 @@ class CallFailed(Exception):
 class CallHost(Protocol):
     """The service that the calls belong to (ClientService)."""
 
-    @property
-    def why_closed(self) -> str:
-        """The reason why new operations are rejected, or "" if they are accepted."""
-
     def kept(self, result: Result, context: Context) -> Result:
         """Return the result to send. It counts against the memory budget until the call ends."""
 
@@ -77,14 +72,12 @@ class UnaryCalls:
         executor: Executor,
         validator: Validator,
         limits: Limits,
-        listings: ListCalls,
         latencies: Latencies,
     ) -> None:
         self._host = host
         self._executor = executor
         self._validator = validator
         self._limits = limits
-        self._listings = listings
         self._latencies = latencies
 
     def methods(self) -> dict[str, UnaryMethod]:
@@ -154,15 +147,10 @@ class UnaryCalls:
         return response.SerializeToString()
 
     async def _list(self, data: bytes, context: Context) -> bytes:
-        request = await parsed(kv_pb2.ListRequest, data, context)
-        scan = list_for_caller(self._validator, request, _timeout_ms(context))
-        if why := self._host.why_closed:
-            raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
-        trace = trace_of(context.invocation_metadata())
-        result = await self._latencies.tracing.step("list", trace, self._listings.page(scan))
-        if isinstance(result, Failure):
-            raise CallFailed(result)
-        page = (await encode_in_steps(self._validator, scan, result)).SerializeToString()
+        scan = decode_scan(await parsed(kv_pb2.ListRequest, data, context))
+        (result,) = await self._execute([scan], context)
+        assert isinstance(result, ScanResult)
+        page = (await encode_page(scan, result)).SerializeToString()
         # The page counts against the memory budget like a value of the same size.
         self._reserve_memory(GetResult(1, page, b"", 0, 0, None), context)
         return page
@@ -222,7 +210,7 @@ class UnaryCalls:
         assert isinstance(result, WriteResult)
         return result
 
-    async def _execute(self, requests: Sequence[Read | Write], context: Context) -> list[Response]:
+    async def _execute(self, requests: Sequence[Request], context: Context) -> list[Response]:
         """Run the requests of a call. Raise CallFailed if any of them fails."""
         trace = trace_of(context.invocation_metadata())
         caller = Caller(CALLER.get(), ("unary", context.peer()), trace)

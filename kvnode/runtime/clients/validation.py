@@ -33,6 +33,7 @@ from kvnode.core.messages import (
     Outcome,
 )
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.scan_messages import ClientList
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
@@ -247,9 +248,9 @@ def has_expiry(operation: Operation) -> bool:
     return "expires_ms" in operation.__slots__
 
 
-def rejection(op: ClientGet | ClientWrite, code: ErrorCode, why: str) -> Failure:
+def rejection(op: ClientGet | ClientWrite | ClientList, code: ErrorCode, why: str) -> Failure:
     """Return the failure of an operation that has had no effect."""
-    outcome = Outcome.NONE if isinstance(op, ClientGet) else Outcome.NOT_APPLIED
+    outcome = Outcome.NOT_APPLIED if isinstance(op, ClientWrite) else Outcome.NONE
     return Failure(op.id, code, outcome, why, 0, ())
 
 

@@ -251,7 +251,7 @@ class Server:
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
         """Send a scan page to a client."""
-        self._clients.listings.answer(session, page)
+        self._clients.answer_scan(session, page)
 
     # ---- start and stop ------------------------------------------------------------------
 

@@ -76,7 +76,7 @@ class FakePost:
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
         if self.services is not None:
-            self.services[0].listings.answer(session, page)
+            self.services[0].answer_scan(session, page)
 
 
 class Driven:

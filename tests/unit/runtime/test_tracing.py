@@ -4,7 +4,6 @@ response.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 import threading
@@ -177,26 +176,6 @@ def test_completing_a_call_ends_all_its_spans():
     traces.end_call(5, PutResult(1, b"", (), 0))
     assert traces.open == {}
     assert spans.ended == [("put", HERE, "")] * 2
-
-
-def test_span_of_a_step_records_failure_and_cancellation():
-    async def fail(result):
-        return result
-
-    async def leave():
-        raise asyncio.CancelledError
-
-    async def test():
-        late = never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")
-        assert await traces.step("list", HERE, fail(late)) is late
-        with pytest.raises(asyncio.CancelledError):
-            await traces.step("list", HERE, leave())
-        assert await traces.step("list", None, fail(1)) == 1
-
-    spans = Spans()
-    traces = tracing_of({}, spans)
-    asyncio.run(test())
-    assert [error for *_, error in spans.ended] == ["timeout", "gone"]
 
 
 def test_opentelemetry_is_not_imported_without_a_collector(monkeypatch):

@@ -25,13 +25,13 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
-from kvnode.core.scan_messages import ClientList
+from kvnode.core.scan_messages import ClientList, ScanDetail
 from kvnode.core.users.rights import Role, User
 from kvnode.core.writes.conditional import Conditional
-from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal, denial, login_failed
-from kvnode.runtime.clients.lists import list_of
+from kvnode.runtime.access.principals import CALLER, Principal, denial, login_failed
+from kvnode.runtime.clients.requests import ScanRequest
+from kvnode.runtime.clients.scans import build_scan
 from kvnode.runtime.clients.validation import InvalidOperation, Op, Validator, rejection
-from kvproto import kv_pb2
 from kvproto.conditional import Action
 
 _FLUSH_S = 0.5
@@ -129,8 +129,8 @@ def limited_user() -> User | None:
     return None if user.may(Role.READ) and user.may(Role.WRITE) else user
 
 
-def list_for_caller(
-    validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int
+def scan_for_caller(
+    validator: Validator, op_id: int, request: ScanRequest, timeout_ms: int
 ) -> ClientList:
     """Return the core's scan request, if the caller may read every key that it could return.
 
@@ -138,14 +138,10 @@ def list_for_caller(
         InvalidOperation: The request is invalid or not permitted.
     """
     # Only this kind of scan returns the parts of large values.
-    whole = request.what == kv_pb2.LIST_RECORDS
+    whole = request.what is ScanDetail.RECORDS
     prefix = request.collection or (b"" if whole else request.prefix)
     require(Role.READ, request.keyspace or DEFAULT_KEYSPACE, prefix)
-    token = CALLER.set(ANYBODY)
-    try:
-        return list_of(validator, request, timeout_ms)
-    finally:
-        CALLER.reset(token)
+    return build_scan(validator, op_id, request, validator.deadline(timeout_ms))
 
 
 def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:

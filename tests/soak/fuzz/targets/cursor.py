@@ -13,9 +13,10 @@ from kvclient._calls.scan_position import ScanPosition, write_cursor
 from kvclient.errors import InvalidRequest
 from kvnode.core.keys import encode_key
 from kvnode.core.scan_messages import ListResult
-from kvnode.runtime.clients import lists
+from kvnode.runtime.clients import scans
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
+from tests.support.list_pages import encode_page, list_of
 from tests.unit.runtime.builders import validator
 
 _NODE = validator()
@@ -31,11 +32,11 @@ _PLACE = encode_key("default", b"ann:cart", b"entry")
 
 
 def _request(listing, cursor=b""):
-    return lists.list_of(_NODE, kv_pb2.ListRequest(cursor=cursor, **listing), 1_000)
+    return list_of(_NODE, kv_pb2.ListRequest(cursor=cursor, **listing), 1_000)
 
 
 def _cursor_at(listing, place):
-    return lists.encode_page(_NODE, _request(listing), ListResult(1, (), 0, place)).next
+    return encode_page(_NODE, _request(listing), ListResult(1, (), 0, place)).next
 
 
 def seeds():
@@ -55,9 +56,9 @@ def _span(listing, cursor):
 
 def _check_node(listing, given):
     whole = _request(listing).span
-    sealed = _NODE.cursors.seal(given, purpose=lists._PURPOSE, min_bytes=0)
+    sealed = _NODE.cursors.seal(given, purpose=scans._PURPOSE, min_bytes=0)
     found = _span(listing, sealed)
-    assert found == _span(listing, lists._PLAINTEXT + given), "the two forms differ"
+    assert found == _span(listing, scans._PLAINTEXT + given), "the two forms differ"
     for span in filter(None, (found, _span(listing, given))):
         assert span._replace(start=whole.start, end=whole.end) == whole
         assert span.start >= whole.start, "the cursor widens the listing"

@@ -9,6 +9,7 @@ import pytest
 
 from kvnode.core.messages import ErrorCode, Failure, Outcome, PutResult
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
@@ -17,7 +18,7 @@ from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal
 from kvnode.runtime.clients import executor
 from kvnode.runtime.clients.executor import Executor
-from kvnode.runtime.clients.requests import Caller, Read, Write, WriteResult
+from kvnode.runtime.clients.requests import Caller, Read, ScanRequest, Write, WriteResult
 from kvnode.runtime.tracing import Tracing
 from kvproto.expiry import NEVER
 from tests.support.headers import hlc_of_ms
@@ -201,5 +202,55 @@ def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment() -> No
         writer = host.executor._increments._writers.of(host.writes[0].key)
         assert [waiter.result.cancelled() for _, waiter in writer.waiting] == [True]
         first.cancel()
+
+    run(test)
+
+
+def test_scans_return_pages_with_cursors_in_a_batch_with_other_requests(monkeypatch) -> None:
+    monkeypatch.undo()
+
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            auto_sync(site)
+            execute: Any = site.clients.executor.execute
+            entries = [Write("", key, Put(key * 2), b"room") for key in (b"a", b"b", b"c")]
+            await execute([Write("", b"plain", Put(b"v")), *entries], ME)
+            latest = ScanRequest("", ScanDetail.ITEMS, b"room", is_reverse=True, limit=2)
+            page, read, invalid = await execute(
+                [latest, Read("", b"plain"), ScanRequest("", start=b"a")], ME
+            )
+            assert (page.keys, [row.value for row in page.rows]) == ([b"c", b"b"], [b"cc", b"bb"])
+            assert read.value == b"v"
+            assert (invalid.code, invalid.outcome) == (ErrorCode.INVALID_REQUEST, Outcome.NONE)
+            (rest,) = await execute([latest._replace(cursor=page.cursor)], ME)
+            assert (rest.keys, rest.cursor) == ([b"a"], b"")
+            for what, expected in ((ScanDetail.KEYS, b"plain"), (ScanDetail.COLLECTIONS, b"room")):
+                (page,) = await execute([ScanRequest("", what)], ME)
+                found = list(page.keys)
+                while page.cursor:
+                    (page,) = await execute([ScanRequest("", what, cursor=page.cursor)], ME)
+                    found += page.keys
+                assert found == [expected]
+            assert site.clients._sessions == {}
+
+    run(test)
+
+
+def test_scan_is_checked_against_the_permissions_of_the_caller() -> None:
+    user = User(name="ada", rights=(Right(Role.READ, "default", b"a:"),))
+    ada = Caller(Principal("ada", find=lambda: user), share="ada")
+    (denied,) = ScriptedHost(checks=JUDGE).execute(ScanRequest("", prefix=b"b:"), caller=ada)
+    assert (denied.code, denied.outcome) == (ErrorCode.PERMISSION_DENIED, Outcome.NONE)
+
+
+def test_scan_in_flight_fails_when_the_node_turns_its_clients_away() -> None:
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            site.pump.close()  # No turn answers the scan.
+            scan = asyncio.create_task(site.clients.executor.execute([ScanRequest("")], ME))
+            await turns()
+            site.clients.turn_away()
+            (failure,) = await scan
+            assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NONE)
 
     run(test)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import grpc
 
 from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.list_stream import CONCURRENT_PAGES
 from kvproto import kv_pb2
+from kvproto.traces import inject
 from tests.unit.core.builders import topology
-from tests.unit.runtime.builders import Site, Talk, run
+from tests.unit.runtime.builders import Site, Talk, run, turns
+from tests.unit.runtime.test_tracing import HERE, Spans
 
 ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
@@ -68,5 +72,53 @@ def test_unparsable_request_ends_the_stream() -> None:
             code, why = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert "not a kvnode.v1.ListRequest" in why
+
+    run(test)
+
+
+class BurstStream:
+    """A stream whose requests all arrive at once, after which the client closes its side."""
+
+    def __init__(self, *requests: kv_pb2.ListRequest) -> None:
+        self.unread = [request.SerializeToString() for request in requests]
+        self.writes: list[list[int]] = []
+        """The ids of the responses in each write."""
+
+    async def read_each(self, handle) -> bool:
+        while self.unread:
+            if handle(self.unread.pop(0)):
+                return True
+        return False
+
+    async def write(self, *messages: bytes) -> None:
+        self.writes.append([kv_pb2.ListResponse.FromString(each).id for each in messages])
+
+
+def test_requests_that_arrive_together_are_answered_in_one_write_up_to_the_limit() -> None:
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            ids = [7, *range(7, 7 + CONCURRENT_PAGES)]  # A client may repeat an id.
+            stream = BurstStream(*(kv_pb2.ListRequest(id=each, collection=b"room") for each in ids))
+            await site.clients.streams["Lists"](stream)
+            assert stream.writes == [ids[:-1], ids[-1:]]
+            assert site.clients._sessions == {}
+
+    run(test)
+
+
+def test_span_of_a_page_records_its_success_or_that_the_stream_ended() -> None:
+    async def test() -> None:
+        async with Site(ALONE) as site:
+            spans = Spans()
+            site.pump.tracing.begin_span = spans.begin
+            request = kv_pb2.ListRequest(id=1, collection=b"room")
+            inject(request, [(0, HERE)])
+            await site.clients.streams["Lists"](BurstStream(request))
+            site.pump.close()  # No turn answers the second page.
+            serving = asyncio.ensure_future(site.clients.streams["Lists"](BurstStream(request)))
+            await turns()
+            site.clients.end_streams()
+            await serving
+            assert spans.ended == [("list", HERE, ""), ("list", HERE, "gone")]
 
     run(test)

@@ -13,11 +13,11 @@ from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDet
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.clients.lists import encode_page, list_of
 from kvnode.runtime.clients.unary import restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.expiry import NEVER
+from tests.support.list_pages import encode_page, list_of
 from tests.unit.core.builders import WALL_MS, generations_of_carts, record, tombstone, version
 from tests.unit.runtime.builders import Site, run, validator
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync

@@ -17,9 +17,10 @@ from kvnode.runtime.clients.request_codec import (
     decode_gets,
     decode_puts,
 )
-from kvnode.runtime.clients.rights.permits import AuthorizingValidator, list_for_caller
+from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
+from tests.support.list_pages import list_of
 from tests.unit.core.ring.test_changes import born
 
 ADA = User(name="ada", rights=(Right(Role.READ, "default", b"a:"),))
@@ -66,10 +67,10 @@ def test_scan_requires_read_permission_for_every_key_it_could_return(words, is_a
     request = kv_pb2.ListRequest(**words)
     with calling():
         if is_allowed:
-            list_for_caller(JUDGE, request, 1_000)
+            list_of(JUDGE, request, 1_000)
         else:
             with pytest.raises(InvalidOperation, match="ada may not read") as caught:
-                list_for_caller(JUDGE, request, 1_000)
+                list_of(JUDGE, request, 1_000)
             assert caught.value.code is ErrorCode.PERMISSION_DENIED
 
 

@@ -1,0 +1,150 @@
+"""Validates scan requests, and turns the core's pages into results with a cursor.
+
+Like kvnode.runtime.clients.validation, this module knows no wire format.
+
+    position   u64 keyspace generation | place (see kvnode.core.scan_messages)
+    cursor     the position, encrypted (kvnode.runtime.clients.cursors)
+          or   u8 format 1 | the position, as version 0.2.0 writes and reads it
+
+A cursor names a place in token order and no particular node. Any node can therefore continue the
+scan, even after restarts and topology changes. A cursor from a different scan is rejected where
+that can be detected. A cursor only narrows the range of the request, so forging one gives no
+access.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.features import FeatureLevel
+from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
+from kvnode.core.keys import called, decode_key, sort_part_at
+from kvnode.core.messages import Instant
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.scan_messages import ClientList, KeyRange, ListedKey, ListResult, ScanDetail
+from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
+from kvnode.runtime.clients.requests import ScanRequest, ScanResult
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
+
+_PLAINTEXT = b"\x01"
+_PURPOSE = b"keys"
+_GENERATION = struct.Struct(">Q")
+_PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
+"""The size limit in bytes for the position in a scan cursor.
+
+It exceeds the length of any storage key, because escaping at most doubles a key.
+"""
+
+
+def build_scan(
+    validator: Validator, op_id: int, request: ScanRequest, deadline_us: Instant
+) -> ClientList:
+    """Check the fields of a scan, but not the caller's permissions, and return the core's request.
+
+    Raises:
+        InvalidOperation: A field is invalid.
+    """
+    keyspace, what = validator.keyspace(request.keyspace), request.what
+    # Validate the quorum and the collection name as for a get.
+    key = request.collection or b"any"
+    r = validator.build_get(op_id, keyspace, key, b"", request.r, deadline_us, b"", b"", False, 0).r
+    span = _span(keyspace, request)
+    if request.with_entries:
+        if what is not ScanDetail.COLLECTIONS or request.collection:
+            raise InvalidOperation(
+                "a scan request with with_entries must set 'what' to LIST_COLLECTIONS and name "
+                "no collection"
+            )
+        what = ScanDetail.ITEMS
+    if request.cursor:
+        span = _after_cursor(validator, keyspace, request.cursor, span)
+    limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
+    return ClientList(op_id, keyspace, span, what, r, limit, deadline_us, request.is_bare)
+
+
+def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> ScanResult:
+    """Return the core's page with the keys as users know them, and with a cursor."""
+    if scan.what is ScanDetail.COLLECTIONS:
+        page = _of_collections(page)
+        keys = [decode_key(row.key).partition_part for row in page.listed]
+    else:
+        keys = [called(row.key) for row in page.listed]
+    cursor = _cursor(validator, scan, page.place) if page.place else b""
+    return ScanResult(keys, page.listed, page.total, cursor)
+
+
+def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
+    """Return the cursor from which a scan continues at `place`."""
+    position = _GENERATION.pack(request.keyspace.generation) + _within(request.span, place)
+    if validator.peer_levels.lacking(FeatureLevel.ENCRYPTED_CURSORS, validator.topology.members):
+        return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
+    least = _GENERATION.size + TOKEN_BYTES + len(request.span.head)
+    return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)
+
+
+def _within(span: KeyRange, place: bytes) -> bytes:
+    """Return an equivalent scan position that reveals no key outside the scanned range."""
+    # Only the scan of a single collection has an end key, and it never passes foreign keys.
+    return place if span.end else next_in_range(place, span.head)
+
+
+def _span(keyspace: Keyspace, request: ScanRequest) -> KeyRange:
+    if request.collection:
+        return entries_of(
+            keyspace,
+            request.collection,
+            prefix=request.prefix,
+            start=request.start,
+            end=request.end,
+            is_reverse=request.is_reverse,
+        )
+    if request.start or request.end or request.is_reverse:
+        raise InvalidOperation(
+            "start, end and reverse require a collection, because plain keys are not ordered"
+        )
+    if request.what is ScanDetail.COLLECTIONS:
+        return all_entries_of(keyspace, prefix=request.prefix)
+    return keys_of(keyspace, prefix=request.prefix, is_plain=request.what is not ScanDetail.RECORDS)
+
+
+def _of_collections(result: ListResult) -> ListResult:
+    """Reduce a page to the first entry of each collection.
+
+    The page's end moves past its last collection, so the next page skips the rest of that
+    collection.
+    """
+    firsts: dict[bytes, ListedKey] = {}
+    for row in result.listed:
+        begin = sort_part_at(row.key)
+        if begin < len(row.key):
+            firsts.setdefault(row.key[:begin], row)
+    last = next(reversed(firsts), None)
+    place = result.place
+    if last is not None and place.startswith(last):
+        place = behind_all(last)
+    return ListResult(result.id, tuple(firsts.values()), len(firsts), place)
+
+
+def _after_cursor(
+    validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRange
+) -> KeyRange:
+    """Return the part of a key range that remains after a cursor.
+
+    Raises:
+        InvalidOperation: The cursor is invalid, or belongs to another scan or keyspace generation.
+    """
+    if cursor.startswith(SEALED):
+        position = validator.cursors.open(cursor, purpose=_PURPOSE)
+    else:
+        position = cursor[len(_PLAINTEXT) :] if cursor.startswith(_PLAINTEXT) else b""
+    place = position[_GENERATION.size :]
+    if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
+        raise InvalidOperation(NO_CURSOR)
+    if _GENERATION.unpack_from(position)[0] != keyspace.generation:
+        text = f"keyspace {keyspace.name!r} was dropped since this scan began; restart the scan"
+        raise InvalidOperation(text)
+    if place < span.start or (span.end and place > span.end):
+        raise InvalidOperation("the cursor belongs to a different scan")
+    # Normalize the position. Otherwise a caller could forge cursors to probe other users' keys.
+    return span.after(_within(span, place))
