@@ -7,6 +7,7 @@ An error that every node would return, such as an unknown keyspace, is raised at
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
 from kvclient._routing.operation import ConnectionState
@@ -35,14 +36,6 @@ _PAUSES_S = 0.05, 0.5
 """The initial and the maximum backoff, in seconds, before retrying nodes that are temporarily
 unable to answer.
 """
-_FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
-    pb.INVALID_REQUEST: InvalidRequest,
-    pb.UNKNOWN_KEYSPACE: UnknownKeyspace,
-    pb.UNAUTHENTICATED: Unauthenticated,
-    pb.PERMISSION_DENIED: PermissionDenied,
-}
-
-
 _REFUSED: dict[Code, type[KVError]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.NOT_FOUND: UnknownKeyspace,
@@ -57,8 +50,9 @@ def _addresses(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list
     """Return the addresses to try: connected nodes first, in the key's order of preference."""
     router = cluster.engine.router
     connections = router.order(router.partition(keyspace, hashed))
-    order = sorted(connections, key=lambda node: node.state is not ConnectionState.READY)
-    return list(dict.fromkeys((*(node.address for node in order), *cluster.seeds)))
+    ready = [node.address for node in connections if node.state is ConnectionState.READY]
+    every = [node.address for node in connections]
+    return list(dict.fromkeys((*ready, *every, *cluster.seeds)))
 
 
 async def page_of(
@@ -67,15 +61,9 @@ async def page_of(
     """Return one page of a scan, or raise KVError."""
     request.cluster_id = cluster.cluster_id
 
-    async def attempt(address: str, left_s: float) -> pb.ListResponse | KVError:
+    def attempt(address: str, left_s: float) -> Awaitable[pb.ListResponse | KVError]:
         request.timeout_ms = time_left_ms(left_s)
-        page = await cluster.pages.stream_to(address).fetch(request)
-        if not page.HasField("failure"):
-            return page
-        failure = page.failure
-        if failure.code in _FINAL:
-            return _FINAL[failure.code](failure.message)
-        raise StreamEnded(Code.UNAVAILABLE, failure.message)
+        return cluster.pages.stream_to(address).fetch(request)
 
     # A keyspace scan picks a random partition for each page, to spread its load over the nodes.
     addresses = _addresses(cluster, request.keyspace, request.collection or os.urandom(8))

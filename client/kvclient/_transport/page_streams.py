@@ -1,5 +1,8 @@
 """Long-lived streams for fetching the pages of scans, one for each node that is used.
 
+Requests that start in the same pass of the event loop share one write to the socket. The node then
+handles them in one turn, and sends them to the other replicas in one frame.
+
 Invariants:
 - Page requests on one stream do not wait for one another.
 - When a stream ends, all its outstanding requests fail.
@@ -9,9 +12,19 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
+from kvclient.errors import (
+    InvalidRequest,
+    KVError,
+    PermissionDenied,
+    Unauthenticated,
+    UnknownKeyspace,
+)
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.messages import MESSAGE_BYTES_MAX
+from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
@@ -20,6 +33,13 @@ _QUIET_S = 2.0
 """Seconds without incoming data after which the node is pinged. If it stays silent for another half
 of this time, the stream is closed.
 """
+_FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
+    pb.INVALID_REQUEST: InvalidRequest,
+    pb.UNKNOWN_KEYSPACE: UnknownKeyspace,
+    pb.UNAUTHENTICATED: Unauthenticated,
+    pb.PERMISSION_DENIED: PermissionDenied,
+}
+"""The failures that every node would report, so that no other node is tried."""
 
 
 class PageStreams:
@@ -54,41 +74,38 @@ class PageStream:
 
     def __init__(self, address: str, tls: TLS | None) -> None:
         self._tls = tls
-        self._waiting: dict[int, asyncio.Future[pb.ListResponse]] = {}
+        self._waiting: dict[int, asyncio.Future[pb.ListResponse | KVError]] = {}
+        self._unsent: dict[int, bytes] = {}
+        self._has_unsent = asyncio.Event()
         self._last = 0
-        self._writing = asyncio.Lock()
-        self._stream: asyncio.Future[ClientEnd] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
         self._task = asyncio.create_task(self._run(address), name=f"kvclient pages {address}")
+        self._why = Status(Code.CANCELLED, "the client was closed")
+        """The status with which the outstanding requests fail when the stream has ended."""
+        self._task.add_done_callback(self._fail_all)
 
     @property
     def is_over(self) -> bool:
         """Whether the stream has ended."""
         return self._task.done()
 
-    async def fetch(self, request: pb.ListRequest) -> pb.ListResponse:
-        """Send a request and return its response, which may contain a failure.
+    def fetch(self, request: pb.ListRequest) -> asyncio.Future[pb.ListResponse | KVError]:
+        """Queue a request, and return a future for its page or for an error that is final.
 
-        The caller enforces the timeout by cancelling this call.
-
-        Raises:
-            StreamEnded: The stream failed.
+        The future raises StreamEnded if the stream failed, or if another node may succeed where
+        this one did not. The caller enforces the timeout by cancelling the future.
         """
-        self._last += 1
-        number = request.id = self._last
+        self._last = number = request.id = self._last + 1
         data = request.SerializeToString()
-        answer: asyncio.Future[pb.ListResponse] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
-        try:
-            opened = self._stream
-            stream = opened.result() if opened.done() else await asyncio.shield(opened)
-            if stream.is_writable:
-                stream.write_nowait(data)
-            else:
-                async with self._writing:
-                    await stream.write(data)
-            return await answer
-        finally:
-            del self._waiting[number]
+        answer = self._waiting[number] = self._loop.create_future()
+        answer.add_done_callback(partial(self._forget, number))
+        if len(data) > MESSAGE_BYTES_MAX:
+            text = f"a request of {len(data):,} bytes is too large to send"
+            answer.set_result(InvalidRequest(text))
+        else:
+            self._unsent[number] = data
+            self._has_unsent.set()
+        return answer
 
     def stop(self) -> None:
         """Cancel the stream without waiting."""
@@ -98,28 +115,44 @@ class PageStream:
         """Wait until the stream has ended."""
         await asyncio.gather(self._task, return_exceptions=True)
 
+    def _forget(self, number: int, _: object) -> None:
+        del self._waiting[number]
+        self._unsent.pop(number, None)
+
     def _on_response(self, data: bytes) -> None:
         page = pb.ListResponse.FromString(data)
-        if (answer := self._waiting.get(page.id)) is not None and not answer.done():
+        if (answer := self._waiting.get(page.id)) is None or answer.done():
+            return
+        if not page.HasField("failure"):
             answer.set_result(page)
+        elif page.failure.code in _FINAL:
+            answer.set_result(_FINAL[page.failure.code](page.failure.message))
+        else:
+            answer.set_exception(StreamEnded(Code.UNAVAILABLE, page.failure.message))
 
     async def _run(self, address: str) -> None:
         """Connect, and read responses until the stream ends."""
-        stream, why = None, StreamEnded(Code.CANCELLED, "the client was closed")
         try:
             stream = await dial(address, _PATH, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls)
-            self._stream.set_result(stream)
-            await stream.read_each(self._on_response)
-            why = StreamEnded(Code.UNAVAILABLE, "the node closed the stream")
-        except StreamEnded as ended:
-            why = ended
-        finally:
-            if stream is not None:
+            writer = asyncio.create_task(self._write(stream))
+            try:
+                await stream.read_each(self._on_response)
+            finally:
                 stream.cancel()
-            else:
-                self._stream.set_exception(why)
-                self._stream.exception()  # mark it as retrieved, in case no request was waiting
-            for answer in self._waiting.values():
-                if not answer.done():
-                    answer.set_exception(StreamEnded(*why.status))
-                    answer.exception()
+                writer.cancel()
+            self._why = Status(Code.UNAVAILABLE, "the node closed the stream")
+        except StreamEnded as ended:
+            self._why = ended.status
+
+    async def _write(self, stream: ClientEnd) -> None:
+        with suppress(StreamEnded):  # The reader reports why the stream ended.
+            while True:
+                await self._has_unsent.wait()
+                self._has_unsent.clear()
+                requests, self._unsent = self._unsent, {}
+                await stream.write(*requests.values())
+
+    def _fail_all(self, _: object) -> None:
+        for answer in self._waiting.values():
+            if not answer.done():
+                answer.set_exception(StreamEnded(*self._why))

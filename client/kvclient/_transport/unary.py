@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 SeedInfo: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
 """A seed's topology, status and address."""
-Request: TypeAlias = Callable[[str, float], Coroutine[Any, Any, T]]
+Request: TypeAlias = Callable[[str, float], Awaitable[T]]
 """A function that sends a request, given a node's address and a timeout in seconds."""
 
 _TRANSIENT = (
@@ -92,7 +92,7 @@ class _Race(Generic[T]):
         self._retry_at: dict[str, float] = {}
         """The addresses to retry, with the time of each retry."""
         self._paused_s: dict[str, float] = {}
-        self._in_flight: dict[asyncio.Task[T], str] = {}
+        self._in_flight: dict[asyncio.Future[T], str] = {}
         self._replies: dict[str, Reply] = {}
         self._login_failure = ""
         """The error message of a node that rejected the credentials, which a retry cannot fix;
@@ -118,7 +118,8 @@ class _Race(Generic[T]):
         """Cancel the outstanding requests."""
         for task in self._in_flight:
             task.cancel()
-        await asyncio.gather(*self._in_flight, return_exceptions=True)
+        if self._in_flight:
+            await asyncio.gather(*self._in_flight, return_exceptions=True)
 
     def _send_next(self, now: float) -> None:
         due = [address for address, at in self._retry_at.items() if at <= now]
@@ -127,22 +128,32 @@ class _Race(Generic[T]):
         for address in due:
             self._retry_at.pop(address, None)
             request = self._request(address, self._ends_at - now)
-            self._in_flight[self._loop.create_task(request)] = address
+            self._in_flight[asyncio.ensure_future(request, loop=self._loop)] = address
 
     def _next_at(self, now: float) -> float:
         """Return the time of the next scheduled request, or the deadline if that is earlier."""
         next_at = now + self._stagger_s if self._fresh else math.inf
         return min(self._ends_at, next_at, *self._retry_at.values())
 
-    async def _first(self, wait_s: float) -> asyncio.Task[T] | None:
+    async def _first(self, wait_s: float) -> asyncio.Future[T] | None:
         """Return the first successful request, or None if a request failed or `wait_s` passed."""
-        if not self._in_flight:
-            await asyncio.sleep(wait_s)
-            return None
-        done, _ = await asyncio.wait(
-            self._in_flight, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
-        )
-        for task in done:
+        # This is `asyncio.wait` with fewer function calls. Every scan page passes here.
+        woken = self._loop.create_future()
+
+        def wake(_: object = None) -> None:
+            if not woken.done():
+                woken.set_result(None)
+
+        timer = self._loop.call_later(wait_s, wake)
+        for task in self._in_flight:
+            task.add_done_callback(wake)
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            for task in self._in_flight:
+                task.remove_done_callback(wake)
+        for task in [task for task in self._in_flight if task.done()]:
             address, error = self._in_flight.pop(task), task.exception()
             if error is None:
                 return task
