@@ -1,4 +1,4 @@
-"""Counts the Python function calls per unpipelined operation, in a client and three real nodes.
+"""Counts the Python function calls per operation, in a client and three real nodes.
 
 Unlike a timing, the count hardly depends on the machine or its load. Each kind of operation runs in
 many short rounds on the same keys. Timers add calls to many rounds, and a replica that falls behind
@@ -16,13 +16,14 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import kvclient
 from bench import counted, operations
 from bench.cluster import configured, serving
-from bench.operations import CLIENTS, OPERATIONS, Run
+from bench.operations import CLIENTS, OPERATIONS, Run, async_client
 from bench.target import BenchError, Target
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
@@ -34,7 +35,7 @@ Calls: TypeAlias = Counter[tuple[str, str]]
 """The number of calls by process and "module:function"."""
 PerOperation: TypeAlias = dict[tuple[str, str], float]
 
-_KEYS = tuple(f"key{number}" for number in range(4))
+_KEYS_PER_CALLER = 4
 _PARTITIONS = 16
 """Few partitions keep the background jobs' passes short. A request's cost does not change."""
 _WARM_ROUNDS = 2
@@ -121,18 +122,24 @@ def typical(rounds: Sequence[Calls], per_round: int) -> PerOperation:
     }
 
 
-def measure(names: Sequence[str], *, rounds: int, client: str) -> dict[str, PerOperation]:
+def measure(
+    names: Sequence[str], *, rounds: int, client: str, callers: int = 1
+) -> dict[str, PerOperation]:
     """Start a cluster and count the calls of each named operation, with one of CLIENTS.
+
+    Several concurrent `callers` always use the asyncio client.
 
     Raises:
         BenchError: A node did not start.
         KVError: An operation failed.
     """
     taken: dict[str, list[Calls]] = {name: [] for name in names}
+    keys = [f"key{number}" for number in range(_KEYS_PER_CALLER * callers)]
+    connect = CLIENTS[client] if callers == 1 else partial(async_client, callers=callers)
     with _counted_cluster() as target:
         counted.start()
         try:
-            with CLIENTS[client](target.where, _KEYS, _CLIENT) as run:
+            with connect(target.where, keys, _CLIENT) as run:
                 _start_counting(target.pids)
                 # The operations take turns, so that a background job spoils few rounds of each.
                 for _ in range(_WARM_ROUNDS + rounds):
@@ -140,7 +147,7 @@ def measure(names: Sequence[str], *, rounds: int, client: str) -> dict[str, PerO
                         each.append(_round(run, name, target.pids))
         finally:
             counted.stop()
-    return {name: typical(each[_WARM_ROUNDS:], len(_KEYS)) for name, each in taken.items()}
+    return {name: typical(each[_WARM_ROUNDS:], len(keys)) for name, each in taken.items()}
 
 
 def _sums(calls: PerOperation, group: Callable[[str, str], str]) -> dict[str, float]:
@@ -193,7 +200,10 @@ def main(words: Sequence[str] | None = None) -> int:
     parser.add_argument("--by", choices=("file", "function"), help="also print a breakdown")
     parser.add_argument("--sync", action="store_true", help="use the synchronous client")
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="default: %(default)s")
+    parser.add_argument("--callers", type=int, default=1, help="concurrent callers; default: 1")
     given = parser.parse_args(words)
+    if given.callers < 1 or (given.sync and given.callers > 1):
+        parser.error("--callers must be at least 1, and exactly 1 with --sync")
     if given.rounds < 1:
         parser.error("--rounds must be at least 1")
     if given.checkout is not None:
@@ -202,7 +212,9 @@ def main(words: Sequence[str] | None = None) -> int:
         _run_in(given.checkout, checkout.parse_known_args(words)[1])
     client = "Client" if given.sync else "AsyncClient"
     try:
-        results = measure(given.only or OPERATIONS, rounds=given.rounds, client=client)
+        results = measure(
+            given.only or OPERATIONS, rounds=given.rounds, client=client, callers=given.callers
+        )
     except (BenchError, kvclient.KVError) as error:
         print(f"bench.calls: {error}", file=sys.stderr)
         return 1

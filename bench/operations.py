@@ -1,4 +1,4 @@
-"""Runs unpipelined operations with either client, for bench/calls.py and bench/single.py."""
+"""Runs single operations with either client, for bench/calls.py and bench/single.py."""
 
 from __future__ import annotations
 
@@ -61,8 +61,13 @@ def sync_client(where: str, keys: Sequence[str], options: Mapping[str, Any]) -> 
 
 
 @contextmanager
-def async_client(where: str, keys: Sequence[str], options: Mapping[str, Any]) -> Iterator[Run]:
-    """Connect an `AsyncClient` with these options on uvloop, and load the keys."""
+def async_client(
+    where: str, keys: Sequence[str], options: Mapping[str, Any], callers: int = 1
+) -> Iterator[Run]:
+    """Connect an `AsyncClient` with these options on uvloop, and load the keys.
+
+    The keys are divided among `callers` concurrent tasks.
+    """
 
     async def collect(listing: Any) -> list[Any]:
         return [entry async for entry in listing]
@@ -70,13 +75,19 @@ def async_client(where: str, keys: Sequence[str], options: Mapping[str, Any]) ->
     async def connect() -> kvclient.AsyncClient:
         return await kvclient.AsyncClient(where, **options).__aenter__()
 
-    async def run(operation: Callable[[str], Any]) -> list[float]:
+    async def call(operation: Callable[[str], Any], own_keys: Sequence[str]) -> list[float]:
         latencies = []
-        for key in keys:
+        for key in own_keys:
             began = time.perf_counter()
             await operation(key)
             latencies.append(time.perf_counter() - began)
         return latencies
+
+    async def run(operation: Callable[[str], Any]) -> list[float]:
+        if callers == 1:  # A task would add to the calls that are counted.
+            return await call(operation, keys)
+        calls = [call(operation, keys[first::callers]) for first in range(callers)]
+        return [latency for each in await asyncio.gather(*calls) for latency in each]
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         complete = runner.get_loop().run_until_complete
