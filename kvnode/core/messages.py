@@ -36,7 +36,7 @@ from kvnode.core.codes import Outcome as Outcome
 from kvnode.core.codes import Status as Status
 from kvnode.core.codes import WriteKind as WriteKind
 from kvnode.core.instants import Instant as Instant
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
@@ -368,6 +368,10 @@ class Outbox:
     """The id of each `ConflictsRestored` event, and whether the conflict log had space for the
     event's entries.
     """
+    proven: tuple[Partition, ...] = ()
+    """The partitions in which this node has just caught up with all acknowledged writes."""
+    scrubbed: tuple[tuple[StorageKey, bytes], ...] = ()
+    """The records that the scrub has just read and found valid, with their keys."""
 
     @property
     def is_holding(self) -> bool:

@@ -29,7 +29,7 @@ from typing import Protocol, TypeVar
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
 from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
-from kvnode.core.jobs.failures import JobFailed
+from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Event,
@@ -98,6 +98,8 @@ class Pump:
             completed syncs to `on_synced`.
         request_later: Requests a log sync up to a position, within `periodic_sync_ms`.
         on_alarm: Called with the text of each problem that needs an operator's attention.
+        on_proven: Called after a turn in which the node has caught up in some partitions.
+        on_scrubbed: Called after a turn with the valid records that the scrub has read in it.
         clock: The source of time and timers. Defaults to the running asyncio loop.
         reader_threads: Runs disk reads outside the main loop. Defaults to a new thread pool.
     """
@@ -111,6 +113,8 @@ class Pump:
         request_sync: Callable[[Position], None],
         request_later: Callable[[Position], None],
         on_alarm: Callable[[str], None],
+        on_proven: Callable[[], None] | None = None,
+        on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] | None = None,
         clock: Clock | None = None,
         reader_threads: Executor | None = None,
     ) -> None:
@@ -121,6 +125,8 @@ class Pump:
         self._request_sync = request_sync
         self._request_later = request_later
         self._on_alarm = on_alarm
+        self._on_proven = on_proven or _ignore
+        self._on_scrubbed = on_scrubbed or _ignore
         self.clock: Clock = clock or LoopClock()
         self.scheduler = Scheduler(self.clock, self._run, node.next_wake)
         self._inbox: list[Event] = []
@@ -328,6 +334,10 @@ class Pump:
             self._on_alarm(alarm)
         if (decided := self._node.proposer.take_decided()) is not None:
             self.on_decided(decided)
+        if out.proven:
+            self._on_proven()
+        if out.scrubbed:
+            self._node.jobs.run(JobName.SCRUBBING, self._on_scrubbed, out.scrubbed)
         if out.scans or self._scans:
             self._scans.extend(out.scans)
             self._run_scans()

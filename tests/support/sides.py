@@ -124,6 +124,8 @@ class Side:
         )
         self.repairer = self.schedule.repairer
         self.damaged: set[StorageKey] = set()
+        self.proven: list[Partition] = []
+        """The partitions that the schedule has reported as proven."""
 
     def hold(self, key: StorageKey, record: Record) -> None:
         """Store a record and add its dots to the node clock, as if it had been written here."""
@@ -315,6 +317,7 @@ class Sides:
             self._post(number, out)
 
     def _post(self, number: NodeNumber, out: Outbox) -> None:
+        self.sides[number].proven += out.proven
         for box in (out.peers, out.held_peers):
             for target, messages in box.items():
                 if target != number:

@@ -103,8 +103,7 @@ class ExchangeSchedule(Service):
 
     __slots__ = (
         "_changed_after", "_hints_for", "_holdings", "_limits", "_now", "_on_peer_clocks", "_out",
-        "_peers", "_sources", "_wakes_at", "exchanges", "former", "on_proven", "progress",
-        "repairer",
+        "_peers", "_sources", "_wakes_at", "exchanges", "former", "progress", "repairer",
     )  # fmt: skip
 
     job = JobName.ANTI_ENTROPY
@@ -144,10 +143,6 @@ class ExchangeSchedule(Service):
         self._now = Instant(0)
         self._out = Outbox()
         self._wakes_at: Instant | None = None
-        self.on_proven: Callable[[Partition], None] = lambda _: None
-        """An optional callback, which is called when this node has caught up with all acknowledged
-        writes of a partition.
-        """
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings, give_up)
         self.repairer = KeyRepairer(
@@ -489,7 +484,7 @@ class ExchangeSchedule(Service):
             unproven_generation=begun.unproven_generation,
             is_peer_proven=theirs.is_proven,
         ):
-            self.on_proven(partition)
+            self._out.proven += (partition,)
 
     def _earliest(self) -> Instant | None:
         wakes = [_wakes_at(peer, self._now) for peer in self._peers.values()]

@@ -60,7 +60,7 @@ class Integrity(Service):
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Verify a batch of data that the scrub has read."""
         self._now = tick.now
-        self.scrub.on_scanned(event.id, event.pairs, tick.now)
+        self.scrub.on_scanned(event.id, event.pairs, tick.now, tick.out)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle an owner's copy of a record that is damaged here, or for which replicas hold

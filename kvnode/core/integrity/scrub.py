@@ -49,7 +49,7 @@ class Scrub:
 
     __slots__ = (
         "_began_at", "_due_at", "_family", "_limit", "_new_id", "_on_damage", "_per_s", "_place",
-        "_scan", "found", "on_valid", "passes", "verified",
+        "_scan", "found", "passes", "verified",
     )  # fmt: skip
 
     def __init__(
@@ -64,8 +64,6 @@ class Scrub:
         self._new_id = new_id
         self._scan = 0
         self._due_at = self._began_at = _NOT_YET
-        self.on_valid: Callable[[StorageKey, bytes], object] = _ignore
-        """An optional observer, which is called with each valid record."""
         self.passes = 0
         """The number of times that the scrub has read the whole store."""
         self.verified = 0
@@ -101,9 +99,12 @@ class Scrub:
         out.scans.append(Scan(self._scan, family, self._place, None, self._limit))
 
     def on_scanned(
-        self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant
+        self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant, out: Outbox
     ) -> None:
-        """Verify a batch of stored data. `pairs` is None if the batch could not be read."""
+        """Verify a batch of stored data, and report its valid records in `out.scrubbed`.
+
+        `pairs` is None if the batch could not be read.
+        """
         if number != self._scan:
             return  # This is the late result of a scan that has already timed out.
         self._scan = 0
@@ -113,7 +114,7 @@ class Scrub:
             return
         size = sum(len(key) + len(data) for key, data in pairs)
         if not self._family:
-            self._verify(pairs)
+            out.scrubbed += self._verify(pairs)
         is_over = is_end(pairs, self._limit)
         if pairs:
             self._limit = min(SLICE_KEYS_MAX, max(1, SLICE_BYTES * len(pairs) // size))
@@ -128,8 +129,10 @@ class Scrub:
             self.passes += 1
             self._due_at = max(self._due_at, Instant(self._began_at + PASS_US))
 
-    def _verify(self, pairs: list[tuple[bytes, bytes]]) -> None:
+    def _verify(self, pairs: list[tuple[bytes, bytes]]) -> tuple[tuple[StorageKey, bytes], ...]:
+        """Report the damaged records, and return the valid ones."""
         self.verified += len(pairs)
+        valid = []
         for name, data in pairs:
             key = StorageKey(name)
             try:
@@ -138,8 +141,5 @@ class Scrub:
                 self.found += 1
                 self._on_damage(key, str(exc))
             else:
-                self.on_valid(key, data)
-
-
-def _ignore(_key: StorageKey, _data: bytes) -> None:
-    """Do nothing. This is the default for `on_valid`."""
+                valid.append((key, data))
+        return tuple(valid)

@@ -156,9 +156,7 @@ class OrphanCollector:
 
     @classmethod
     def of(cls, node: Node, executor: Executor) -> OrphanCollector:
-        """Create a node's orphan collector, and subscribe it to the scrub and to TTL updates
-        (touches).
-        """
+        """Create a node's orphan collector, and subscribe it to TTL updates (touches)."""
         made = cls(
             LocalClient(executor),
             owners=lambda name: _replica_count(node, name),
@@ -166,7 +164,6 @@ class OrphanCollector:
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
-        node.integrity.scrub.on_valid = made.note
         node.coordinator.watch_touches(made.note_touch)
         return made
 

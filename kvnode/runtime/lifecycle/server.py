@@ -14,7 +14,7 @@ from pathlib import Path
 
 import grpc
 
-from kvnode.core.keys import Partition
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Failure,
     NodeNumber,
@@ -210,6 +210,8 @@ class Server:
             request_sync=self._committer.request,
             request_later=self._committer.request_later,
             on_alarm=self._on_alarm,
+            on_proven=self._on_proven,
+            on_scrubbed=self._on_scrubbed,
         )
         pump.scheduler.gap_us = GapController(waited_seconds, self._limits).gap_us
         self._exporter = exporter_for(self.identity.id)
@@ -224,6 +226,7 @@ class Server:
             request_topology=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
             check_pause=self._watchdog.check,
         )
+        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._peers = PeerService(
             self.identity,
             codec,
@@ -237,7 +240,6 @@ class Server:
         pump.on_wanted = self._warm_start.note
         pump.on_blocked = self._turn_away
         self.identity.attach(pump)
-        self.node.background.schedule.on_proven = self._on_proven
 
     # ---- delivering the main loop's output to peers and clients --------------------------
 
@@ -278,7 +280,6 @@ class Server:
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
         )  # fmt: skip
-        self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._register_checks()
         self._site.cluster_json = page.cluster_json
         async with asyncio.TaskGroup() as tasks:
@@ -425,7 +426,11 @@ class Server:
         self._alarms += 1
         log.error("alarm %s", text)
 
-    def _on_proven(self, _: Partition) -> None:
+    def _on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
+        for key, record in records:
+            self._orphans.note(key, record)
+
+    def _on_proven(self) -> None:
         if self.node.replica.is_proven:
             log.info("partitions_proven")
         if may_forget_old(self.node):

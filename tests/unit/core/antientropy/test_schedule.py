@@ -98,12 +98,10 @@ def test_unproven_replica_contacts_all_peers_immediately_and_is_proven_per_parti
     sides = linked()
     fill(sides)
     sides[3].lose(P)
-    proven: list[Partition] = []
-    sides[3].schedule.on_proven = proven.append
     for peer in (1, 2):
         sides.link(3, peer)
     sides.run(0.5)
-    assert proven == [P]
+    assert sides[3].proven == [P]
     assert sides[3].proofs.is_whole
     assert sides[3].records == sides[1].records
     assert sides[3].node_clock.report(P) == sides[1].node_clock.report(P)

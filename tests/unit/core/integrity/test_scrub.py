@@ -27,6 +27,7 @@ class Walk:
 
     def __init__(self, count: int, *, size: int = 100, per_s: int = PER_S) -> None:
         self.found: list[StorageKey] = []
+        self.valid: list[tuple[StorageKey, bytes]] = []
         self.scans: list[tuple[Instant, Scan, int]] = []
         """The time, the request and the bytes returned of each scan."""
         self.records = dict(sorted(_record(number, size) for number in range(count)))
@@ -45,7 +46,9 @@ class Walk:
 
     def answer(self, scan: Scan) -> int:
         page = answer_scan(scan, self.records if scan.family is Family.RECORDS else {})
-        self.scrub.on_scanned(scan.id, page, self.now)
+        out = Outbox()
+        self.scrub.on_scanned(scan.id, page, self.now, out)
+        self.valid += out.scrubbed
         return sum(len(key) + len(data) for key, data in page)
 
     def walk(self, passes: int = 1) -> None:
@@ -66,12 +69,11 @@ def _record(number: int, size: int) -> tuple[StorageKey, bytes]:
     return key, encode(key, record(version("a1", bytes(size), key=key)))
 
 
-def test_each_valid_record_is_passed_to_the_callback_once_per_pass() -> None:
-    walk, shown = Walk(300), []
+def test_each_valid_record_is_reported_once_per_pass() -> None:
+    walk = Walk(300)
     spoilt = walk.spoil(17)
-    walk.scrub.on_valid = lambda key, data: shown.append((key, data))
     walk.walk()
-    assert shown == [(key, data) for key, data in walk.records.items() if key != spoilt]
+    assert walk.valid == [(key, data) for key, data in walk.records.items() if key != spoilt]
 
 
 def test_every_damaged_record_is_found_and_no_other() -> None:
@@ -131,7 +133,7 @@ def test_unreadable_slice_is_retried_and_does_not_end_the_pass() -> None:
     walk = Walk(100)
     scan = walk.ask()
     assert scan is not None
-    walk.scrub.on_scanned(scan.id, None, walk.now)
+    walk.scrub.on_scanned(scan.id, None, walk.now, Outbox())
     assert walk.scrub.passes == 0
     again = walk.ask()
     assert again is not None
@@ -171,7 +173,7 @@ def test_all_column_families_are_read_but_only_records_are_verified() -> None:
     other = walk.ask()
     assert other is not None
     assert other.family is not Family.RECORDS
-    walk.scrub.on_scanned(other.id, [(b"any", b"thing")], walk.now)
+    walk.scrub.on_scanned(other.id, [(b"any", b"thing")], walk.now, Outbox())
     assert (walk.found, walk.scrub.verified) == ([], 10)
 
 

@@ -454,8 +454,10 @@ def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", logger="kvnode.runtime.lifecycle.server")
+
     async def test() -> None:
         cluster = Cluster(tmp_path, 2)
         async with cluster.node(2):
@@ -469,13 +471,12 @@ def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
                 replica = node.server.node.replica
                 replica.mark_unproven(replica.proofs.owned())
                 assert node.server._cluster.status().state == "unproven"
-                proven = asyncio.Event()
-                node.server.node.background.schedule.on_proven = lambda _: (
-                    proven.set() if replica.is_proven else None
-                )
+                caplog.clear()
                 monkeypatch.undo()
-                async with asyncio.timeout(10):
-                    await proven.wait()
+                async with asyncio.timeout(30):
+                    while "partitions_proven" not in caplog.messages:  # noqa: ASYNC110
+                        await asyncio.sleep(0.01)
+                assert replica.is_proven
                 assert node.server.readiness.state == "up"
 
     run(test)
