@@ -236,6 +236,10 @@ class RecordStore:
             bool(self._periodic) and keyspace_of(key) in self._periodic
         )
 
+    def has_dirty(self, keys: Iterable[StorageKey]) -> bool:
+        """Return whether `is_dirty` holds for any of the keys, without a Python call for each."""
+        return not self._unsynced.keys().isdisjoint(keys)
+
     def is_dropped(self, key: StorageKey) -> bool:
         """Return whether the key's keyspace has been dropped."""
         return self._dropped is not None and keyspace_of(key) in self._dropped

@@ -93,7 +93,7 @@ class SliceReader:
             return
         # Delay the response until the write-ahead log is synced only if one of its keys has an
         # unsynced write, which is rare.
-        is_dirty = any(map(self._replica.is_dirty, result.keys))
+        is_dirty = self._replica.has_dirty(result.keys)
         result = _digest_only(result) if request.is_digest_only else result
         if is_dirty or peer != self._replica.number:
             out.send(peer, result, durable=is_dirty)

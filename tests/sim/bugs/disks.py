@@ -37,7 +37,7 @@ from tests.sim.planted import Place, everywhere, mutant
 @mutant("acknowledged before it is durable", breaks="1-ok-is-durable", seed=1)
 def _acknowledged_early() -> Sequence[Place]:
     """Replicas acknowledge writes before syncing them, so a power cut can lose them."""
-    return [(RecordStore, "is_dirty", lambda self, key: False)]
+    return [(RecordStore, name, lambda self, _: False) for name in ("is_dirty", "has_dirty")]
 
 
 @mutant("hint acknowledged before it is durable", breaks="1-ok-is-durable", seed=2)
