@@ -110,7 +110,7 @@ def test_span_of_a_page_records_its_success_or_that_the_stream_ended() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             spans = Spans()
-            site.pump.tracing.begin_span = spans.begin
+            site.pump.tracing.begin_span = spans
             request = kv_pb2.ListRequest(id=1, collection=b"room")
             inject(request, [(0, HERE)])
             await site.clients.streams["Lists"](BurstStream(request))
