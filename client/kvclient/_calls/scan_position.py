@@ -77,8 +77,10 @@ class ScanPosition:
 
     def accept_page(self, page: pb.ListResponse) -> int:
         """Buffer the rows of a received page, and return the page's `count` field."""
-        last = self._last
-        self._rows.extend(row for row in page.entries if not last or self._is_after(row.key, last))
+        if last := self._last:
+            self._rows.extend(row for row in page.entries if self._is_after(row.key, last))
+        else:
+            self._rows.extend(page.entries)
         if self._rows:
             self._skipped = b""
         self._next = page.next
