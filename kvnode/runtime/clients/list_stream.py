@@ -27,6 +27,7 @@ from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.clock import now_us
+from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
@@ -75,29 +76,30 @@ class ListStream:
         """The pages in flight, by ids of the stream's own, because a client may repeat an id."""
         self._finished: deque[ListResult | Failure] = deque()
         self._has_finished, self._has_written = asyncio.Event(), asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._read_task: asyncio.Task[None] | None = None
+        self._is_ended = False
 
     async def serve(self, calls: Stream) -> None:
         """Serve the stream until it ends.
 
         Raises:
-            StreamEnded: The stream broke, or a request could not be parsed.
+            StreamEnded: A request could not be parsed.
         """
-        self._tasks = [asyncio.create_task(work(calls)) for work in (self._read, self._write)]
         try:
-            await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+            await converse(
+                reader=self._read(calls), writer=self._write(calls), stop_writer=self.end
+            )
+        except InvalidOperation as exc:
+            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
         finally:
-            self.end()
             self._tracing.forget(self._session)
-            outcomes = await asyncio.gather(*self._tasks, return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, Exception):
-                raise outcome
 
     def end(self) -> None:
-        """End the stream, even if it has pages in flight."""
-        for task in self._tasks:
-            task.cancel()
+        """End the stream after the current write, even if it has pages in flight."""
+        self._is_ended = True
+        self._has_finished.set()
+        if self._read_task is not None:
+            self._read_task.cancel()
 
     def push(self, pages: Sequence[ListResult | Failure]) -> None:
         """Queue finished pages for the next write."""
@@ -107,11 +109,9 @@ class ListStream:
         self._has_finished.set()
 
     async def _read(self, calls: Stream) -> None:
-        try:
-            while await calls.read_each(self._on_request):
-                await self._wait_for_fewer_than(CONCURRENT_PAGES)
-        except InvalidOperation as exc:
-            raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
+        self._read_task = asyncio.current_task()
+        while await calls.read_each(self._on_request):
+            await self._wait_for_fewer_than(CONCURRENT_PAGES)
         # A client that has closed its side still receives its outstanding pages.
         await self._wait_for_fewer_than(1)
 
@@ -143,8 +143,11 @@ class ListStream:
 
     async def _write(self, calls: Stream) -> None:
         """Write the finished pages, about `STEP_ROWS` rows or one large page at a time."""
-        while True:
-            await self._has_finished.wait()
+        while not self._is_ended:
+            if not self._finished:
+                self._has_finished.clear()
+                await self._has_finished.wait()
+                continue
             responses, rows = {}, 0
             while self._finished and rows < STEP_ROWS:
                 page = self._finished.popleft()
@@ -157,8 +160,6 @@ class ListStream:
             self._has_written.set()
             if self._finished:
                 await asyncio.sleep(0)
-            else:
-                self._has_finished.clear()
 
     async def _encode(self, page: ListResult | Failure) -> kv_pb2.ListResponse:
         wire_id, began, valid = self._pending[page.id]

@@ -122,3 +122,21 @@ def test_span_of_a_page_records_its_success_or_that_the_stream_ended() -> None:
             assert spans.ended == [("list", HERE, ""), ("list", HERE, "gone")]
 
     run(test)
+
+
+def test_ending_a_stream_lets_its_current_write_finish() -> None:
+    """After a write that was cancelled halfway, grpcio cannot send the status."""
+
+    class SlowStream(BurstStream):
+        async def write(self, *messages: bytes) -> None:
+            self.site.clients.end_streams()
+            await turns()
+            await super().write(*messages)
+
+    async def test() -> None:
+        stream = SlowStream(kv_pb2.ListRequest(id=1, collection=b"room"))
+        async with Site(ALONE) as stream.site:
+            await stream.site.clients.streams["Lists"](stream)
+        assert stream.writes == [[1]]
+
+    run(test)
