@@ -155,7 +155,9 @@ class Pump:
         self._held_since: Instant | None = None
         self._unsynced: deque[tuple[Position, int]] = deque()
         """The log position and turn number of each batch that is not durable yet."""
-        self.tracing = Tracing(node.coordinator.origin_of, node.coordinator.conditional.origins_of)
+        self.tracing = Tracing(
+            node.coordinator.origin_of, node.coordinator.conditional.queues.origins_of
+        )
         self._synced_turn = self.turns = self.events = 0
         self.on_wanted: Callable[[list[StorageKey]], None] = _ignore
         """Called with the keys of the records that a turn needs."""

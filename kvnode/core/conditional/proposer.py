@@ -13,7 +13,6 @@ Step 2 is skipped if the key gets no plain writes (`is_exclusive`), the batch ch
 the local version has the current ballot. After a refusal or a timeout the round starts again.
 
 Invariants:
-- Every operation gets exactly one result.
 - A result is returned only from a state that was chosen after the operation arrived.
 - An operation is reported as `not applied` only if no proposal has included it as a success.
 
@@ -22,15 +21,15 @@ See Rystsov, "CASPaxos" (arXiv:1802.07000), and docs/internals/conditional-write
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 import mmh3
 
 from kvnode.core.conditional.acceptor import KeyAcceptor
 from kvnode.core.conditional.apply import Attempt, apply_batch
-from kvnode.core.conditional.failures import failure_of, timeout_reason
+from kvnode.core.conditional.failures import failure_of
+from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
 from kvnode.core.conditional.quorums import Quorum, quorums_of
 from kvnode.core.conditional.register import current_version, propose, register_of
 from kvnode.core.conditional.round import Call, Phase, Round
@@ -42,14 +41,12 @@ from kvnode.core.messages import (
     Failure,
     Instant,
     NodeNumber,
-    Outbox,
     Outcome,
     PutResult,
     ReplicaRead,
     ReplicaReadReply,
     ReplicaWrite,
     ReplicaWriteReply,
-    Result,
     Status,
     WriteKind,
 )
@@ -58,7 +55,6 @@ from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.sibling_limit import log_losers
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
-from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import ballot_of, make_ballot, split_ballot
@@ -80,31 +76,6 @@ _NOTHING = Encoded(b"")
 _DAMAGED = "the key's record on this node is damaged"
 _RECEIPT_LOST = "later writes have replaced the receipt that would show whether it has"
 
-Reason = tuple[ErrorCode, str]
-
-
-class Environment(Protocol):
-    """The coordinator's state that the proposer shares (kvnode.core.quorum.operations)."""
-
-    out: Outbox
-    now: Instant
-    wall_ms: int
-
-    def take_id(self) -> int:
-        """Return a new request id."""
-
-    def answer(self, origin: int, result: Result) -> None:
-        """Send a result to a client, or to the node that forwarded its operation."""
-
-    def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
-        """Return the reachable replicas: this node, healthy nodes, and then suspected ones."""
-
-    def is_healthy(self, node: NodeNumber) -> bool:
-        """Return whether a node is this one, or is reachable and not suspected."""
-
-    def naming_down(self, message: str, nodes: Iterable[NodeNumber]) -> str:
-        """Append the names of the nodes that are down to an error message."""
-
 
 @dataclass(slots=True)
 class ProposerStats:
@@ -123,8 +94,8 @@ class KeyProposer:
     """Decides the conditional operations that this replica has received."""
 
     __slots__ = (
-        "_acceptor", "_cluster_key", "_enable", "_env", "_keys", "_limits", "_quorums", "_replica",
-        "_restart", "ready", "rounds", "stats", "waiting", "wheel",
+        "_acceptor", "_cluster_key", "_enable", "_env", "_limits", "_quorums", "_replica",
+        "_restart", "queues", "stats",
     )  # fmt: skip
 
     def __init__(
@@ -157,15 +128,8 @@ class KeyProposer:
         self._cluster_key = cluster_key
         self._enable = enable
         self._restart = restart
-        self._keys: dict[StorageKey, Round] = {}
         self._quorums: dict[tuple[Partition, str], tuple[Quorum, ...]] = {}
-        self.rounds: dict[int, Round] = {}
-        """The rounds by the id of their current phase."""
-        self.ready: list[Round] = []
-        """The rounds to start at the end of this turn."""
-        self.wheel = TimerWheel()
-        self.waiting = 0
-        """The number of operations that have no result yet."""
+        self.queues = KeyQueues(env)
         self.stats = ProposerStats()
 
     # ---- operations ----------------------------------------------------------------------
@@ -182,46 +146,23 @@ class KeyProposer:
     def submit(self, origin: int, write: ClientWrite) -> None:
         """Queue an operation for which `obstacle` has returned None."""
         assert isinstance(write.operation, Conditional)
-        if self.waiting >= self._limits.operations_in_flight:
-            text = f"node overloaded: {self.waiting:,} conditional operations are in progress"
+        if (waiting := self.queues.waiting) >= self._limits.operations_in_flight:
+            text = f"node overloaded: {waiting:,} conditional operations are in progress"
             code, outcome = ErrorCode.OVERLOADED, Outcome.NOT_APPLIED
             self._env.answer(
                 origin, Failure(write.id, code, outcome, text, OVERLOADED_RETRY_MS, ())
             )
             return
-        if (round_ := self._keys.get(write.key)) is None:
-            round_ = Round(write.key, self._replica.trees.partition_of(write.key))
-            self._keys[write.key] = round_
-            self.ready.append(round_)
-        elif round_.id and write.deadline_us < round_.due_at:
-            self.wheel.add(write.deadline_us, round_.id)
         attempt = Attempt(write.write_id, write.timestamp, write.operation.request)
-        round_.calls.append(Call(origin, write, attempt))
-        self.waiting += 1
-
-    def key_awaiting(self, reply_id: int, phase: Phase) -> StorageKey | None:
-        """Return the key whose record is needed to handle a reply in this phase, if any.
-
-        The last reply to ACCEPT needs the record only to start the key's next round.
-        """
-        round_ = self.rounds.get(reply_id)
-        if round_ is None or (phase is Phase.ACCEPT and len(round_.calls) == round_.size):
-            return None
-        return round_.key
-
-    def origins_of(self, round_id: int) -> list[tuple[int, int]]:
-        """Return the origin and the id of each operation that a round decides, for tracing."""
-        round_ = self.rounds.get(round_id)
-        calls = round_.calls[: round_.size] if round_ else ()
-        return [(call.origin, call.write.id) for call in calls]
+        self.queues.add(Call(origin, write, attempt), self._replica.trees.partition_of(write.key))
 
     def run(self) -> None:
         """Handle the timers that are due, and start the rounds that are ready."""
-        for round_id in self.wheel.take_due(self._env.now):
-            if (round_ := self.rounds.get(round_id)) is not None:
+        for round_id in self.queues.take_due():
+            if (round_ := self.queues.rounds.get(round_id)) is not None:
                 self._on_wake(round_)
-        while self.ready:
-            ready, self.ready = self.ready, []
+        while self.queues.ready:
+            ready, self.queues.ready = self.queues.ready, []
             for round_ in ready:
                 self._start(round_)
 
@@ -229,21 +170,21 @@ class KeyProposer:
 
     def _start(self, round_: Round) -> None:
         replica = self._replica
-        self._expire(round_)
+        self.queues.expire(round_, self._replica.topology)
         round_.calls = [call for call in round_.calls if not call.is_answered]
         round_.size = min(len(round_.calls), BATCH_MAX)
         keyspace = replica.topology.stored(keyspace_of(round_.key))
         if not round_.calls:
-            self._close(round_)
+            self.queues.close(round_)
         elif keyspace is None:
-            self._give_up(round_, (ErrorCode.UNKNOWN_KEYSPACE, "the keyspace has been dropped"))
+            self.queues.give_up(round_, (ErrorCode.UNKNOWN_KEYSPACE, "the keyspace was dropped"))
         elif not self._may_propose(round_.key, keyspace) or not replica.has_reserve:
             self._hand_back(round_)
         elif not replica.topology.has_conditional_writes:
             if why := self._enable(self._env.now):
-                self._give_up(round_, (ErrorCode.UNAVAILABLE, why))
+                self.queues.give_up(round_, (ErrorCode.UNAVAILABLE, why))
             else:
-                self._enter(round_, Phase.WAITING, _PHASE_US)  # `follow` ends the wait.
+                self.queues.enter(round_, Phase.WAITING, _PHASE_US)  # `follow` ends the wait.
         else:
             round_.quorums = self._quorums_of(round_.partition, keyspace)
             if not self._give_up_without_quorum(round_, self._env.nearest):
@@ -288,7 +229,7 @@ class KeyProposer:
     def _prepare(self, round_: Round, *, asks_all: bool) -> None:
         """Send PREPARE. Normally a quorum is enough, and the others are asked if one fails."""
         self.stats.prepares += 1
-        self._enter(round_, Phase.PREPARE)
+        self.queues.enter(round_, Phase.PREPARE, _timeout_us(round_))
         nodes, size = round_.quorums[0]
         near = self._env.nearest(nodes)
         self._send_prepares(round_, near if asks_all else near[:size])
@@ -311,7 +252,7 @@ class KeyProposer:
 
     def on_prepared(self, node: NodeNumber, reply: ReplicaReadReply) -> None:
         """Handle a replica's reply to PREPARE."""
-        round_, replica = self.rounds.get(reply.id), self._replica
+        round_, replica = self.queues.rounds.get(reply.id), self._replica
         if round_ is None or round_.phase is not Phase.PREPARE or node not in round_.pending:
             return
         del round_.pending[node]
@@ -365,7 +306,7 @@ class KeyProposer:
             record = replica.peek(key)
         except UnreadableRecord:
             if is_prepared:
-                self._give_up(round_, (ErrorCode.CORRUPT_DATA, _DAMAGED))
+                self.queues.give_up(round_, (ErrorCode.CORRUPT_DATA, _DAMAGED))
             return is_prepared
         is_own = [*map(ballot_of, record.versions)] == [round_.ballot]
         if not (is_prepared or is_own):
@@ -374,7 +315,7 @@ class KeyProposer:
         try:
             current = current_version(record, keyspace.resolve, site)
         except InvalidWrite as exc:
-            self._give_up(round_, (ErrorCode.INVALID_REQUEST, str(exc)))
+            self.queues.give_up(round_, (ErrorCode.INVALID_REQUEST, str(exc)))
             return True
         applied = apply_batch(
             register_of(record, current, replica.marks.of(round_.partition).reaped, site),
@@ -413,7 +354,7 @@ class KeyProposer:
                 call.note_proposed()
         encoded = replica.store_proposal(round_.key, before, proposal)
         round_.context = proposal.context
-        self._enter(round_, Phase.ACCEPT)
+        self.queues.enter(round_, Phase.ACCEPT, _timeout_us(round_))
         holders = [*dict.fromkeys(node for quorum in round_.quorums for node in quorum.nodes)]
         round_.pending = dict.fromkeys(env.nearest(holders))
         request = ReplicaWrite(round_.id, round_.key, encoded, round_.due_at, WriteKind.PROPOSAL, 0)
@@ -428,7 +369,7 @@ class KeyProposer:
 
     def on_accepted(self, node: NodeNumber, reply: ReplicaWriteReply) -> None:
         """Handle a replica's reply to ACCEPT."""
-        round_ = self.rounds.get(reply.id)
+        round_ = self.queues.rounds.get(reply.id)
         if round_ is None or round_.phase is not Phase.ACCEPT or node not in round_.pending:
             return
         del round_.pending[node]
@@ -447,30 +388,30 @@ class KeyProposer:
         for call, result in zip(round_.calls, round_.results, strict=False):
             if call.is_proposed and result.verdict is Verdict.FORGOTTEN:
                 # The client would repeat the write under a new id, although it may have succeeded.
-                self._answer(call, failure_of(call, ErrorCode.UNCERTAIN, _RECEIPT_LOST))
+                self.queues.answer(call, failure_of(call, ErrorCode.UNCERTAIN, _RECEIPT_LOST))
                 continue
-            self._answer(
+            self.queues.answer(
                 call, PutResult(call.write.id, context, acked, 0, 0, encode_result(result))
             )
             self.stats.failed_conditions += result.verdict in (Verdict.FAILED, Verdict.UNRECORDED)
         del round_.calls[: round_.size]
         round_.failures, round_.results = 0, []
         if round_.calls:
-            self._start_soon(round_)
+            self.queues.start_soon(round_)
         else:
-            self._close(round_)
+            self.queues.close(round_)
 
     # ---- the cluster ---------------------------------------------------------------------
 
     def follow(self) -> None:
         """Start all rounds again, because a new topology epoch has voided their ballots."""
         self._quorums.clear()
-        for round_ in [*self.rounds.values()]:
-            self._start_soon(round_)
+        for round_ in [*self.queues.rounds.values()]:
+            self.queues.start_soon(round_)
 
     def on_peer_failed(self, node: NodeNumber, *, is_down: bool) -> None:
         """Continue without a replica that is down, or ask others too if it is only suspected."""
-        for round_ in [each for each in self.rounds.values() if each.is_awaiting(node)]:
+        for round_ in [each for each in self.queues.rounds.values() if each.is_awaiting(node)]:
             if is_down:
                 del round_.pending[node]
             self._on_replica_failed(round_)
@@ -494,16 +435,16 @@ class KeyProposer:
         env = self._env
         if not round_.is_met_by([*round_.granted, *filter(env.is_healthy, round_.pending)]):
             round_.due_at = min(round_.due_at, Instant(env.now + 1_000 * SILENT_MS))
-            self.wheel.add(round_.due_at, round_.id)
+            self.queues.set_timer(round_)
 
     def _on_wake(self, round_: Round) -> None:
-        self._expire(round_)
+        self.queues.expire(round_, self._replica.topology)
         if all(call.is_answered for call in round_.calls):
-            self._close(round_)
+            self.queues.close(round_)
         elif self._env.now < round_.due_at:
-            self._set_timer(round_)
+            self.queues.set_timer(round_)
         elif round_.phase is Phase.WAITING:
-            self._start_soon(round_)
+            self.queues.start_soon(round_)
         elif not self._give_up_without_quorum(round_, self._healthy):
             self._retry(round_)
 
@@ -512,17 +453,11 @@ class KeyProposer:
         self.stats.retries += 1
         round_.failures += 1
         if round_.failures == 1:
-            self._start_soon(round_)
+            self.queues.start_soon(round_)
             return
         longest = _BACKOFF_US << min(round_.failures - 2, _DOUBLINGS_MAX)
         chance = mmh3.hash(b"%d %d" % (self._replica.actor, round_.id), signed=False)
-        self._enter(round_, Phase.WAITING, chance % longest)
-
-    def _expire(self, round_: Round) -> None:
-        for call in round_.calls:
-            if self._env.now >= call.write.deadline_us and not call.is_answered:
-                why = timeout_reason(round_, self._replica.topology)
-                self._answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
+        self.queues.enter(round_, Phase.WAITING, chance % longest)
 
     def _healthy(self, nodes: Sequence[NodeNumber]) -> list[NodeNumber]:
         return [*filter(self._env.is_healthy, nodes)]
@@ -538,57 +473,21 @@ class KeyProposer:
                     f"{len(found)} {'is' if len(found) == 1 else 'are'} reachable"
                 )
                 text = self._env.naming_down(text, [node for node in nodes if node not in found])
-                self._give_up(round_, (ErrorCode.UNAVAILABLE, text))
+                self.queues.give_up(round_, (ErrorCode.UNAVAILABLE, text))
                 return True
         return False
 
-    def _give_up(self, round_: Round, why: Reason) -> None:
-        for call in round_.calls:
-            self._answer(call, failure_of(call, *why))
-        self._close(round_)
-
     def _hand_back(self, round_: Round) -> None:
         """Pass on the operations of a key for which this node can no longer propose."""
-        self._close(round_)
+        self.queues.close(round_)
         for call in round_.calls:
             if call.is_proposed:
                 why = "the replica that proposed the write can no longer take part"
-                self._answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
+                self.queues.answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
             else:
-                self.waiting -= 1
+                self.queues.release(call)
                 self._restart(call.origin, (call.write,))
 
-    # ---- bookkeeping ---------------------------------------------------------------------
 
-    def _enter(self, round_: Round, phase: Phase, duration_us: int | None = None) -> None:
-        """Begin a phase under a new id, so that replies to earlier phases are ignored."""
-        if duration_us is None:
-            duration_us = _PHASE_US << min(round_.failures, _DOUBLINGS_MAX)
-        self.rounds.pop(round_.id, None)
-        round_.id, round_.phase = self._env.take_id(), phase
-        round_.due_at = Instant(self._env.now + duration_us)
-        round_.pending, round_.granted = {}, {}
-        if phase is not Phase.WAITING:
-            round_.refused = {}
-        self.rounds[round_.id] = round_
-        self._set_timer(round_)
-
-    def _set_timer(self, round_: Round) -> None:
-        deadlines = [call.write.deadline_us for call in round_.calls if not call.is_answered]
-        at = min([round_.due_at, *deadlines])
-        self.wheel.add(at_common_instant(at, now=self._env.now), round_.id)
-
-    def _start_soon(self, round_: Round) -> None:
-        self.rounds.pop(round_.id, None)
-        round_.id, round_.phase = 0, Phase.WAITING
-        self.ready.append(round_)
-
-    def _close(self, round_: Round) -> None:
-        self.rounds.pop(round_.id, None)
-        del self._keys[round_.key]
-
-    def _answer(self, call: Call, result: PutResult | Failure) -> None:
-        if not call.is_answered:
-            call.is_answered = True
-            self.waiting -= 1
-            self._env.answer(call.origin, result)
+def _timeout_us(round_: Round) -> int:
+    return _PHASE_US << min(round_.failures, _DOUBLINGS_MAX)

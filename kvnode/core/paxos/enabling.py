@@ -44,8 +44,8 @@ class ConditionalWritesSwitch:
         if unknown := self._peer_levels.unconfirmed(feature, members):
             return (
                 "the cluster's first conditional call needs every node to confirm that it runs "
-                f"version 0.3.0 or later, and {listed(unknown)} could not be asked: start or "
-                "remove the nodes that are down"
+                f"version 0.3.0 or later, and {listed(unknown)} could not be asked: try again "
+                "when all nodes are running"
             )
         if not self._is_pending:
             self._is_pending = True

@@ -110,7 +110,7 @@ class Coordinator:
     @property
     def in_flight(self) -> int:
         """The number of operations in flight."""
-        return len(self._ops.table) + self.conditional.waiting
+        return len(self._ops.table) + self.conditional.queues.waiting
 
     @property
     def reachable(self) -> set[NodeNumber]:
@@ -165,7 +165,7 @@ class Coordinator:
         """
         op = self._ops.table.get(reply.id)
         if op is None:
-            return self.conditional.key_awaiting(reply.id, Phase.PREPARE)
+            return self.conditional.queues.key_awaiting(reply.id, Phase.PREPARE)
         if type(op) is not ReadOp or op.then is None or self._replica.number not in op.holders:
             return None
         return op.request.key
@@ -196,15 +196,13 @@ class Coordinator:
             requests, self._own_reads = self._own_reads, []
             for request in requests:
                 self._serve_own_read(request)
-        if self.conditional.ready or self.conditional.rounds:
+        if self.conditional.queues.ready or self.conditional.queues.rounds:
             self.conditional.run()
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due."""
-        due_at, conditional = self._ops.wheel.next_due(self._ops.table), self.conditional
-        if conditional.rounds:
-            return earliest(due_at, conditional.wheel.next_due(conditional.rounds))
-        return due_at
+        due_at, queues = self._ops.wheel.next_due(self._ops.table), self.conditional.queues
+        return earliest(due_at, queues.next_wake()) if queues.rounds else due_at
 
     # ---- clients -------------------------------------------------------------------------
 
@@ -281,7 +279,7 @@ class Coordinator:
                     self._restart_read(op)
                 else:
                     op.on_repaired(node, reply, ops.now, self)
-            elif first in self.conditional.rounds:
+            elif first in self.conditional.queues.rounds:
                 self.conditional.on_accepted(node, reply)
             first += 1
 
@@ -299,12 +297,13 @@ class Coordinator:
         Returns False, without handling any reply, if one of the replies is a refusal, returns a
         record, belongs to a read repair or a background job, or may start another Paxos round.
         """
+        queues = self.conditional.queues
         for reply in replies:
             if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
                 return False
             if type(self._ops.table.get(reply.id)) is ReadOp:
                 return False
-            if self.conditional.rounds and self.conditional.key_awaiting(reply.id, Phase.ACCEPT):
+            if queues.rounds and queues.key_awaiting(reply.id, Phase.ACCEPT):
                 return False
         self.begin(out, now, wall_ms)
         for reply in replies:
@@ -315,7 +314,7 @@ class Coordinator:
         """Handle a node's reply to a read."""
         op = self._ops.table.get(reply.id)
         if not isinstance(op, ReadOp):
-            if reply.id in self.conditional.rounds:
+            if reply.id in self.conditional.queues.rounds:
                 self.conditional.on_prepared(node, reply)
             return
         if reply.status is Status.REFUSED_EPOCH and op.epoch < self._ops.epoch:

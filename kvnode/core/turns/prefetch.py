@@ -68,7 +68,7 @@ class PrefetchPlanner:
                 others += event.reads
                 for key in filter(None, map(self._coordinator.key_awaiting, event.reads)):
                     keys[key] = tombstones[key] = None
-                if self._coordinator.conditional.rounds:
+                if self._coordinator.conditional.queues.rounds:
                     self._plan_next_rounds(event, keys)
             elif isinstance(event, BackgroundRequests):
                 others += event.requests
@@ -88,7 +88,7 @@ class PrefetchPlanner:
 
     def _plan_next_rounds(self, event: PeerReplies, keys: dict[StorageKey, None]) -> None:
         for reply in event.writes:
-            if key := self._coordinator.conditional.key_awaiting(reply.id, Phase.ACCEPT):
+            if key := self._coordinator.conditional.queues.key_awaiting(reply.id, Phase.ACCEPT):
                 keys[key] = None
 
     def _plan_operations(

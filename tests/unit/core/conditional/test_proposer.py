@@ -43,7 +43,7 @@ def cluster():
     yield made
     for node in made.nodes.values():
         assert node.coordinator.in_flight == 0
-        assert not node.coordinator.conditional.rounds
+        assert not node.coordinator.conditional.queues.rounds
 
 
 def test_only_the_first_put_if_absent_succeeds(cluster):
