@@ -47,7 +47,8 @@ class Convergence:
     """
     in_flight: int
     """The amount of anti-entropy work in progress: this node's partition comparisons, its key
-    repairs, and the store scans that answer its peers' comparisons.
+    repairs, the store scans that answer its peers' comparisons, and the partitions that it has yet
+    to fence (kvnode.core.replica.fences).
     """
     roots: dict[tuple[NodeNumber, Partition], int] = field(default_factory=dict)
     """For each partition and each of its other replicas, this node's Merkle root hash of the data
@@ -120,6 +121,7 @@ class Background:
                 if view is not None:
                     roots[node, partition] = replica.trees.root(partition, view.least_n)
         busy = schedule.exchanges.in_flight + schedule.repairer.in_flight + self.responder.in_flight
+        busy += replica.proofs.fences.pending
         return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
 
     def _keeps(self) -> bool:

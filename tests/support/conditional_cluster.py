@@ -52,6 +52,8 @@ class ConditionalCluster:
         self.sent = []
         """Every message that has left a node, as (sender, receiver, message, was held)."""
         self.results = {}
+        self.scans = deque()
+        """The scans that background jobs have requested, as (node, scan)."""
         self.drops = lambda sender, receiver, message: False
         self._ids = count(1)
         numbers = range(1, members + 1)
@@ -96,6 +98,7 @@ class ConditionalCluster:
             for result in results:
                 assert result.id not in self.results, "an operation got two results"
                 self.results[result.id] = result
+        self.scans += [(number, scan) for scan in turn.out.scans]
         if turn.out.is_holding:
             self.turn(number, SyncedUpTo(turn.number))
 

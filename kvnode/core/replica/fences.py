@@ -64,6 +64,11 @@ class Fences:
         """The partitions that comparisons could fence now."""
         return tuple(self._unfenced) if self.is_named else ()
 
+    @property
+    def pending(self) -> int:
+        """The number of partitions in which conditional calls wait for this replica's fence."""
+        return len(self._unfenced) if self._topology.has_conditional_writes else 0
+
     def is_fenced(self, partition: Partition) -> bool:
         """Return whether a lost acceptance can no longer get a version chosen that this replica
         lacks.

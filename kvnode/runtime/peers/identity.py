@@ -615,7 +615,7 @@ class NodeIdentity:
         """Store the topology durably.
 
         If this node is an existing member with an empty store, first mark the store as missing
-        writes (unproven).
+        writes (unproven). A store that may have lost promises also takes a new store id.
         """
         if self._has_forgotten(topology):
             log.error(
@@ -628,6 +628,10 @@ class NodeIdentity:
             batch = WriteBatch()
             self._node.proposer.reset(self.incarnation, batch)
             mark_all_unproven(batch)
+            self._engine.write(batch)  # synced together with the topology
+        elif self._may_have_been_acceptor(topology):
+            batch = WriteBatch()
+            self._node.proposer.reset(self.incarnation, batch)
             self._engine.write(batch)  # synced together with the topology
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())
@@ -661,6 +665,16 @@ class NodeIdentity:
         member = topology.member(self.id)
         is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
         return is_late and member is not None and member.votes
+
+    def _may_have_been_acceptor(self, topology: Topology) -> bool:
+        """Return whether an earlier store of this joining member may have accepted conditional
+        writes.
+
+        A joining member has no vote on topologies, but it is an acceptor for its partitions. Its
+        empty store is certainly its first only if this process was running before it was added.
+        """
+        is_late = self._membership is not None and not self._membership.was_outside
+        return is_late and topology.has_conditional_writes and topology.member(self.id) is not None
 
     def _log_isolation(self) -> None:
         """Log why this node serves no requests, unless the reason is the same as last time."""

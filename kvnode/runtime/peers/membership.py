@@ -62,6 +62,8 @@ class Membership:
         self._newest: Topology | None = None
         """The newest topology received so far."""
         self._why_outside = ""
+        self.was_outside = False
+        """Whether this process has seen the running cluster before it listed this node."""
 
     @property
     def is_outside(self) -> bool:
@@ -93,6 +95,7 @@ class Membership:
         self._newest = topology
         self._why_outside = ""
         if topology.member(self._here) is None:
+            self.was_outside = True
             have = listed(one.id for one in topology.members)
             self._why_outside = (
                 f"{self._here} is not a member of the running cluster {topology.name} "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.antientropy.closing import PaxosReport
 from kvnode.core.background_messages import (
     ExchangeRequest,
     ExchangeResponse,
@@ -19,6 +20,8 @@ from kvnode.core.background_messages import (
     TakeOver,
 )
 from kvnode.core.keys import Partition, encode_key
+from kvnode.core.replica.paxos_marks import Marks
+from kvnode.core.versions.paxos_note import make_ballot
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.exchange_codec import (
@@ -34,12 +37,14 @@ from tests.unit.runtime.peers.test_codec import codec, sent
 
 P, Q, TOP = Partition(3), Partition(65_535), (1 << 64) - 1
 KEYS = tuple(sorted(encode_key("default", name) for name in (b"a", b"\x00", b"c")))
+PAXOS = PaxosReport(7, True, Marks(make_ballot(7, 2, TOP), make_ballot(6), 5)).encode()
 
 REQUESTS: list[ExchangeRequest] = [
     RootsRequest(
         TOP, (PartitionRoot(P, TOP, 1, is_proven=True), PartitionRoot(Q, 0, TOP, is_proven=False))
     ),
     RootsRequest(7, ()),
+    RootsRequest(8, (PartitionRoot(P, 1, 1, True, PAXOS), PartitionRoot(Q, 0, 0, True))),
     HashesRequest(1, P, ()),
     HashesRequest(2, Q, (0, 31, 5)),
     KeysRequest(3, P, b"", b"", 128),
@@ -171,3 +176,20 @@ def test_malformed_exchange_makes_a_bad_frame() -> None:
         codec().background_requests(2, frame)
     with pytest.raises(BadFrame, match="scan or conflict response: "):
         codec().background_responses(2, frame)
+
+
+def test_paxos_report_of_a_response_survives_encoding() -> None:
+    response = RootsResponse(10, (RootResult(P, RootComparison.SAME, True, b"", PAXOS),))
+    assert decode_exchange_responses(encoded_responses(response)) == [response]
+
+
+def test_paxos_column_is_left_out_unless_a_row_has_a_report() -> None:
+    assert not encoded_requests(REQUESTS[0]).roots[0].paxos
+
+
+@pytest.mark.parametrize("column", [[PAXOS[:-1], b""], [PAXOS]])
+def test_malformed_paxos_column_is_rejected(column: list[bytes]) -> None:
+    columns = encoded_requests(REQUESTS[0])
+    columns.roots[0].paxos.extend(column)
+    with pytest.raises(BadExchange):
+        decode_exchange_requests(columns)

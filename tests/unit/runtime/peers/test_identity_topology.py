@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.batch import Family
+from kvnode.core.ring.changes import changed
+from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
@@ -136,3 +138,27 @@ def test_removed_node_is_isolated() -> None:
         identity.why_isolated
         == "n3 was removed from the cluster in or before topology version (epoch) 2"
     )
+
+
+@pytest.mark.parametrize(
+    ("is_enabled", "was_outside", "store_id"),
+    [(True, False, 11), (True, True, 0), (False, False, 0)],
+)
+def test_joining_member_takes_a_new_store_id_if_it_may_have_accepted_conditional_writes(
+    is_enabled: bool, was_outside: bool, store_id: int
+) -> None:
+    before = replace(topology(), epoch=2, has_conditional_writes=is_enabled)
+    joined = changed(before, [AddNode("n4", "127.0.0.1:7004")], b"add")
+    served = node(replace(topology(4), epoch=PLANNED_EPOCH), number=4)
+    identity = NodeIdentity(served, served.topology.members[3].id, MemoryEngine(), 11)
+    identity.attach(Submitted())
+    if was_outside:
+        identity.install(encode_topology(before))
+    identity.install(encode_topology(joined))
+    for name in ("n1", "n2"):
+        hello = identity.begin_frame(with_topology=False)
+        hello.hello.node = name
+        identity.take(hello)
+    assert identity.topology == joined
+    assert served.proposer.voter.store_id == store_id
+    assert served.replica.proofs.fences.is_named is (store_id == 0)
