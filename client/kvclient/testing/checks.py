@@ -28,6 +28,9 @@ A correct history has no findings, whether or not its uncertain writes become vi
 late. Expiry, claims across keys, and the loss of writes that were acknowledged only through hints
 are not checked.
 
+A key with conditional operations is checked for linearizability instead (see `linearizability`).
+Plain gets of such a key are ignored, because they may see a proposal that later fails.
+
 Keys are checked one at a time. Memory is quadratic in a key's writes: about 12 MB for 10,000
 writes. The approach follows Elle and Jepsen's set and register checkers.
 """
@@ -40,6 +43,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvclient.testing.history import NEVER, History, HistoryError, Op, Place
+from kvclient.testing.linearizability import KeyResult, check_key
 from kvclient.testing.slowest import slow, slowest
 
 _CLOCKS_MS = 100.0
@@ -65,6 +69,8 @@ class Kind(StrEnum):
     """
     UNKNOWN = "value from nowhere"
     """A read returned a value that had not been written."""
+    NOT_LINEARIZABLE = "non-linearizable key"
+    """No order of the conditional operations on a key explains their results and versions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +81,10 @@ class Finding:
         kind: The kind of violation.
         keyspace: The keyspace of the key.
         key: The affected key.
-        op: The number of the read that revealed it.
+        op: The number of the operation that revealed it.
         because: The number of the write that was wrongly missing or visible; -1 if there is none.
         text: A description for people.
+        counterexample: For a key that is not linearizable, one line for each operation involved.
     """
 
     kind: Kind
@@ -86,6 +93,7 @@ class Finding:
     op: int
     because: int
     text: str
+    counterexample: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +102,8 @@ class Verdict:
 
     Attributes:
         operations: The number of operations, including failed ones.
-        ends: The operations by outcome: ok, not_applied, uncertain, fail, or `none` if unfinished.
+        ends: The operations by outcome: ok, not_applied, uncertain, fail, condition_failed, or
+            `none` if unfinished.
         errors: The failures by error class name.
         worst_ms: The highest latency of any operation, successful or not.
         findings: The violations, in the order of the reads that revealed them.
@@ -102,6 +111,8 @@ class Verdict:
         slowest: One line for each of the slowest few operations.
         unread: The number of keys that were not read after the final mark, so that their final
             state is unknown; None if the history has no final mark.
+        linearizable: The number of keys whose conditional operations were found linearizable.
+        undecided: The keys, as `keyspace/key`, for which the linearizability check gave up.
     """
 
     operations: int
@@ -112,6 +123,8 @@ class Verdict:
     slow: int = 0
     slowest: tuple[str, ...] = ()
     unread: int | None = 0
+    linearizable: int = 0
+    undecided: tuple[str, ...] = ()
 
     @property
     def is_sound(self) -> bool:
@@ -120,15 +133,15 @@ class Verdict:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every key was read again after the cluster had converged, so that any lost write
-        would have been found.
+        """Whether every key was read again after the cluster had converged, and every check
+        finished, so that any violation would have been found.
         """
-        return self.unread == 0
+        return self.unread == 0 and not self.undecided
 
     @property
     def failed(self) -> int:
-        """The number of operations that did not succeed."""
-        return self.operations - self.ends["ok"]
+        """The number of operations that got no result. A failed condition is a result."""
+        return self.operations - self.ends["ok"] - self.ends["condition_failed"]
 
     def count(self, kind: Kind) -> int:
         """Return the number of findings of the given kind."""
@@ -154,13 +167,23 @@ def check(
         The violations found, and statistics about the operations.
 
     Raises:
-        HistoryError: Two writes of one key have the same value, so reads cannot tell them apart.
+        HistoryError: Two writes of one key have the same value, so reads cannot tell them apart, or
+            a key has both plain writes and conditional operations.
     """
     keys: dict[tuple[str, str], list[Op]] = {}
     for op in history.ops:
         keys.setdefault((op.keyspace, op.key), []).append(op)
     findings: list[Finding] = []
-    for (keyspace, _), ops in keys.items():
+    linearizable, undecided = 0, []
+    for (keyspace, key), ops in keys.items():
+        if any(op.is_conditional for op in ops):
+            result = _check_conditional(ops)
+            linearizable += result.is_linearizable
+            if result.status == "violated":
+                findings.append(_not_linearizable(result))
+            elif result.status == "undecided":
+                undecided.append(f"{keyspace}/{key}")
+            continue
         checker = _Key(
             ops,
             history.final_at,
@@ -178,18 +201,44 @@ def check(
         slow(history),
         slowest(history),
         _unread(history),
+        linearizable,
+        tuple(undecided),
     )
+
+
+def _check_conditional(ops: Sequence[Op]) -> KeyResult:
+    if any(op.is_write and not op.is_conditional for op in ops):
+        raise HistoryError(
+            f"{ops[0].key} has both plain writes and conditional operations, so it cannot be "
+            "checked: only keys without plain writes are linearizable"
+        )
+    return check_key([op for op in ops if op.is_conditional])
+
+
+def _not_linearizable(result: KeyResult) -> Finding:
+    last = max(result.counterexample, key=lambda op: op.ended)
+    text = "no valid order continues past these operations"
+    if result.is_conclusive:
+        text = "no order explains these results, whichever other writes took effect"
+    return Finding(Kind.NOT_LINEARIZABLE, last.keyspace, last.key, last.op, -1, text, result.lines)
+
+
+def final_reads(history: History) -> dict[tuple[str, str], str]:
+    """Return, for each keyspace and key, the kind of read that shows the key's final state."""
+    reads = {(op.keyspace, op.key): "get" for op in history.ops}
+    reads.update({(op.keyspace, op.key): "get_latest" for op in history.ops if op.is_conditional})
+    return reads
 
 
 def _unread(history: History) -> int | None:
     if history.final_at == NEVER:
         return None
-    read = {
-        (op.keyspace, op.key)
+    done = {
+        ((op.keyspace, op.key), op.f)
         for op in history.ops
-        if op.f == "get" and op.end == "ok" and op.invoked > history.final_at
+        if op.end == "ok" and op.invoked > history.final_at
     }
-    return len({(op.keyspace, op.key) for op in history.ops} - read)
+    return len(final_reads(history).items() - done)
 
 
 def _is_long_before(write: Op, later: Op) -> bool:

@@ -6,10 +6,16 @@ A history file is JSON Lines, with two lines per operation, in the order of even
     {"op": 7, "worker": 3, "type": "ok", "f": "put", "key": "r3", "time_ms": 3.4, "nodes": ["n1"]}
 
 - `type` is `invoke` or the outcome: `ok`, `not_applied` or `uncertain` for a write, and `ok` or
-  `fail` for a read.
-- `f` is `put`, `get` or `delete`.
+  `fail` for a read. A conditional write can also end as `condition_failed`.
+- `f` is `put`, `get` or `delete`, or one of the conditional operations `put_if`, `delete_if`,
+  `get_latest` and `next_number`.
 - `value` is the value of a put, or the result of a get (null if absent). It is a short token that
   is unique in the history. `siblings` lists all concurrent values if the keyspace keeps them.
+  At the end of a conditional operation, it is the value or number that the operation returned, or
+  the value that a failed condition found (omitted if the client did not learn it).
+- `condition` is `absent`, `present`, `version` or `equals`. The last two compare with `expected`.
+- `version` is the version that a conditional write created, or that `get_latest` or a failed
+  condition found. It is 0 for an absent key, and needs all 64 bits of an integer.
 - `context` is the number of the get whose context a put used.
 - `keyspace` is omitted for `default`, and `error` is present after a failure.
 - A line of type `fault` says in its `text` that a fault began or ended.
@@ -29,6 +35,7 @@ import json
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from types import NoneType
 from typing import Any, Final, TextIO, TypeAlias, TypeVar
 
 from kvclient.errors import KVError
@@ -36,8 +43,11 @@ from kvclient.errors import KVError
 DEFAULT: Final = "default"
 NEVER: Final = 1 << 62
 """A position after all real events in a history, used for an event that never happened."""
-ENDS = ("ok", "not_applied", "uncertain", "fail")
-WRITES = ("put", "delete")
+ENDS = ("ok", "not_applied", "uncertain", "fail", "condition_failed")
+WRITES = ("put", "delete", "put_if", "delete_if", "next_number")
+READS = ("get", "get_latest")
+CONDITIONAL = ("put_if", "delete_if", "next_number", "get_latest")
+CONDITIONS = ("absent", "present", "version", "equals")
 TOKEN_CHARS = 64
 
 T = TypeVar("T")
@@ -56,7 +66,7 @@ class Op:
     Attributes:
         op: The operation's number.
         worker: The number of the worker that ran it.
-        f: "put", "get" or "delete".
+        f: The kind of operation, one of `WRITES` or `READS`.
         keyspace: The keyspace.
         key: The key.
         value: The value of a put.
@@ -67,8 +77,13 @@ class Op:
         ended: The position of its end, or `NEVER`.
         ended_ms: The time of its end.
         values: The values that a get returned, including all siblings; empty if the key was absent.
+            For a conditional operation, the value or number that it returned or found, if any.
         nodes: The nodes that acknowledged a write.
         error: The class name of its error, if it failed.
+        condition: The condition of a `put_if` or `delete_if`, one of `CONDITIONS`.
+        expected: The version or value that the condition compares with.
+        version: The version that a conditional write created, or that `get_latest` or a failed
+            condition found (0 if the key was absent); None if the client did not learn it.
     """
 
     op: int
@@ -86,11 +101,24 @@ class Op:
     values: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     error: str | None = None
+    condition: str | None = None
+    expected: int | str | None = None
+    version: int | None = None
 
     @property
     def is_write(self) -> bool:
-        """Whether the operation is a put or a delete."""
+        """Whether the operation can change its key."""
         return self.f in WRITES
+
+    @property
+    def is_conditional(self) -> bool:
+        """Whether the operation is one of those that the cluster keeps linearizable."""
+        return self.f in CONDITIONAL
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the operation ended with a result. A failed condition is a result."""
+        return self.end in ("ok", "condition_failed")
 
     @property
     def latency_ms(self) -> float | None:
@@ -149,39 +177,64 @@ class Recorder:
         value: str | None = None,
         keyspace: str = DEFAULT,
         context: int | None = None,
+        condition: str | None = None,
+        expected: int | str | None = None,
     ) -> Op:
         """Record the start of an operation.
 
         Args:
             worker: The number of the worker that runs it.
-            f: "put", "get" or "delete".
+            f: The kind of operation, one of `WRITES` or `READS`.
             key: The key.
             value: The value of a put: a unique token of at most `TOKEN_CHARS` characters.
             keyspace: The keyspace.
             context: The number of the get whose context a put uses.
+            condition: The condition of a `put_if` or `delete_if`, one of `CONDITIONS`.
+            expected: The version or value that the condition compares with.
 
         Returns:
-            The operation, to be passed to `ok` or `failed` when it ends.
+            The operation, to be passed to `ok`, `condition_failed` or `failed` when it ends.
         """
         assert value is None or len(value) <= TOKEN_CHARS, (
             "the value is too long to be recorded in the test's operation history"
         )
         number, now_ms = len(self.history.ops), self._now_ms()
         op = Op(number, worker, f, keyspace, key, value, context, self._next(), now_ms)
+        op.condition, op.expected = condition, expected
         self.history.ops.append(op)
         self._write(_invoke_line, op)
         return op
 
-    def ok(self, op: Op, values: Sequence[str] = (), nodes: Sequence[str] = ()) -> None:
+    def ok(
+        self,
+        op: Op,
+        values: Sequence[str] = (),
+        nodes: Sequence[str] = (),
+        *,
+        version: int | None = None,
+    ) -> None:
         """Record that an operation succeeded.
 
         Args:
             op: The result of `invoke`.
-            values: The values that a get returned.
+            values: The values that a read returned, or the number that `next_number` returned.
             nodes: The nodes that acknowledged a write.
+            version: The version that a conditional operation returned; 0 if `get_latest` found the
+                key absent.
         """
-        op.values, op.nodes = tuple(values), tuple(nodes)
+        op.values, op.nodes, op.version = tuple(values), tuple(nodes), version
         self._end(op, "ok")
+
+    def condition_failed(self, op: Op, version: int, value: str | None = None) -> None:
+        """Record that the condition of a write did not hold.
+
+        Args:
+            op: The result of `invoke`.
+            version: The version that the write found, or 0 if the key was absent.
+            value: The value that it found, if the client learned it.
+        """
+        op.values, op.version = () if value is None else (value,), version
+        self._end(op, "condition_failed")
 
     def failed(self, op: Op, error: KVError) -> None:
         """Record that an operation failed.
@@ -234,8 +287,12 @@ def _head(op: Op, kind: str, time_ms: float) -> dict[str, Any]:
 
 def _invoke_line(op: Op) -> dict[str, Any]:
     line = _head(op, "invoke", op.invoked_ms)
-    if op.f == "put":
+    if op.f in ("put", "put_if"):
         line["value"] = op.value
+    if op.condition is not None:
+        line["condition"] = op.condition
+    if op.expected is not None:
+        line["expected"] = op.expected
     if op.context is not None:
         line["context"] = op.context
     return line
@@ -244,8 +301,10 @@ def _invoke_line(op: Op) -> dict[str, Any]:
 def _end_line(op: Op) -> dict[str, Any]:
     assert op.end is not None
     line = _head(op, op.end, op.ended_ms)
-    if op.f == "get" and op.end == "ok":
+    if op.values or (op.f in READS and op.end == "ok"):
         line["value"] = op.values[0] if op.values else None
+    if op.version is not None:
+        line["version"] = op.version
     if len(op.values) > 1:
         line["siblings"] = list(op.values)
     if op.nodes:
@@ -303,13 +362,18 @@ def _take(history: History, by_number: dict[int, Op], place: Place, line: dict[s
         returned = () if line.get("value") is None else (line["value"],)
         op.values = tuple(line.get("siblings", returned))
         op.nodes, op.error = tuple(line.get("nodes", ())), line.get("error")
+        op.version = line.get("version")
+        if op.is_conditional:
+            _check_result(op)
     else:
         raise ValueError(f"no such type: {kind!r}")
 
 
 def _invoked(line: dict[str, Any], place: Place) -> Op:
-    if line["f"] not in (*WRITES, "get"):
+    if line["f"] not in (*WRITES, *READS):
         raise ValueError(f"no such operation: {line['f']!r}")
+    if line["f"] in CONDITIONAL or "condition" in line:
+        _check_request(line)
     return Op(
         line["op"],
         line["worker"],
@@ -320,4 +384,28 @@ def _invoked(line: dict[str, Any], place: Place) -> Op:
         line.get("context"),
         place,
         line["time_ms"],
+        condition=line.get("condition"),
+        expected=line.get("expected"),
     )
+
+
+def _check_request(line: dict[str, Any]) -> None:
+    f, condition = line["f"], line.get("condition")
+    if condition not in (CONDITIONS if f in ("put_if", "delete_if") else (None,)):
+        raise ValueError(f"{f} cannot have the condition {condition!r}")
+    expected_type = int if condition == "version" else str if condition == "equals" else NoneType
+    if type(line.get("expected")) is not expected_type:
+        raise ValueError(f"the condition {condition!r} cannot expect {line.get('expected')!r}")
+    if f == "put_if" and not isinstance(line.get("value"), str):
+        raise ValueError("put_if needs a string as its value")
+
+
+def _check_result(op: Op) -> None:
+    if op.version is not None and (type(op.version) is not int or op.version < 0):
+        raise ValueError(f"the version {op.version!r} is not a whole number")
+    if len(op.values) > 1 or not all(isinstance(value, str) for value in op.values):
+        raise ValueError(f"the value of {op.f} must be one string")
+    if op.f == "next_number" and op.end == "ok" and not op.values:
+        raise ValueError("next_number succeeded without a number")
+    if op.end == "condition_failed" and (op.version is None or not op.is_write):
+        raise ValueError("a failed condition needs a write, and the version that it found")

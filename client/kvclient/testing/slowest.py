@@ -30,7 +30,7 @@ def slowest(history: History) -> tuple[str, ...]:
 
 
 def _describe(op: Op, faults: Sequence[Mark]) -> str:
-    how = op.error or "ok"
+    how = op.error or ("condition failed" if op.end == "condition_failed" else "ok")
     parts = [f"{op.latency_ms:,.0f} ms: {op.f}, {how}"]
     if op.nodes:
         parts.append(f"held by {' '.join(op.nodes)}")

@@ -240,15 +240,27 @@ def rows_of(verdict: Verdict) -> list[tuple[str, str]]:
     unread = "all: the run was cut short, or the replicas did not converge"
     if verdict.unread is not None:
         unread = f"{verdict.unread:,}"
-    return [
+    rows = [
         ("operations", f"{verdict.operations:,}"),
         ("failed", f"{verdict.failed:,}" + (f" ({errors})" if errors else "")),
         ("worst latency", f"{verdict.worst_ms:,.0f} ms"),
         ("operations slower than 1 s", f"{verdict.slow:,}"),
         *(("slowest", terminal.printable(line.encode())) for line in verdict.slowest),
-        *((_plural(kind), f"{verdict.count(kind):,}") for kind in Kind),
+        *(
+            (_plural(kind), f"{verdict.count(kind):,}")
+            for kind in Kind
+            if kind is not Kind.NOT_LINEARIZABLE
+        ),
         ("keys left unread", unread),
     ]
+    if verdict.linearizable or verdict.undecided or verdict.count(Kind.NOT_LINEARIZABLE):
+        rows += [
+            ("failed conditions", f"{verdict.ends['condition_failed']:,}"),
+            ("linearizable keys", f"{verdict.linearizable:,}"),
+            (_plural(Kind.NOT_LINEARIZABLE), f"{verdict.count(Kind.NOT_LINEARIZABLE):,}"),
+            *(("too complex to check", terminal.printable(k.encode())) for k in verdict.undecided),
+        ]
+    return rows
 
 
 def _plural(kind: Kind) -> str:
@@ -270,6 +282,8 @@ def _show(rows: Sequence[tuple[str, str]], verdict: Verdict, *, is_tried: bool =
         print(f"{name:<{width}}{value}" if width else f"{name}\t{value}")
     for finding in verdict.findings[:FINDINGS_SHOWN]:
         print(line_of(finding))
+        for line in finding.counterexample:
+            print(f"  {terminal.printable(line.encode())}")
     if (more := len(verdict.findings) - FINDINGS_SHOWN) > 0:
         print(f"and {more:,} more")
 
