@@ -19,10 +19,12 @@ from kvclient._api.async_keyspace import (
     AsyncSessionClient,
     AsyncTypedKeyspace,
 )
+from kvclient._api.async_lease import AsyncLease
 from kvclient._api.client import Client
 from kvclient._api.collection import Collection, TypedCollection
 from kvclient._api.exports import publish as _publish
 from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
+from kvclient._api.lease import Lease
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.scan_iterators import Listing
@@ -35,6 +37,8 @@ from kvclient.errors import (
     DecodeError,
     InvalidRequest,
     KVError,
+    LockLost,
+    LockTimeout,
     MultipleValues,
     Overloaded,
     PartialFailure,
@@ -49,6 +53,7 @@ from kvclient.errors import (
     UnknownKeyspace,
 )
 from kvclient.results import (
+    Claimed,
     Confidence,
     Conflict,
     Explain,
@@ -68,11 +73,13 @@ __all__ = [
     "AsyncClient",
     "AsyncCollection",
     "AsyncKeyspace",
+    "AsyncLease",
     "AsyncListing",
     "AsyncSessionClient",
     "AsyncTypedCollection",
     "AsyncTypedKeyspace",
     "Bounds",
+    "Claimed",
     "Client",
     "Collection",
     "ConditionFailed",
@@ -90,7 +97,10 @@ __all__ = [
     "Keyspace",
     "KeyspaceSettings",
     "Latest",
+    "Lease",
     "Listing",
+    "LockLost",
+    "LockTimeout",
     "Member",
     "Metrics",
     "MultipleValues",

@@ -154,6 +154,17 @@ class ConditionFailed(KVError):
         self.value = value
 
 
+class LockTimeout(KVError):
+    """Another client held a lock for as long as `lock` was allowed to wait."""
+
+    default_outcome = "not applied"
+    default_retry_safe = True
+
+
+class LockLost(KVError):
+    """A lease ended before it was released, so another client may have held the lock meanwhile."""
+
+
 class Timeout(KVError):
     """A read was not answered in time, or `wait_converged` reached its timeout."""
 

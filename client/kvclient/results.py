@@ -9,6 +9,7 @@ from typing import Generic, NamedTuple, TypeVar
 from kvproto.timestamps import ms_of_hlc
 
 T = TypeVar("T")
+KeyT = TypeVar("KeyT")
 
 
 class Confidence(StrEnum):
@@ -140,6 +141,18 @@ class Latest(NamedTuple, Generic[T]):
     value: T
     version: int
     expires_ms: int
+
+
+class Claimed(NamedTuple, Generic[KeyT, T]):
+    """An entry that `claim` has removed from a collection.
+
+    Attributes:
+        key: The entry's key: bytes, or str in a text or JSON view.
+        value: The entry's value. A text or JSON view decodes it.
+    """
+
+    key: KeyT
+    value: T
 
 
 class Row(NamedTuple):

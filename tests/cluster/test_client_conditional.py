@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -47,3 +48,55 @@ def test_concurrent_callers_get_distinct_numbers(trio: Nodes) -> None:
     numbers = asyncio.run(take())
     assert len(set(numbers)) == 50
     assert min(numbers) >= 1
+
+
+def test_plain_calls_see_and_replace_a_conditional_write(db) -> None:
+    db.put("mixed", b"plain")
+    db.put_if("mixed", b"conditional", equals=b"plain")
+    assert db.get("mixed") == b"conditional"
+    db.put("mixed", b"plain again")
+    record = db.get_record("mixed", explain=True)
+    assert [sibling.value for sibling in record.siblings] == [b"plain again"]
+
+
+def test_value_above_the_limit_is_refused(db) -> None:
+    with pytest.raises(kvclient.InvalidRequest, match="at most 1,048,576 bytes"):
+        db.put_if("large", bytes(2 << 20), absent=True)
+
+
+def test_lock_excludes_other_holders_and_its_tokens_grow(db) -> None:
+    tokens, holders = [], []
+
+    def work() -> None:
+        for _ in range(3):
+            with db.lock("door", ttl=600, wait=600) as lease:
+                holders.append(lease)
+                lease.renew()
+                tokens.append(lease.token)
+                assert holders == [lease]
+                holders.remove(lease)
+
+    with ThreadPoolExecutor(4) as pool:
+        for done in [pool.submit(work) for _ in range(4)]:
+            done.result()
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == 12
+    assert db.get_latest("door") is None
+
+
+def test_workers_claim_each_job_once(trio: Nodes) -> None:
+    jobs = {b"%04d" % number: b"job %d" % number for number in range(200)}
+
+    async def work() -> list[tuple[bytes, bytes]]:
+        taken = []
+        async with kvclient.AsyncClient(trio.seeds, timeout=TIMEOUT_S) as db:
+            while job := await db.collection("jobs").claim():
+                taken.append(job)
+        return taken
+
+    async def drain() -> list[list[tuple[bytes, bytes]]]:
+        async with kvclient.AsyncClient(trio.seeds, timeout=TIMEOUT_S) as db:
+            await db.collection("jobs").put_many(jobs, w=3)
+        return await asyncio.gather(*(work() for _ in range(4)))
+
+    assert sorted(job for taken in asyncio.run(drain()) for job in taken) == sorted(jobs.items())

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from kvclient._api.async_keys import AsyncKeys
+from kvclient._api.async_claims import AsyncClaims
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
@@ -20,10 +20,11 @@ from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
+from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class AsyncCollection(AsyncKeys):
+class AsyncCollection(AsyncClaims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
@@ -210,6 +211,28 @@ class AsyncCollection(AsyncKeys):
             deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
+    async def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
+        """Remove one of the first entries and return it. Each entry goes to at most one caller.
+
+        A single worker gets the entries in key order, except that it can take a few seconds to
+        notice a new entry before its position. Concurrent workers get them roughly in that order.
+        An entry is lost if its worker crashes, or if the call is cancelled.
+
+        Args:
+            timeout: Seconds for each request. Defaults to the client's timeout.
+
+        Returns:
+            The entry's key and value, or None if the collection is empty.
+
+        Raises:
+            Uncertain: The error's `entry` may have been removed for this caller. The error's
+                `resolve` returns that entry if so, and otherwise claims another one.
+            InvalidRequest: The next entry is a counter, or has siblings that the caller must
+                merge. It stays in the collection, and the next call continues after it.
+            KVError: Any other failure. No entry was removed.
+        """
+        return await self._claim(lambda item: item, timeout)
+
     def _scan_request(
         self,
         what: pb.ListWhat.ValueType,
@@ -349,6 +372,30 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
             KVError: During iteration, if a page could not be read.
         """
         return self.range(prefix=prefix)
+
+    async def claim(self, *, timeout: float | None = None) -> Claimed[str, T] | None:
+        """Remove one of the first entries and return it. Each entry goes to at most one caller.
+
+        A single worker gets the entries in key order, except that it can take a few seconds to
+        notice a new entry before its position. Concurrent workers get them roughly in that order.
+        An entry is lost if its worker crashes, or if the call is cancelled.
+
+        Args:
+            timeout: Seconds for each request. Defaults to the client's timeout.
+
+        Returns:
+            The entry's key as str and its decoded value, or None if the collection is empty.
+
+        Raises:
+            Uncertain: The error's `entry` may have been removed for this caller. The error's
+                `resolve` returns that entry if so, and otherwise claims another one.
+            DecodeError: The next entry cannot be decoded. It stays in the collection, and the next
+                call continues after it.
+            InvalidRequest: The next entry is a counter, or has siblings that the caller must
+                merge. It stays in the collection, and the next call continues after it.
+            KVError: Any other failure. No entry was removed.
+        """
+        return await self.raw._claim(self._format.decode_item, timeout)  # noqa: SLF001 -- its own view
 
 
 async def _next_batch(keys: AsyncIterator[bytes]) -> list[bytes]:

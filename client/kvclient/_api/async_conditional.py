@@ -1,4 +1,4 @@
-"""Conditional writes, linearizable reads and sequences, in a keyspace or a collection.
+"""Conditional writes, linearizable reads, sequences and locks, in a keyspace or a collection.
 
 These calls need a majority of the key's replicas. On a key that gets no plain writes they are
 linearizable; docs/guarantees.md states the promise and its limits.
@@ -8,8 +8,10 @@ linearizable; docs/guarantees.md states the promise and its limits.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 
+from kvclient._api.async_lease import AsyncLease
 from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
@@ -17,7 +19,7 @@ from kvclient._calls.async_connection import AsyncConnection
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import Uncertain
+from kvclient.errors import Unavailable, Uncertain
 from kvclient.results import Latest
 from kvproto.conditional import Action
 
@@ -162,6 +164,47 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         operation = conditions.add_one(self._name, self._full_name(key))
         return await self._write_conditionally(operation, conditions.number_of, timeout)
 
+    def lock(
+        self,
+        key: Key,
+        ttl: float | timedelta = 10,
+        wait: float | timedelta = 30,
+        *,
+        renew: bool = True,
+        timeout: float | None = None,
+    ) -> AsyncLease:
+        """Return a lease on a lock, to be used as `async with db.lock(key) as lease`.
+
+        Entering the block takes the lock, and raises LockTimeout if the wait runs out. Leaving it
+        releases the lock, and raises LockLost if the lease ended early, unless the block itself
+        raised. The lock is not reentrant, and waiters get it in no particular order.
+
+        Args:
+            key: The lock's key, as str or bytes. It must never get plain writes.
+            ttl: Seconds or a timedelta after which the lock expires unless it is renewed. This is
+                how long the lock stays taken after its holder has crashed.
+            wait: Seconds or a timedelta to wait for the lock. With 0 there is one attempt, and with
+                `math.inf` there is no limit.
+            renew: Renew the lease in the background, each time a third of its TTL has passed.
+            timeout: Seconds for each request. Defaults to the client's timeout.
+
+        Returns:
+            A lease that is not acquired yet. Making it sends no request.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+        """
+        return AsyncLease(
+            self._connection,
+            self._name,
+            self._full_name(key),
+            self._session,
+            ttl=ttl,
+            wait=wait,
+            renew=renew,
+            timeout=timeout,
+        )
+
     def _full_name(self, key: Key) -> Name:
         return validation.full_name(key, collection=self._collection)
 
@@ -172,7 +215,12 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         timeout: float | None,
     ) -> int:
         """Run a conditional write and convert its result. An Uncertain error can be resolved."""
-        await self._connection.finish(operation, timeout, self._session, as_stored=True)
+        try:
+            await self._connection.finish(operation, timeout, self._session, as_stored=True)
+        except Unavailable as error:  # A forked child could not connect.
+            if not operation.may_have_applied:
+                raise
+            operation.error = Uncertain(str(error), replies=error.replies)
         try:
             return convert(operation)
         except Uncertain as error:

@@ -9,22 +9,25 @@ in `formats`. The subclasses that add listings are next to the classes that they
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from types import EllipsisType
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls.formats import Format, T, TypedItems, key_list
 from kvclient._calls.validation import Key
-from kvclient.errors import PartialFailure
-from kvclient.results import WriteResult
+from kvclient.errors import ConditionFailed, PartialFailure, Uncertain
+from kvclient.results import Latest, WriteResult
 
 
 class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     """Base class of the text and JSON views of keyspaces and collections.
 
-    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` need no encoding or
-    decoding, so they are taken directly from the wrapped keyspace or collection.
+    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr`, `get_count`, `next_number` and `lock`
+    need no encoding or decoding, so they are taken directly from the wrapped keyspace or
+    collection.
     """
 
     _raw: AsyncKeys
@@ -39,6 +42,8 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
         self.incr = raw.incr
         self.decr = raw.decr
         self.get_count = raw.get_count
+        self.next_number = raw.next_number
+        self.lock = raw.lock
 
     async def get(
         self,
@@ -147,6 +152,128 @@ class AsyncTypedKeys(AsyncTypedItemAccess[T]):
             timeout=timeout,
         )
         return self._format.decode_updated(key, stored)
+
+    async def put_if(
+        self,
+        key: Key,
+        value: T,
+        *,
+        absent: bool = False,
+        present: bool = False,
+        version: int | None = None,
+        equals: T | EllipsisType = ...,
+        ttl: TTL = None,
+        exclusive: bool = False,
+        timeout: float | None = None,
+    ) -> int:
+        """Encode and store a value if a condition holds. Pass exactly one condition.
+
+        Args:
+            key: The key, as str or bytes.
+            value: A str in a text view; in a JSON view, anything that `json.dumps` accepts.
+            absent: Require that the key does not exist.
+            present: Require that the key exists.
+            version: Require that the key exists and has this version.
+            equals: Require that the key holds exactly the bytes that this value is encoded to. In a
+                JSON view, None stands for a JSON null.
+            ttl: The value's TTL, as for `put`.
+            exclusive: Promise that the key never gets plain writes, which saves a round trip.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The key's new version.
+
+        Raises:
+            ConditionFailed: The condition did not hold. The error's `value` is decoded, or is None
+                if it is in another format.
+            TypeError: The format cannot represent a value of this type.
+            Uncertain: The write may have been applied. Call the error's `resolve` to find out.
+            KVError: Any other failure. Nothing was written.
+        """
+        write = partial(
+            self._raw.put_if,
+            key,
+            self._format.encode(value),
+            absent=absent,
+            present=present,
+            version=version,
+            equals=None if equals is ... else self._format.encode(equals),
+            ttl=ttl,
+            exclusive=exclusive,
+        )
+        return await self._write_conditionally(key, lambda t: write(timeout=t), timeout)
+
+    async def delete_if(
+        self,
+        key: Key,
+        *,
+        present: bool = False,
+        version: int | None = None,
+        equals: T | EllipsisType = ...,
+        exclusive: bool = False,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete a key if a condition holds. Pass exactly one condition.
+
+        Args:
+            key: The key, as str or bytes.
+            present: Require that the key exists.
+            version: Require that the key exists and has this version.
+            equals: Require that the key has this value, as for `put_if`.
+            exclusive: Promise that the key never gets plain writes, which saves a round trip.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The version of the deletion.
+
+        Raises:
+            ConditionFailed: The condition did not hold. The error's `value` is decoded, or is None
+                if it is in another format.
+            Uncertain: The key may have been deleted. Call the error's `resolve` to find out.
+            KVError: Any other failure. Nothing was deleted.
+        """
+        write = partial(
+            self._raw.delete_if,
+            key,
+            present=present,
+            version=version,
+            equals=None if equals is ... else self._format.encode(equals),
+            exclusive=exclusive,
+        )
+        return await self._write_conditionally(key, lambda t: write(timeout=t), timeout)
+
+    async def _write_conditionally(
+        self, key: Key, write: Callable[[float | None], Awaitable[int]], timeout: float | None
+    ) -> int:
+        """Run a write, and decode the value of a ConditionFailed, also of one from `resolve`."""
+        try:
+            return await write(timeout)
+        except ConditionFailed as failure:
+            self._format.decode_current(key, failure)
+            raise
+        except Uncertain as error:
+            if error.resolver is not None:
+                error.resolver = partial(self._write_conditionally, key, error.resolver)
+            raise
+
+    async def get_latest(self, key: Key, *, timeout: float | None = None) -> Latest[T] | None:
+        """Read a key's value and version with a linearizable read, and decode the value.
+
+        Args:
+            key: The key, as str or bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The decoded value with its version and expiry time, or None if the key is absent.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format.
+            KVError: The read failed.
+        """
+        latest = await self._raw.get_latest(key, timeout=timeout)
+        if latest is None:
+            return None
+        return Latest(self._format.decode(key, latest.value), latest.version, latest.expires_ms)
 
     async def put_many(
         self,

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvclient._api.keys import Keys
+from kvclient._api.claims import Claims
 from kvclient._api.typed import TypedKeys
 from kvclient._calls import validation
 from kvclient._calls.batches import RANGE_DELETE_KEYS
@@ -21,10 +21,11 @@ from kvclient._calls.scan_iterators import Listing
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
+from kvclient.results import Claimed
 from kvproto import kv_pb2 as pb
 
 
-class Collection(Keys):
+class Collection(Claims):
     """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
     Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
@@ -211,6 +212,28 @@ class Collection(Keys):
             deleted += len(self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
+    def claim(self, *, timeout: float | None = None) -> Claimed[bytes, bytes] | None:
+        """Remove one of the first entries and return it. Each entry goes to at most one caller.
+
+        A single worker gets the entries in key order, except that it can take a few seconds to
+        notice a new entry before its position. Concurrent workers get them roughly in that order.
+        An entry is lost if its worker crashes, or if the call is cancelled.
+
+        Args:
+            timeout: Seconds for each request. Defaults to the client's timeout.
+
+        Returns:
+            The entry's key and value, or None if the collection is empty.
+
+        Raises:
+            Uncertain: The error's `entry` may have been removed for this caller. The error's
+                `resolve` returns that entry if so, and otherwise claims another one.
+            InvalidRequest: The next entry is a counter, or has siblings that the caller must
+                merge. It stays in the collection, and the next call continues after it.
+            KVError: Any other failure. No entry was removed.
+        """
+        return self._claim(lambda item: item, timeout)
+
     def _scan_request(
         self,
         what: pb.ListWhat.ValueType,
@@ -350,6 +373,30 @@ class TypedCollection(TypedKeys[T]):
             KVError: During iteration, if a page could not be read.
         """
         return self.range(prefix=prefix)
+
+    def claim(self, *, timeout: float | None = None) -> Claimed[str, T] | None:
+        """Remove one of the first entries and return it. Each entry goes to at most one caller.
+
+        A single worker gets the entries in key order, except that it can take a few seconds to
+        notice a new entry before its position. Concurrent workers get them roughly in that order.
+        An entry is lost if its worker crashes, or if the call is cancelled.
+
+        Args:
+            timeout: Seconds for each request. Defaults to the client's timeout.
+
+        Returns:
+            The entry's key as str and its decoded value, or None if the collection is empty.
+
+        Raises:
+            Uncertain: The error's `entry` may have been removed for this caller. The error's
+                `resolve` returns that entry if so, and otherwise claims another one.
+            DecodeError: The next entry cannot be decoded. It stays in the collection, and the next
+                call continues after it.
+            InvalidRequest: The next entry is a counter, or has siblings that the caller must
+                merge. It stays in the collection, and the next call continues after it.
+            KVError: Any other failure. No entry was removed.
+        """
+        return self.raw._claim(self._format.decode_item, timeout)  # noqa: SLF001 -- its own view
 
 
 def _next_batch(keys: Iterator[bytes]) -> list[bytes]:

@@ -19,6 +19,7 @@ from kvclient._base.forks import leave, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
+from kvclient._calls.claim_cursors import ClaimCursors
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
@@ -63,6 +64,7 @@ class AsyncConnection(AsyncConnectionBase):
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._shared = SharedBatchState()
+        self.claim_cursors = ClaimCursors()
         self._finalizer = weakref.finalize(self, self._connecting.lose)
         self._finalizer.atexit = False
 

@@ -6,8 +6,11 @@ escaped here, because they travel inside an encoded request.
 
 from __future__ import annotations
 
+import math
+from datetime import timedelta
+
 from kvclient._base.key_names import Name
-from kvclient._base.ttl import TTL, ExpiresAt
+from kvclient._base.ttl import TTL, ExpiresAt, ttl_seconds
 from kvclient._calls import validation
 from kvclient._calls.responses import require_answer
 from kvclient._calls.validation import Value
@@ -23,7 +26,8 @@ from kvproto.conditional import (
     Verdict,
 )
 from kvproto.expiry import NEVER
-from kvproto.parts import BadManifest, split, whole
+from kvproto.parts import BadManifest, is_plain, split, whole
+from kvproto.reserved import MANIFEST_MARK
 
 _VERSION_MAX = (1 << 64) - 1
 
@@ -38,12 +42,9 @@ def request_for(
     exclusive: bool = False,
 ) -> ConditionalRequest:
     """Validate the condition of a put or delete, and return a request without value and TTL."""
-    for name, flag in (("absent", absent), ("present", present), ("exclusive", exclusive)):
-        if not isinstance(flag, bool):
-            raise TypeError(f"{name} must be True or False, got {type(flag).__name__}")
     choices = {
-        Condition.ABSENT: absent,
-        Condition.PRESENT: present,
+        Condition.ABSENT: flag("absent", absent),
+        Condition.PRESENT: flag("present", present),
         Condition.VERSION: version is not None,
         Condition.EQUALS: equals is not None,
     }
@@ -56,8 +57,36 @@ def request_for(
         given[0],
         version=0 if version is None else _checked_version(version),
         expected=b"" if equals is None else _escaped(equals),
-        is_exclusive=exclusive,
+        is_exclusive=flag("exclusive", exclusive),
     )
+
+
+def flag(name: str, value: bool) -> bool:
+    """Validate and return an argument that must be a bool."""
+    if not isinstance(value, bool):
+        raise TypeError(f"{name} must be True or False, got {type(value).__name__}")
+    return value
+
+
+def lease_seconds(ttl: float | timedelta) -> float:
+    """Validate the TTL of a lock, which must be finite, and return it as it is sent, in seconds."""
+    lifetime = validation.ttl_milliseconds(ttl_seconds(ttl))
+    if isinstance(lifetime, ExpiresAt):
+        raise InvalidRequest("the ttl of a lock must be finite, or a crashed holder would keep it")
+    return lifetime / 1000
+
+
+def wait_seconds(wait: float | timedelta) -> float:
+    """Validate how long to wait for a lock, and return it in seconds."""
+    if isinstance(wait, timedelta):
+        wait = wait.total_seconds()
+    if isinstance(wait, bool) or not isinstance(wait, int | float):
+        raise TypeError(
+            f"wait must be a number of seconds or a timedelta, got {type(wait).__name__}"
+        )
+    if math.isnan(wait) or wait < 0:
+        raise InvalidRequest(f"wait must be at least 0 seconds, got {wait:g}")
+    return wait
 
 
 def _checked_version(version: int) -> int:
@@ -72,15 +101,11 @@ def _checked_version(version: int) -> int:
 def _escaped(value: Value) -> bytes:
     """Validate a value, and return it as it is stored.
 
-    This escapes the values that `put` escapes. It also escapes a valid manifest, because a key
-    whose value is stored in parts accepts no further conditional calls.
+    This escapes the values that `put` escapes. It also escapes what looks like a manifest, because
+    a key whose value is stored in parts accepts no further conditional calls.
     """
     raw = validation.value_bytes(value)
-    try:
-        split(raw)
-    except BadManifest:
-        return raw
-    return whole(raw)
+    return whole(raw) if is_plain(raw) or raw.startswith(MANIFEST_MARK) else raw
 
 
 def _unescaped(stored: bytes) -> bytes:
@@ -114,6 +139,15 @@ def add_one(keyspace: str, name: Name) -> ConditionalOperation:
 
 
 def _result_of(operation: ConditionalOperation) -> ConditionalResult:
+    error = operation.error
+    if isinstance(error, InvalidRequest) and str(error).startswith("value must be at most"):
+        _, _, value, _, expected, *_ = operation.request
+        raise InvalidRequest(
+            f"the conditional write is too large for one record ({error}): its value has "
+            f"{len(value):,} bytes, and the limit also covers a small header and the "
+            f"{len(expected):,} bytes of equals=",
+            replies=error.replies,
+        )
     require_answer(operation)
     assert operation.result is not None
     return operation.result

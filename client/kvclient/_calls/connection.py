@@ -21,6 +21,7 @@ from functools import partial
 from kvclient._base.forks import leave, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
+from kvclient._calls.claim_cursors import ClaimCursors
 from kvclient._calls.connection_base import LEAST_S, ConnectionBase, Work
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
@@ -61,6 +62,7 @@ class Connection(ConnectionBase):
         self._session = session
         self._names: responses.AckNames | None = None
         self._shared = SharedBatchState()
+        self.claim_cursors = ClaimCursors()
         self._is_inherited = False
         """Whether this process inherited the connection through a fork, and so must reconnect."""
         self._connecting = threading.Lock()
@@ -80,6 +82,7 @@ class Connection(ConnectionBase):
             self._closer.detach()
         self._connecting = threading.Lock()
         self._shared = SharedBatchState()
+        self.claim_cursors = ClaimCursors()
 
     def require_open(self) -> None:
         """Raise RuntimeError if the client is closed."""

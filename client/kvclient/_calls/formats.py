@@ -16,7 +16,14 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from kvclient._base.ttl import TTL
 from kvclient._calls.update_loop import Change, Merge
 from kvclient._calls.validation import Items, Key, key_bytes, require_several
-from kvclient.errors import DecodeError, InvalidRequest, MultipleValues, PartialFailure, Uncertain
+from kvclient.errors import (
+    ConditionFailed,
+    DecodeError,
+    InvalidRequest,
+    MultipleValues,
+    PartialFailure,
+    Uncertain,
+)
 
 T = TypeVar("T")
 
@@ -116,6 +123,13 @@ class Format(Generic[T]):
         except MultipleValues as multiple:
             self.decode_siblings(multiple, key)
             raise
+
+    def decode_current(self, key: Key, failure: ConditionFailed) -> None:
+        """Decode the value of a ConditionFailed in place. One in another format becomes None."""
+        try:
+            failure.value = self.decode_found(key, failure.value, None)
+        except DecodeError:
+            failure.value = None
 
     def decode_batch(
         self, keys: Sequence[Key], stored: Sequence[bytes | None], default: T | None

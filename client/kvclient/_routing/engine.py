@@ -113,10 +113,10 @@ class Engine:
         operations are not rejected when a node's send queue is backed up.
         """
         if self._is_closed:
-            self._end(operation, Unavailable(WAS_CLOSED))
+            self._refuse(operation, Unavailable(WAS_CLOSED))
             return
         if operation.deadline <= now:
-            self._end(operation, error_unsent(operation))
+            self._refuse(operation, error_unsent(operation))
             return
         bounds, count = self._bounds, len(self.pending)
         if (
@@ -129,7 +129,7 @@ class Engine:
                 f"client overloaded: {count:,} operations are in flight; reduce "
                 "concurrency or retry later"
             )
-            self._end(operation, Overloaded(message, retry_after=0.01))
+            self._refuse(operation, Overloaded(message, retry_after=0.01))
             return
         self.metrics.operations += 1
         self._attempts.uncredited += 1
@@ -477,6 +477,12 @@ class Engine:
         operation.others = ()
         if operation.direct is not None:
             self._attempts.direct.end(operation)
+
+    def _refuse(self, operation: Operation, error: KVError) -> None:
+        """Fail an operation that was not started. One that resumes an uncertain conditional write
+        stays uncertain.
+        """
+        self._end(operation, Uncertain(str(error)) if operation.may_have_applied else error)
 
     def _end(self, operation: Operation, error: KVError | None) -> None:
         operation.is_done = True

@@ -80,7 +80,7 @@ def test_annotations_of_public_classes_can_be_resolved():
 HANDLES = [
     cls
     for name, cls in CLASSES.items()
-    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Listing)$|^(Session|TLS)$", name)
+    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Lease|Listing)$|^(Session|TLS)$", name)
 ]
 CANNOT_FAIL = {
     "as_text", "as_json", "stored", "decoded", "close", "of", "of_node", "export", "pause",

@@ -1,0 +1,140 @@
+"""Takes entries from a collection that serves as a work queue.
+
+Invariants:
+- An entry is returned only to the caller whose conditional delete has removed it.
+- None is returned only after a listing from the collection's first key has found no entry that this
+  call has not tried.
+- An entry is decoded before it is deleted, so one that cannot be decoded is not lost.
+"""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeAlias, cast
+
+from kvclient._api.async_keys import AsyncKeys
+from kvclient._calls import validation
+from kvclient._calls.claim_cursors import WINDOW_BYTES, ClaimCursor, Item
+from kvclient.errors import ConditionFailed, InvalidRequest, MultipleValues, Uncertain
+from kvclient.results import Claimed
+from kvproto import kv_pb2 as pb
+
+Decode: TypeAlias = Callable[[Item], tuple[Any, Any]]
+"""Converts an entry's key and value to the form in which the caller receives them."""
+
+
+class AsyncClaims(AsyncKeys):
+    """The implementation of `claim`, for collections and their text and JSON views."""
+
+    async def _claim(self, decode: Decode, timeout: float | None) -> Claimed[Any, Any] | None:
+        validation.timeout_seconds(timeout, self._connection.timeout_s)
+        tried: set[Item] = set()
+        with self._connection.claim_cursors.borrow(self._name, self._collection) as cursor:
+            cursor.rewind_if_due(time.monotonic())
+            while item := cursor.take() or await self._list_on(cursor, tried, timeout):
+                tried.add(item)
+                try:
+                    claimed = await self._try_to_claim(item, decode, timeout)
+                except InvalidRequest as error:
+                    message = f"the entry {item[0]!r} cannot be claimed: {error}"
+                    raise InvalidRequest(message, replies=error.replies) from None
+                if claimed is not None:
+                    return claimed
+                cursor.note_collision()
+        return None
+
+    async def _list_on(
+        self, cursor: ClaimCursor, tried: set[Item], timeout: float | None
+    ) -> Item | None:
+        """List further entries, from the start if there are none, and return the one to try."""
+        items = []
+        if cursor.start is not None:
+            items = await self._list_untried(cursor.start, cursor.window, tried, timeout)
+            # The listing includes the last entry if that could not be claimed.
+            items = [item for item in items if item[0] != cursor.start]
+        if not items:
+            began = time.monotonic()
+            items = await self._list_untried(None, cursor.window, tried, timeout)
+            cursor.note_listing_from_start(began, time.monotonic())
+        cursor.fill(items)
+        return cursor.take()
+
+    async def _list_untried(
+        self, start: bytes | None, count: int, tried: set[Item], timeout: float | None
+    ) -> list[Item]:
+        request = validation.listing(
+            self._name, pb.LIST_ITEMS, None, collection=self._collection, bounds=(start, None)
+        )
+        listing = self._items_of(request, count + len(tried), None, timeout)
+        items: list[Item] = []
+        size = 0
+        while size < WINDOW_BYTES or len(items) == 1:
+            try:
+                item = await anext(listing, None)
+            except MultipleValues as siblings:
+                # Try the entry anyway, so that the node explains why it cannot be claimed.
+                item = cast("bytes", siblings.key), siblings.values[0]
+            if item is None:
+                break
+            if item not in tried:
+                items.append(item)
+                size += len(item[0]) + len(item[1])
+        return items
+
+    async def _try_to_claim(
+        self, item: Item, decode: Decode, timeout: float | None
+    ) -> Claimed[Any, Any] | None:
+        """Delete a listed entry and return it, or return None if it is gone."""
+        key, value = item
+        # A large value may not fit in a request as its condition.
+        if len(value) <= self._connection.bounds.bulk_bytes:
+            entry = Claimed(*decode(item))
+            try:
+                return await self._remove(
+                    entry, decode, lambda t: self.delete_if(key, equals=value, timeout=t), timeout
+                )
+            except ConditionFailed as failure:
+                if not failure.version:
+                    return None
+        latest = await self.get_latest(key, timeout=timeout)
+        if latest is None:
+            return None
+        entry, version = Claimed(*decode((key, latest.value))), latest.version
+        try:
+            return await self._remove(
+                entry, decode, lambda t: self.delete_if(key, version=version, timeout=t), timeout
+            )
+        except ConditionFailed:
+            return None
+
+    async def _remove(
+        self,
+        entry: Claimed[Any, Any],
+        decode: Decode,
+        delete: Callable[[float | None], Awaitable[int]],
+        timeout: float | None,
+    ) -> Claimed[Any, Any]:
+        """Run an entry's conditional delete and return the entry, or add it to the Uncertain."""
+        try:
+            await delete(timeout)
+        except Uncertain as error:
+            error.entry = entry
+            if error.resolver is not None:
+                error.resolver = partial(self._resolve_claim, entry, decode, error.resolver)
+            raise
+        return entry
+
+    async def _resolve_claim(
+        self,
+        entry: Claimed[Any, Any],
+        decode: Decode,
+        delete: Callable[[float | None], Awaitable[int]],
+        timeout: float | None,
+    ) -> Claimed[Any, Any] | None:
+        try:
+            return await self._remove(entry, decode, delete, timeout)
+        except ConditionFailed:
+            return await self._claim(decode, timeout)

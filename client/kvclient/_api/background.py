@@ -1,0 +1,66 @@
+"""Sleeping and background work, which the sync and the async client cannot share.
+
+Each name has a sync and an async version, so that code which is generated from the async API uses
+the sync one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+
+def sleep(seconds: float) -> None:
+    """Block the calling thread."""
+    time.sleep(seconds)
+
+
+async def async_sleep(seconds: float) -> None:
+    """Suspend the calling task."""
+    await asyncio.sleep(seconds)
+
+
+class Repeater:
+    """Calls a function repeatedly in a daemon thread.
+
+    Args:
+        step: Returns the seconds until its next call, or None to end.
+        first_s: The seconds until the first call.
+    """
+
+    def __init__(self, step: Callable[[], float | None], first_s: float) -> None:
+        self._stopped = threading.Event()
+        name = "kvclient lease"
+        threading.Thread(target=self._run, args=(step, first_s), name=name, daemon=True).start()
+
+    def _run(self, step: Callable[[], float | None], pause_s: float | None) -> None:
+        while pause_s is not None and not self._stopped.wait(pause_s):
+            pause_s = step()
+
+    def stop(self) -> None:
+        """Start no further call. A call that is running is not awaited."""
+        self._stopped.set()
+
+
+class AsyncRepeater:
+    """Calls a coroutine function repeatedly in a task. The arguments are those of `Repeater`."""
+
+    def __init__(
+        self, step: Callable[[], Coroutine[Any, Any, float | None]], first_s: float
+    ) -> None:
+        self._task = asyncio.create_task(self._run(step, first_s), name="kvclient lease")
+
+    async def _run(
+        self, step: Callable[[], Coroutine[Any, Any, float | None]], pause_s: float | None
+    ) -> None:
+        while pause_s is not None:
+            await asyncio.sleep(pause_s)
+            pause_s = await step()
+
+    async def stop(self) -> None:
+        """Cancel the task, and wait until it has ended."""
+        self._task.cancel()
+        await asyncio.wait([self._task])
