@@ -18,8 +18,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from random import Random, SystemRandom
 
-WINDOW_LEAST, WINDOW_MOST = 32, 256
-"""The limits on the number of entries in one listing. The number grows with contention."""
+WINDOW_LEAST = 32
+"""The number of entries in one listing while no other worker is met."""
+WINDOW_MOST = 256
+"""The number to which that grows with contention."""
 WINDOW_BYTES = 256 << 10
 """A listing ends early once its entries have this many bytes."""
 CURSORS_MAX = 256

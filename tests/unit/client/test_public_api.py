@@ -77,11 +77,8 @@ def test_annotations_of_public_classes_can_be_resolved():
 
 # ---- Docstrings ----
 
-HANDLES = [
-    cls
-    for name, cls in CLASSES.items()
-    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Lease|Listing)$|^(Session|TLS)$", name)
-]
+HANDLE_NAMES = "Client|^(Async)?(Typed)?(Keyspace|Collection|Lease|Listing)$|^(Session|TLS)$"
+HANDLES = [cls for name, cls in CLASSES.items() if re.search(HANDLE_NAMES, name)]
 CANNOT_FAIL = {
     "as_text", "as_json", "stored", "decoded", "close", "of", "of_node", "export", "pause",
     "resume", "renew", "recall", "recall_all", "remember", "remember_all", "renounce",
