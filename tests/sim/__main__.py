@@ -2,6 +2,7 @@
 
 `python -m tests.sim --seed 7` runs one plan, and `--seeds 1-200` runs a range of plans. `--minutes
 10` keeps running plans for that much real time, and `--hours 50` for that much simulated time.
+Seeds from 10000000000 on give plans of conditional calls, which those two options include.
 
 The command prints one line for each plan, and the event log of each violation. A single run ends
 with the line `trace DIGEST`, which is the same whenever the same plan runs on the same code.
@@ -26,7 +27,7 @@ from typing import Any, NoReturn
 
 from tests.sim import knobs
 from tests.sim.excuses import format_counts
-from tests.sim.generate import generate
+from tests.sim.generate import generate, seeds_from
 from tests.sim.many import Sum, verdicts
 from tests.sim.plan import Plan
 from tests.sim.run import Verdict, run
@@ -190,7 +191,7 @@ def _run_many(args: argparse.Namespace) -> int:
     total = Sum()
     seeds = args.seeds or itertools.takewhile(
         _for_minutes(args.minutes) if args.hours is None else _for_hours(args.hours, total),
-        itertools.count(args.first),
+        seeds_from(args.first),
     )
     try:
         for verdict in verdicts(seeds, jobs=args.jobs, overrides=_overrides(args)):

@@ -20,7 +20,7 @@ from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, covers, covers_all, join
 from tests.sim.checks import FAILED, OK, Read, Write
 from tests.sim.excuses import Excuse, Finding, Granted
-from tests.sim.keys import is_counted, storage_key
+from tests.sim.keys import has_own_rules, is_conditional, storage_key
 
 if TYPE_CHECKING:
     from tests.sim.client import Client
@@ -135,8 +135,10 @@ class Getting(Call):
         if result.detail is not None and result.detail.HasField("explain"):
             read.repaired = tuple(int(node[1:]) for node in result.detail.explain.repaired)
         client.learn(read.key, read.context)
-        if not is_counted(read.key):  # the rules for puts do not apply to counters
+        if not has_own_rules(read.key):
             client.cluster.watch.ended(read)
+        elif is_conditional(read.key):
+            client.cluster.watch.conditional.on_plain_read(read)
 
     def _sibling_values(self, result: Operation) -> Iterable[bytes | None]:
         """Yield the value of each sibling that a read returned.

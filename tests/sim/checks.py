@@ -51,6 +51,7 @@ from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.record import metadata_of
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.answers import Answers
+from tests.sim.conditional_checks import ConditionalChecks
 from tests.sim.excuses import Excuse, Excuses, Granted, Rule
 from tests.sim.floor_history import FloorHistory
 from tests.sim.history import FAILED as FAILED
@@ -60,6 +61,7 @@ from tests.sim.history import UNCERTAIN as UNCERTAIN
 from tests.sim.history import KeyHistory, is_seen_by
 from tests.sim.history import Read as Read
 from tests.sim.history import Write as Write
+from tests.sim.keys import is_conditional
 from tests.sim.slots import Slots
 from tests.sim.steps import Steps, hint_of, loser_of
 from tests.sim.stores import Held, Stores, WriteOutcomes
@@ -109,6 +111,7 @@ class Watch:
         self.slots = Slots()
         self.steps = Steps(cluster, self)
         self.answers = Answers(cluster, self)
+        self.conditional = ConditionalChecks(cluster)
         self._cluster = cluster
         self._keys: dict[StorageKey, KeyHistory] = {}
         self._only_copy_failed_us: dict[str, int] = {}
@@ -133,6 +136,7 @@ class Watch:
         """Handle the start of a node, which may have lost data with the end of its log."""
         self.started_us = self._cluster.now_us
         self.steps.on_start(node)
+        self.conditional.steps.on_start(node)
         self.node_clock.on_start(node)
         held = self.stores.held
         before = {place[2]: it.record for place, it in held.items() if place[:2] == (node, 0)}
@@ -195,6 +199,7 @@ class Watch:
         if (incarnation := self._cluster.hosts[node].incarnation) is not None:
             self.steps.issuers[incarnation.replica.actor] = node
         last = {(family, name): data for family, name, data in batch.changes}
+        self.conditional.steps.on_write(node, engine, last)
         node_clock = {
             name: data for (family, name), data in last.items() if family is Family.FLOORS
         }
@@ -243,7 +248,7 @@ class Watch:
     def _is_unchecked(
         self, node: NodeNumber, family: Family, name: bytes, data: bytes | None
     ) -> bool:
-        """Return whether an entry belongs to a counter or to a dropped keyspace."""
+        """Return whether an entry belongs to a key that the rules for single writes skip."""
         if family not in KEY_IN or not self._cluster.is_unchecked(key := KEY_IN[family](name)):
             return False
         if family is Family.RECORDS and data is not None:
@@ -259,6 +264,8 @@ class Watch:
         key = getattr(message, "key", None)
         if isinstance(message, ClientWrite):
             self._cluster.passing.on_put(message)
+        if isinstance(message, ReplicaRead | ReplicaWrite) and is_conditional(message.key):
+            self.conditional.steps.on_request(source, target, message)
         if key is not None and self._cluster.is_unchecked(key):
             return
         if isinstance(message, ClientWrite):
@@ -282,6 +289,7 @@ class Watch:
         if incarnation is not None and not incarnation.replica.is_proven:
             self._note_unproven(incarnation)
         for message in messages:
+            self.conditional.steps.on_sent(source, target, message)
             if type(message) is ReplicaWrite:
                 self.steps.note_versions(message)  # a store sees only the last write of each turn
             if type(message) is ReplicaRead and message.is_fallback:
@@ -394,7 +402,7 @@ class Watch:
         return history
 
     def all_keys(self) -> list[StorageKey]:
-        """Return all keys that were ever written, except counters and dropped keyspaces' keys."""
+        """Return all keys that were ever written, except those with rules of their own."""
         return [key for key in self._keys if not self._cluster.is_unchecked(key)]
 
     def dots_of(self, write: Write) -> list[Dot]:

@@ -51,7 +51,7 @@ from tests.sim.front import Front
 from tests.sim.host import BIRTH_MS as BIRTH_MS
 from tests.sim.host import CLUSTER_KEY as CLUSTER_KEY
 from tests.sim.host import Host as Host
-from tests.sim.keys import is_counted
+from tests.sim.keys import has_own_rules
 from tests.sim.network import Network
 from tests.sim.passing import Passing
 from tests.sim.story import Broken, Stories
@@ -441,9 +441,12 @@ class Cluster:
         return self.topology.stored(keyspace_of(key)) is None
 
     def is_unchecked(self, key: StorageKey) -> bool:
-        """Return whether the rules for single writes skip a key: counters have their own rules
-        (tests/sim/counters.py), and so have dropped keyspaces (tests/sim/passing.py)."""
-        return is_counted(key) or self.is_dropped(key)
+        """Return whether the rules for single writes skip a key.
+
+        Counters have their own rules (tests/sim/counters.py), and so have conditional keys
+        (tests/sim/conditional_checks.py) and dropped keyspaces (tests/sim/passing.py).
+        """
+        return has_own_rules(key) or self.is_dropped(key)
 
     def trace(self, what: str, *facts: object) -> None:
         """Add an event to the trace, and to the event log of the key that it concerns."""

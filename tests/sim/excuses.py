@@ -34,6 +34,7 @@ class Excuse(StrEnum):
     SESSION_RESET = "session-reset"
     EXPIRY_CLOCK_SKEW = "expiry-clock-skew"
     TOUCH_MISSES_SIBLING = "touch-misses-sibling"
+    MIXED_WRITES = "mixed-writes"
 
 
 Granted = frozenset[Excuse]

@@ -92,6 +92,7 @@ class Faults:
         self._active[fault.id] = fault
         chance = random.Random(f"{self._seed} {fault.id}")
         acts = KINDS[fault.kind](self, fault, fault.args, chance) is not False
+        self._world.watch.conditional.has_faults |= acts
         if acts and fault.id not in self._images:  # a restore is counted when it ends
             self.acted[fault.kind] += 1
         if not acts or not fault.for_us:

@@ -12,6 +12,7 @@ tests/sim/workloads.py and tests/sim/faults.py execute the items.
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -19,8 +20,11 @@ from typing import Any
 
 from kvnode.core.ring.topology import Durability, Keyspace, Resolve
 from tests.sim import knobs, mishaps
+from tests.sim.conditional_plans import with_conditional_calls
 from tests.sim.plan import ClientPlan, Fault, Operation, Plan
 
+CONDITIONAL_SEEDS = 10_000_000_000
+"""The first seed whose plan consists mostly of conditional calls. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -124,7 +128,7 @@ def generate(
     clients = _clients(seed)
     setting = _setting(seed, chance, nodes, len(clients), faults, safety_us)
     core, is_cut = _core(seed, nodes)
-    return Plan(
+    plan = Plan(
         seed=seed,
         nodes=nodes,
         keyspaces=tuple(space.keyspace for space in setting.spaces),
@@ -140,6 +144,15 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    return plan if seed < CONDITIONAL_SEEDS else with_conditional_calls(plan)
+
+
+def seeds_from(first: int) -> Iterator[int]:
+    """Yield the seeds from `first` on, and a conditional plan's seed after every second one."""
+    for number, seed in enumerate(itertools.count(first)):
+        yield seed
+        if number % 2 and seed < CONDITIONAL_SEEDS:
+            yield CONDITIONAL_SEEDS + seed
 
 
 def _setting(

@@ -1,4 +1,9 @@
-"""The key syntax of plans and tests: "room/3" is key 3 in collection "room"; "#3" is a counter."""
+"""The key syntax of plans and tests.
+
+"room/3" is key 3 in the collection "room". The first character of a key shows which rules apply to
+it: "#3" is a counter, "?3" is written only conditionally, and "~3" gets both conditional and plain
+writes.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +25,27 @@ def storage_key(keyspace: str, key: bytes | Name) -> StorageKey:
     return encode_key(keyspace, *((name,) if isinstance(name, bytes) else name))
 
 
-@lru_cache(maxsize=4_096)
 def is_counted(key: StorageKey) -> bool:
-    """Return whether a key is a counter, to which the rules for single writes do not apply."""
+    """Return whether a key is a counter."""
+    return _marker_of(key) == b"#"
+
+
+def is_conditional(key: StorageKey) -> bool:
+    """Return whether a key gets conditional calls."""
+    return _marker_of(key) in (b"?", b"~")
+
+
+def is_mixed(key: StorageKey) -> bool:
+    """Return whether a key gets both conditional calls and plain writes."""
+    return _marker_of(key) == b"~"
+
+
+def has_own_rules(key: StorageKey) -> bool:
+    """Return whether the rules for plain reads and writes do not apply to a key."""
+    return bool(_marker_of(key))
+
+
+@lru_cache(maxsize=4_096)
+def _marker_of(key: StorageKey) -> bytes:
     _, *parts = decode_key(key)
-    return any(part.startswith(b"#") for part in parts)
+    return next((part[:1] for part in parts if part.startswith((b"#", b"?", b"~"))), b"")

@@ -112,7 +112,7 @@ _MODULES = ("kvnode.core.", "kvnode.runtime.pump", "tests.support.spaces", "test
 def check(knobs: Mapping[str, float]) -> None:
     """Raise ValueError for the first unknown knob.
 
-    Saved plans may set constants of the core that new plans no longer choose.
+    A plan may also set other constants of the core, as conditional plans and saved plans do.
     """
     for name in knobs:
         if name not in OTHERS and not _places(_constants(name.removeprefix("core "), 1)):

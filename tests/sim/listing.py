@@ -23,7 +23,7 @@ from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
 from tests.sim.history import FAILED, OK, Read
-from tests.sim.keys import is_counted
+from tests.sim.keys import has_own_rules
 from tests.sim.story import brief_key
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def check_page(
         low = page.place or low
     else:
         high = page.place or high
-    reported = {row.key: row for row in page.listed if not is_counted(row.key)}
+    reported = {row.key: row for row in page.listed if not has_own_rules(row.key)}
     meant = [
         key
         for key in world.watch.all_keys()

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-from tests.sim.plan import Fault
+from tests.sim.plan import Fault, Plan
 
 _SECOND_US = 1_000_000
 _WEIGHTS = {
@@ -30,6 +31,11 @@ _CHANGES = {
 """The weight of each kind of membership change; see tests/sim/moves.py."""
 _ALTERS = 0.15
 """The fraction of plans that change a keyspace's n, r or w."""
+_PAXOS_WEIGHTS = {
+    "cut": 5, "split": 3, "flap": 2, "clog": 4, "shake": 3, "crash": 4, "kill": 1, "pause": 3,
+    "wipe": 4, "restore": 2, "client_cut": 2, "clock": 2, "garble": 1, "noisy_disks": 1,
+}  # fmt: skip
+"""The kinds of fault that make proposers change in the middle of a round, or lose their state."""
 _NEW = 2
 """Faults may target this many node numbers beyond the initial ones, since nodes may join."""
 _AHEADS_MS = (-300_000, -50_000, -2_000, -100, 100, 2_000, 50_000, 300_000)
@@ -54,6 +60,25 @@ def draw(seed: int, *, nodes: int, safety_us: int) -> tuple[Fault, ...]:
     )
     strangers = _strangers(seed, nodes=nodes, safety_us=safety_us)
     return (*faults, *strangers, *moves, *_alters(seed, nodes=nodes, safety_us=safety_us))
+
+
+def draw_for_paxos(plan: Plan) -> tuple[Fault, ...]:
+    """Return the further faults of a conditional plan: many short ones, and more rebalancing.
+
+    A plan that has no faults gets none.
+    """
+    chance = random.Random(f"{plan.seed} faults for Paxos")
+    if not plan.faults:
+        return ()
+    seed, nodes, safety_us = chance.getrandbits(64), plan.nodes, plan.safety_us
+    kinds = dict(chance.sample(sorted(_PAXOS_WEIGHTS.items()), chance.choice((1, 2, 4, 8))))
+    faults = [
+        _fault(seed, number, kinds, nodes=nodes, safety_us=safety_us, longest_us=2 * _SECOND_US)
+        for number in range(chance.choice((0, 3, 6, 12)))
+    ]
+    faults += _moves(seed, nodes=nodes, safety_us=safety_us)
+    faults += _alters(seed, nodes=nodes, safety_us=safety_us)
+    return tuple(replace(fault, id=f"x{fault.id}") for fault in faults)
 
 
 def _kinds(chance: random.Random) -> dict[str, int]:

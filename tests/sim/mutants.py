@@ -20,7 +20,8 @@ from dataclasses import dataclass
 from itertools import repeat
 
 from tests.sim.bugs import MUTANTS
-from tests.sim.generate import generate
+from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
+from tests.sim.generate import CONDITIONAL_SEEDS, generate
 from tests.sim.planted import Mutant, noted, planted
 from tests.sim.run import run
 
@@ -97,12 +98,14 @@ def main(words: Sequence[str] | None = None) -> int:
     """Search for the named mutants, a sample or all of them, and return the exit status."""
     parser = _parser()
     args = parser.parse_args(words)
-    names = args.mutant or list(MUTANTS)
-    if unknown := [name for name in names if name not in MUTANTS]:
-        parser.error(f"no mutant {unknown[0]!r}; there are: {'; '.join(MUTANTS)}")
+    known = CONDITIONAL_MUTANTS if args.conditional else MUTANTS
+    names = args.mutant or list(known)
+    if unknown := [name for name in names if name not in known]:
+        parser.error(f"no mutant {unknown[0]!r}; there are: {'; '.join(known)}")
     if args.sample:
         names = sample(names, args.sample, args.first)
-    seeds = range(args.first, args.first + args.seeds)
+    first = args.first + CONDITIONAL_SEEDS * args.conditional
+    seeds = range(first, first + args.seeds)
     print("| mutant | seeds | breaks | took |\n|---|---|---|---|", flush=True)
     hunts = []
     for each in _hunts(names, seeds, jobs=args.jobs):
@@ -117,7 +120,7 @@ def main(words: Sequence[str] | None = None) -> int:
 
 def _hunts(names: Sequence[str], seeds: Sequence[int], *, jobs: int) -> Iterator[Hunt]:
     if jobs == 1:
-        yield from hunt_all([MUTANTS[name] for name in names], seeds)
+        yield from hunt_all(map(_named, names), seeds)
         return
     parts = [names[first::jobs] for first in range(jobs)]
     with ProcessPoolExecutor(jobs) as pool:
@@ -125,7 +128,11 @@ def _hunts(names: Sequence[str], seeds: Sequence[int], *, jobs: int) -> Iterator
 
 
 def _hunt_named(names: Sequence[str], seeds: Sequence[int]) -> list[Hunt]:
-    return list(hunt_all([MUTANTS[name] for name in names], seeds))
+    return list(hunt_all(map(_named, names), seeds))
+
+
+def _named(name: str) -> Mutant:
+    return MUTANTS.get(name) or CONDITIONAL_MUTANTS[name]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -137,6 +144,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
     parser.add_argument("--sample", type=int, default=0, help="so many mutants, by chance")
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
+    parser.add_argument(
+        "--conditional", action="store_true", help="the mutants and plans of conditional writes"
+    )
     parser.add_argument("--stories", action="store_true", help="tell how each was found")
     return parser
 

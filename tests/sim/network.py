@@ -114,6 +114,8 @@ class Network:
         latest_us: list[int],
         lane: int,
         arrival: Arrival,
+        *,
+        is_once: bool = False,
     ) -> None:
         """Schedule a frame's arrival, unless the link drops it. The link may also duplicate it.
 
@@ -122,6 +124,7 @@ class Network:
             latest_us: The arrival time of the latest frame in each lane of the stream.
             lane: The lane whose order the frame keeps.
             arrival: The callback and its arguments.
+            is_once: Whether the frame must not be duplicated.
         """
         link = self.links[slots]
         chance = link.chance.random
@@ -129,7 +132,8 @@ class Network:
             link.has_lost = True
             return
         now = self._world.now_us
-        for _ in range(2 if link.duplicates and chance() < link.duplicates else 1):
+        is_duplicated = link.duplicates and not is_once and chance() < link.duplicates
+        for _ in range(2 if is_duplicated else 1):
             low, high = link.delay_us
             at = now + low + int((high - low) * chance())
             if link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders):

@@ -60,6 +60,8 @@ class Operation:
     size: int = 0
     """The bytes of padding after the id in a put's value."""
     timeout_ms: int = 5_000
+    is_exclusive: bool = False
+    """Whether a conditional call declares that its key gets no plain writes."""
 
     @property
     def value(self) -> bytes:

@@ -391,7 +391,10 @@ class Running:
             for key in (item.key, *item.beside)
         }
         keys = sorted(named)
-        self.workloads.check_sets(end_well(self.world, keys))
+        self.world.watch.conditional.check_histories()
+        reader = end_well(self.world, keys)
+        self.workloads.check_sets(reader)
+        self.workloads.conditional.check_healed(reader)
         self.world.passing.read_all()
         if self.plan.drains:
             drain_a_voter(self.world, keys)

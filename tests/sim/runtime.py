@@ -229,6 +229,7 @@ class CheckedPump(Pump):
         self.on_blocked = host.turn_away
         self.on_restored = lambda *response: host.restored.append(response)
         node.apply = self._checked_apply  # type: ignore[method-assign]
+        world.watch.conditional.steps.observe(node)
         self.known_before: Topology | None = None
         """The topology before the turn that is responding now, or None for the current one."""
         self._last_topology: Topology | None = None

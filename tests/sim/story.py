@@ -34,7 +34,9 @@ from kvnode.core.messages import (
     Result,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
+from kvnode.core.versions.paxos_note import ballot_of, is_proposal, split_ballot
 from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
 
 KEPT = 800
@@ -175,6 +177,12 @@ def brief(fact: object) -> str:
     match fact:
         case Stored() | Removed() | Answer():
             return fact.brief()
+        case ClientWrite(operation=Conditional(request=request)):
+            which = "first attempt" if request.is_first else "retry"
+            return (
+                f"{request.action.name} {brief_value(request.value)} if {request.condition.name} "
+                f"({which}) at {fact.timestamp} as {fact.write_id.hex()[-6:]}"
+            )
         case ClientWrite():
             operation = fact.operation
             value = "delete" if isinstance(operation, Delete) else brief_value(operation.value)
@@ -189,6 +197,8 @@ def brief(fact: object) -> str:
             for_whom = f" for node {fact.fallback_for}" if fact.fallback_for else ""
             held = _held(fact.key, fact.record)
             return f"{fact.kind.name} #{fact.id & 0xFFFF_FFFF}{for_whom}: {held}"
+        case ReplicaRead() if fact.ballot:
+            return f"PREPARE #{fact.id & 0xFFFF_FFFF} under {brief_ballot(fact.ballot)}"
         case ReplicaRead():
             return f"READ #{fact.id & 0xFFFF_FFFF}"
         case LogLosers() | Prune():
@@ -210,8 +220,16 @@ def brief_version(version: Version) -> str:
     value = "deleted" if version.is_tombstone else brief_value(version.value)
     expires = f" until {version.expires_ms}" if version.expires_ms else ""
     how = " explicitly" if version.is_explicit else ""
+    if is_proposal(version.extension):
+        how = f" under {brief_ballot(ballot_of(version))}"
     write = version.write_id.hex()[:6]
     return f"{brief_dot(version.dot)}={value}{how} at {version.timestamp}{expires} as {write}"
+
+
+def brief_ballot(ballot: bytes) -> str:
+    """Format a ballot as its epoch, its round and the last four hex digits of its proposer."""
+    epoch, number, actor = split_ballot(ballot)
+    return f"ballot {epoch}.{number}.{actor & 0xFFFF:04x}"
 
 
 def brief_value(value: bytes | None) -> str:

@@ -6,13 +6,14 @@ import subprocess
 import sys
 from collections import Counter
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from tests.sim import __main__ as command
 from tests.sim import many
-from tests.sim.generate import generate
+from tests.sim.generate import generate, seeds_from
 from tests.sim.plan import Plan
 from tests.sim.run import Verdict, Violation
 
@@ -125,7 +126,7 @@ def test_hours_option_runs_until_the_virtual_time_or_violation_limit_is_reached(
 
     monkeypatch.setattr(many, "run", run)
     assert command.main(["--hours", "1.5", "--from", "7"]) == (not lasts_us)
-    assert seeds == [*range(7, 7 + runs)]
+    assert seeds == [*islice(seeds_from(7), runs)]
     assert capsys.readouterr().out.splitlines()[-1].startswith(f"{runs} runs, ")
 
 

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import islice
 
 import pytest
 
 from kvnode.core.ring.topology import Durability
 from tests.sim import knobs
-from tests.sim.generate import generate
+from tests.sim.conditional_workloads import KINDS
+from tests.sim.generate import CONDITIONAL_SEEDS, generate, seeds_from
 from tests.sim.plan import Plan
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3)])
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
     plan = generate(seed)
 
@@ -77,3 +79,19 @@ def test_some_plans_put_and_get_several_keys_in_one_call() -> None:
 def test_some_plans_have_a_keyspace_with_periodic_durability() -> None:
     durabilities = {space.durability for seed in range(40) for space in generate(seed).keyspaces}
     assert durabilities == {*Durability}
+
+
+def test_only_the_plans_of_high_seeds_have_conditional_calls() -> None:
+    def kinds(first: int) -> set[str]:
+        return {
+            item.kind for seed in range(first, first + 20) for item in generate(seed).operations
+        }
+
+    assert kinds(CONDITIONAL_SEEDS) >= KINDS.keys()
+    assert kinds(1).isdisjoint(KINDS)
+
+
+def test_every_third_plan_of_a_long_run_is_conditional() -> None:
+    high = CONDITIONAL_SEEDS
+    assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
+    assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

@@ -18,7 +18,7 @@ from tests.sim.bugs import MUTANTS
 from tests.sim.cluster import Cluster
 from tests.sim.excuses import Excuse
 from tests.sim.front import Front
-from tests.sim.generate import generate
+from tests.sim.generate import CONDITIONAL_SEEDS, generate
 from tests.sim.host import Host
 from tests.sim.plan import ClientPlan, Operation, Plan
 from tests.sim.planted import planted
@@ -35,6 +35,8 @@ _EACH = scaled(3, soak=100)
 """The number of plans per part."""
 _MOVES = scaled(1, soak=25)
 """The plans per part that have membership changes. A quarter would have them by chance."""
+_CONDITIONAL = scaled(1, soak=50)
+"""The further plans per part that consist of conditional calls."""
 
 
 def _first() -> int:
@@ -42,10 +44,12 @@ def _first() -> int:
 
 
 def plans(part: int) -> Iterator[Plan]:
-    """Yield the plans of one part, first those with membership changes."""
+    """Yield the plans of one part, first those with membership changes, the conditional last."""
     drawn = map(generate, count(_first() + part * 10 * _EACH))
     yield from islice(filter(_has_moves, drawn), _MOVES)
     yield from islice(filterfalse(_has_moves, drawn), _EACH - _MOVES)
+    first = CONDITIONAL_SEEDS + _first() + part * _CONDITIONAL
+    yield from map(generate, range(first, first + _CONDITIONAL))
 
 
 def _has_moves(plan: Plan) -> bool:

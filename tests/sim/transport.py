@@ -25,10 +25,11 @@ from typing import TYPE_CHECKING, Any
 from kvnode.core.background_messages import BackgroundRequests, LogLosers
 from kvnode.core.liveness.detector import PeerStateChange
 from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import Instant, NodeNumber, PeerMessage
+from kvnode.core.messages import ClientWrite, Instant, NodeNumber, PeerMessage
 from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
+from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity
@@ -381,7 +382,8 @@ class Transport:
                 self._world.votes.on_status(self._identity.number, message)
         for batch in batches(messages, self._world.limits):
             if unheld := self._unheld(stream.way.there, batch.messages):
-                self.send_frame(stream, 2 * link.is_bulk, link.encode(unheld))
+                is_once = any(map(_is_first_attempt, unheld))
+                self.send_frame(stream, 2 * link.is_bulk, link.encode(unheld), is_once=is_once)
 
     def note_ballots(self, boxes: Mapping[NodeNumber, Sequence[PeerMessage]]) -> None:
         """Pass the ballots that are sent together on open streams to the consensus checks."""
@@ -441,19 +443,21 @@ class Transport:
         """Return the messages that the test does not hold back on this network link."""
         return messages if link.holds is None else link.hold(messages)
 
-    def send_frame(self, stream: Stream, lane: int, data: bytes) -> None:
+    def send_frame(self, stream: Stream, lane: int, data: bytes, *, is_once: bool = False) -> None:
         """Send a frame of requests (on an even lane) or of replies (on an odd one)."""
         check_message_size(len(data))
         handler = (
             stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
         )
-        self._transmit(stream, lane, handler, stream, data)
+        self._transmit(stream, lane, handler, stream, data, is_once=is_once)
 
-    def _transmit(self, stream: Stream, lane: int, handler: Any, *args: object) -> None:
+    def _transmit(
+        self, stream: Stream, lane: int, handler: Any, *args: object, is_once: bool = False
+    ) -> None:
         there = stream.dialled_by if lane & 1 else stream.accepted_by
         slots = self.host.slot, there.host.slot
         self._network.transmit(
-            slots, stream.latest_us, lane, (there.host.take, there, handler, *args)
+            slots, stream.latest_us, lane, (there.host.take, there, handler, *args), is_once=is_once
         )
 
     def on_request_frame(self, stream: Stream, data: bytes) -> None:
@@ -603,3 +607,12 @@ class Transport:
         for change in changes:
             world.trace("peer", here, change)
             world.changes.append((world.now_us, here, change))
+
+
+def _is_first_attempt(message: PeerMessage) -> bool:
+    """Return whether a message forwards the first attempt of a conditional call.
+
+    The protocol relies on TCP to deliver such a message at most once. Any other may be duplicated.
+    """
+    operation = message.operation if type(message) is ClientWrite else None
+    return type(operation) is Conditional and operation.request.is_first

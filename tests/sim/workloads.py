@@ -10,6 +10,8 @@
 - list: a scan of the keyspace, or of the key's collection.
 - put_many, get_many: several keys in one call.
 
+The conditional kinds are in tests/sim/conditional_workloads.py.
+
 No two operations write the same value. An operation that begins with a read ends if that read
 fails. tests/sim/generate.py chooses the operations and their times.
 """
@@ -25,6 +27,8 @@ from functools import partial
 from kvproto import kv_pb2
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
+from tests.sim.conditional_workloads import KINDS as CONDITIONAL_KINDS
+from tests.sim.conditional_workloads import ConditionalWorkloads
 from tests.sim.counters import Added, Counters
 from tests.sim.excuses import Finding, Granted
 from tests.sim.history import OK, Read, Touch, Write
@@ -48,19 +52,26 @@ class Workloads:
         """Every call in order. An operation that reads and then writes makes two."""
         self._world = world
         self.counters = Counters(world)
+        self.conditional = ConditionalWorkloads(world, clients)
         self._last_read: dict[tuple[int, str, str], Read] = {}
 
     def begin(self, item: Operation) -> None:
         """Begin an operation."""
-        KINDS[item.kind](self, item)
+        if item.kind in CONDITIONAL_KINDS:
+            self.conditional.begin(item)
+        else:
+            KINDS[item.kind](self, item)
 
     def are_over(self) -> bool:
         """Return whether every call has completed."""
+        if self.conditional.running:
+            return False
         return all(call.outcome is not None for _, call in self.calls)
 
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
-        return Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
+        plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
+        return plain + self.conditional.outcomes
 
     def check_sets(self, reader: Client) -> None:
         """Assert that a healed cluster has every acknowledged set element and increment.
