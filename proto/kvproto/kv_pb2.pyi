@@ -60,6 +60,91 @@ LIST_COLLECTIONS: ListWhat.ValueType  # 4
 """The names of the keyspace's non-empty collections, in no particular order."""
 Global___ListWhat: _TypeAlias = ListWhat  # noqa: Y015
 
+class _ConditionalAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ConditionalActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConditionalAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ACTION_READ: _ConditionalAction.ValueType  # 0
+    """Return the latest value. A read has no condition."""
+    ACTION_PUT: _ConditionalAction.ValueType  # 1
+    ACTION_DELETE: _ConditionalAction.ValueType  # 2
+    ACTION_ADD: _ConditionalAction.ValueType  # 3
+    """Add to a decimal integer, and return the sum. An absent key counts as 0. The call fails like a false condition if
+    the value is not an integer, or if the sum does not fit in a signed 64-bit integer.
+    """
+
+class ConditionalAction(_ConditionalAction, metaclass=_ConditionalActionEnumTypeWrapper): ...
+
+ACTION_READ: ConditionalAction.ValueType  # 0
+"""Return the latest value. A read has no condition."""
+ACTION_PUT: ConditionalAction.ValueType  # 1
+ACTION_DELETE: ConditionalAction.ValueType  # 2
+ACTION_ADD: ConditionalAction.ValueType  # 3
+"""Add to a decimal integer, and return the sum. An absent key counts as 0. The call fails like a false condition if
+the value is not an integer, or if the sum does not fit in a signed 64-bit integer.
+"""
+Global___ConditionalAction: _TypeAlias = ConditionalAction  # noqa: Y015
+
+class _Condition:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Condition.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CONDITION_NONE: _Condition.ValueType  # 0
+    IF_ABSENT: _Condition.ValueType  # 1
+    IF_PRESENT: _Condition.ValueType  # 2
+    IF_VERSION: _Condition.ValueType  # 3
+    """The key is present, and its version equals `version`."""
+    IF_EQUALS: _Condition.ValueType  # 4
+    """The key is present, and its value equals `expected`."""
+
+class Condition(_Condition, metaclass=_ConditionEnumTypeWrapper): ...
+
+CONDITION_NONE: Condition.ValueType  # 0
+IF_ABSENT: Condition.ValueType  # 1
+IF_PRESENT: Condition.ValueType  # 2
+IF_VERSION: Condition.ValueType  # 3
+"""The key is present, and its version equals `version`."""
+IF_EQUALS: Condition.ValueType  # 4
+"""The key is present, and its value equals `expected`."""
+Global___Condition: _TypeAlias = Condition  # noqa: Y015
+
+class _ConditionalVerdict:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ConditionalVerdictEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConditionalVerdict.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    VERDICT_UNSPECIFIED: _ConditionalVerdict.ValueType  # 0
+    VERDICT_WON: _ConditionalVerdict.ValueType  # 1
+    """The write took effect, in this attempt or an earlier one. A read always gets this verdict."""
+    VERDICT_FAILED: _ConditionalVerdict.ValueType  # 2
+    """The condition was false, and no attempt of this write can take effect."""
+    VERDICT_UNRECORDED: _ConditionalVerdict.ValueType  # 3
+    """Only with `is_first`: the condition was false. That is final unless the caller has sent another attempt."""
+    VERDICT_FORGOTTEN: _ConditionalVerdict.ValueType  # 4
+    """Only with `write_id`: this attempt was not applied, and the key's replicas do not remember whether an earlier one
+    was. If there was none, send the write again with a new `write_id` and a `timestamp` above `version`.
+    """
+
+class ConditionalVerdict(_ConditionalVerdict, metaclass=_ConditionalVerdictEnumTypeWrapper): ...
+
+VERDICT_UNSPECIFIED: ConditionalVerdict.ValueType  # 0
+VERDICT_WON: ConditionalVerdict.ValueType  # 1
+"""The write took effect, in this attempt or an earlier one. A read always gets this verdict."""
+VERDICT_FAILED: ConditionalVerdict.ValueType  # 2
+"""The condition was false, and no attempt of this write can take effect."""
+VERDICT_UNRECORDED: ConditionalVerdict.ValueType  # 3
+"""Only with `is_first`: the condition was false. That is final unless the caller has sent another attempt."""
+VERDICT_FORGOTTEN: ConditionalVerdict.ValueType  # 4
+"""Only with `write_id`: this attempt was not applied, and the key's replicas do not remember whether an earlier one
+was. If there was none, send the write again with a new `write_id` and a `timestamp` above `version`.
+"""
+Global___ConditionalVerdict: _TypeAlias = ConditionalVerdict  # noqa: Y015
+
 class _Flag:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -841,6 +926,128 @@ class TouchResponse(_message.Message):
 Global___TouchResponse: _TypeAlias = TouchResponse  # noqa: Y015
 
 @_typing.final
+class ConditionalRequest(_message.Message):
+    """Reads, puts, deletes or adds to one key if a condition holds. A majority of the key's replicas decides the call by
+    Paxos. A field that the action or the condition does not use must be left empty.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    EXCLUSIVE_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_FIELD_NUMBER: _builtins.int
+    IS_FIRST_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The keyspace. Empty means "default"."""
+    key: _builtins.bytes
+    action: Global___ConditionalAction.ValueType
+    condition: Global___Condition.ValueType
+    version: _builtins.int
+    """With IF_VERSION: the version from an earlier ConditionalResponse."""
+    expected: _builtins.bytes
+    """With IF_EQUALS: the value that the key must have."""
+    value: _builtins.bytes
+    """With ACTION_PUT: the new value."""
+    ttl_ms: _builtins.int
+    """With ACTION_PUT and ACTION_ADD, as in PutRequest. With 0, ACTION_ADD keeps the expiry of an existing value."""
+    amount: _builtins.int
+    """With ACTION_ADD: the amount to add. The default is 1."""
+    exclusive: _builtins.bool
+    """The caller promises that the key gets no plain writes, which saves a round trip."""
+    write_id: _builtins.bytes
+    """Set both `write_id` and `timestamp`, or neither. They are as in PutRequest. Without them, the node retries the
+    write itself, and the verdict is VERDICT_WON or VERDICT_FAILED. With them, the call is a single attempt, and any
+    number of attempts take effect at most once.
+    """
+    timestamp: _builtins.int
+    is_first: _builtins.bool
+    """With `write_id`: no attempt was sent before this one. A failed condition then needs no write. A request with this
+    field must never be sent twice, not even by a proxy or by a retry policy of gRPC.
+    """
+    @_builtins.property
+    def entry(self) -> Global___Entry:
+        """A key in a collection. Set it instead of `key`."""
+
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        key: _builtins.bytes = ...,
+        entry: Global___Entry | None = ...,
+        action: Global___ConditionalAction.ValueType = ...,
+        condition: Global___Condition.ValueType = ...,
+        version: _builtins.int = ...,
+        expected: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
+        amount: _builtins.int | None = ...,
+        exclusive: _builtins.bool = ...,
+        write_id: _builtins.bytes = ...,
+        timestamp: _builtins.int = ...,
+        is_first: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "amount", b"amount", "entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "action", b"action", "amount", b"amount", "condition", b"condition", "entry", b"entry", "exclusive", b"exclusive", "expected", b"expected", "is_first", b"is_first", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version", "write_id", b"write_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount: _TypeAlias = _typing.Literal["amount"]  # noqa: Y015
+    _WhichOneofArgType__amount: _TypeAlias = _typing.Literal["_amount", b"_amount"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount) -> _WhichOneofReturnType__amount | None: ...
+
+Global___ConditionalRequest: _TypeAlias = ConditionalRequest  # noqa: Y015
+
+@_typing.final
+class ConditionalResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    verdict: Global___ConditionalVerdict.ValueType
+    version: _builtins.int
+    """After a successful write, the version that it created, which exceeds all earlier versions of the key. After a read
+    or a false condition, the key's version, or 0 if the key is absent.
+    """
+    value: _builtins.bytes
+    """The value that a read or a false condition found, or the sum of ACTION_ADD in decimal digits. It is not set for an
+    absent key. After a false condition it can also be missing although `version` is not 0.
+    """
+    expires_ms: _builtins.int
+    """The expiry of the value that was found, in milliseconds since 1970. 0 means no expiry."""
+    context: _builtins.bytes
+    """Pass it to a Get, whose result is then at least as recent."""
+    def __init__(
+        self,
+        *,
+        verdict: Global___ConditionalVerdict.ValueType = ...,
+        version: _builtins.int = ...,
+        value: _builtins.bytes | None = ...,
+        expires_ms: _builtins.int = ...,
+        context: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "context", b"context", "expires_ms", b"expires_ms", "value", b"value", "verdict", b"verdict", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
+
+Global___ConditionalResponse: _TypeAlias = ConditionalResponse  # noqa: Y015
+
+@_typing.final
 class PipelineRequest(_message.Message):
     """---- pipeline -------------------------------------------------------------------------------
 
@@ -1536,11 +1743,16 @@ class Failure(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     REPLIES_FIELD_NUMBER: _builtins.int
+    WRITE_ID_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     code: Global___ErrorCode.ValueType
     outcome: Global___Outcome.ValueType
     message: _builtins.str
     retry_after_ms: _builtins.int
+    write_id: _builtins.bytes
+    """After an uncertain write by KV.Conditional: send the request again with these two, to any node, to get its verdict."""
+    timestamp: _builtins.int
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]: ...
     def __init__(
@@ -1552,10 +1764,12 @@ class Failure(_message.Message):
         message: _builtins.str = ...,
         retry_after_ms: _builtins.int = ...,
         replies: _abc.Iterable[Global___Reply] | None = ...,
+        write_id: _builtins.bytes = ...,
+        timestamp: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "id", b"id", "message", b"message", "outcome", b"outcome", "replies", b"replies", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "id", b"id", "message", b"message", "outcome", b"outcome", "replies", b"replies", "retry_after_ms", b"retry_after_ms", "timestamp", b"timestamp", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

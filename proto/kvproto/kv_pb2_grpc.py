@@ -60,6 +60,11 @@ class KVStub:
                 request_serializer=kvproto_dot_kv__pb2.TouchRequest.SerializeToString,
                 response_deserializer=kvproto_dot_kv__pb2.TouchResponse.FromString,
                 _registered_method=True)
+        self.Conditional = channel.unary_unary(
+                '/kvnode.v1.KV/Conditional',
+                request_serializer=kvproto_dot_kv__pb2.ConditionalRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.ConditionalResponse.FromString,
+                _registered_method=True)
         self.List = channel.unary_unary(
                 '/kvnode.v1.KV/List',
                 request_serializer=kvproto_dot_kv__pb2.ListRequest.SerializeToString,
@@ -116,6 +121,13 @@ class KVServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Conditional(self, request, context):
+        """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def List(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -168,6 +180,11 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Touch,
                     request_deserializer=kvproto_dot_kv__pb2.TouchRequest.FromString,
                     response_serializer=kvproto_dot_kv__pb2.TouchResponse.SerializeToString,
+            ),
+            'Conditional': grpc.unary_unary_rpc_method_handler(
+                    servicer.Conditional,
+                    request_deserializer=kvproto_dot_kv__pb2.ConditionalRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.ConditionalResponse.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
@@ -326,6 +343,33 @@ class KV:
             '/kvnode.v1.KV/Touch',
             kvproto_dot_kv__pb2.TouchRequest.SerializeToString,
             kvproto_dot_kv__pb2.TouchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Conditional(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvnode.v1.KV/Conditional',
+            kvproto_dot_kv__pb2.ConditionalRequest.SerializeToString,
+            kvproto_dot_kv__pb2.ConditionalResponse.FromString,
             options,
             channel_credentials,
             insecure,

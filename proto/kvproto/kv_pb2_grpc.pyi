@@ -50,6 +50,8 @@ class KVStub:
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.PutResponse]
     Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]
     Touch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]
+    Conditional: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ConditionalRequest, _kv_pb2.ConditionalResponse]
+    """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
     List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     Lists: _grpc.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]
     """The same as List, for many pages on one long-lived stream."""
@@ -66,6 +68,8 @@ class KVAsyncStub(KVStub):
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
     Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]  # type: ignore[assignment]
     Touch: _aio.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]  # type: ignore[assignment]
+    Conditional: _aio.UnaryUnaryMultiCallable[_kv_pb2.ConditionalRequest, _kv_pb2.ConditionalResponse]  # type: ignore[assignment]
+    """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
     List: _aio.UnaryUnaryMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     Lists: _aio.StreamStreamMultiCallable[_kv_pb2.ListRequest, _kv_pb2.ListResponse]  # type: ignore[assignment]
     """The same as List, for many pages on one long-lived stream."""
@@ -109,6 +113,14 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.TouchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.TouchResponse, _abc.Awaitable[_kv_pb2.TouchResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def Conditional(
+        self,
+        request: _kv_pb2.ConditionalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.ConditionalResponse, _abc.Awaitable[_kv_pb2.ConditionalResponse]]:
+        """A linearizable read or a conditional write of one key. Nodes up to 0.2.0 respond with UNIMPLEMENTED."""
 
     @_abc_1.abstractmethod
     def List(

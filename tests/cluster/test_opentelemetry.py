@@ -11,10 +11,11 @@ from opentelemetry import trace as api
 from kvproto import kv_pb2
 from tests.support.collector import attributes, collecting
 from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.wire import conditional
 
 pytestmark = pytest.mark.slow
 
-BY_GRPC, BY_CLIENT, FAILED = 1, 2, 3
+BY_GRPC, BY_CLIENT, FAILED, CONDITIONAL = 1, 2, 3, 4
 """Trace ids."""
 STATE = "vendor=a,other=b"
 
@@ -25,6 +26,14 @@ def put_by_grpc(nodes: Nodes, trace_id: int) -> None:
     request = kv_pb2.PutRequest(key=b"k", value=b"v", w=2).SerializeToString()
     with nodes.channel("n1") as channel:
         channel.unary_unary("/kvnode.v1.KV/Put")(request, metadata=metadata, timeout=5)
+
+
+def add_by_grpc(nodes: Nodes, trace_id: int) -> None:
+    metadata = [("traceparent", f"00-{trace_id:032x}-{7:016x}-01")]
+    request = kv_pb2.ConditionalRequest(key=b"n", action=kv_pb2.ACTION_ADD).SerializeToString()
+    with nodes.channel("n1") as channel:
+        conditional(channel, key=b"n")  # This waits until conditional calls are available.
+        channel.unary_unary("/kvnode.v1.KV/Conditional")(request, metadata=metadata, timeout=60)
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +56,7 @@ def exported(tmp_path_factory):
             with nodes.client() as db, api.use_span(api.NonRecordingSpan(caller)):
                 db.put("other", b"v", w=2)
                 assert len(list(db.keys())) == 2
+            add_by_grpc(nodes, CONDITIONAL)
             nodes.stop("n2")
             with pytest.raises(grpc.RpcError):
                 put_by_grpc(nodes, FAILED)
@@ -74,6 +84,11 @@ def test_the_last_spans_are_exported_at_sigterm(exported):
 def test_tracestate_reaches_the_spans_of_every_node(exported, trace_id, names):
     found = {(span.name, span.trace_state) for span in spans_of(exported, trace_id)}
     assert found == {(name, STATE) for name in names}
+
+
+def test_the_trace_of_a_conditional_call_reaches_the_other_replica(exported):
+    names = {span.name for span in spans_of(exported, CONDITIONAL)}
+    assert names >= {"conditional", "replica prepare", "replica accept"}
 
 
 def test_only_a_failed_span_has_the_error_status(exported):

@@ -24,10 +24,11 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from kvclient import Right
 from kvclient.testing import Cluster
-from kvnode.core.versions.saved import SavedVersion, packed
+from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
+from kvproto.conditional import Action, ConditionalRequest, encode_request
 from kvproto.parts import Card, is_card_key, is_part_key
 from tests.support import seeds
 from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
@@ -210,6 +211,8 @@ class Requests:
         self._world, self._model, self._rng, self._user = world, model, rng, user
         self.expected: dict[int, bool | None] = {}
         """Whether each operation of the latest pipeline frame is allowed, by id."""
+        self.read: list[Item] = []
+        """The items of permitted conditional reads, which may store the same value again."""
 
     def by_method(self) -> dict[str, Callable[[], Call]]:
         def empty(is_allowed: bool | None) -> Callable[[], Call]:
@@ -221,6 +224,7 @@ class Requests:
             "Delete": self._delete,
             "Increment": self._increment,
             "Touch": self._touch,
+            "Conditional": self._conditional,
             "List": self._list,
             "Lists": self._list,
             "Restore": self._restore,
@@ -282,6 +286,23 @@ class Requests:
         item = self._item()
         return Call(pb.TouchRequest(**item.name, ttl_ms=3_600_000), self._may_write(item))
 
+    def _may_decide(self, item: Item, action: Action) -> bool | None:
+        """Return whether the user may send a conditional call. A read is noted in `read`."""
+        if item.is_part:
+            return None  # The request is invalid for everyone.
+        if action is not Action.READ:
+            return self._model.reads(item) and self._model.writes(item)
+        if self._model.reads(item):
+            self.read.append(item)
+        return self._model.reads(item)
+
+    def _conditional(self) -> Call:
+        item, action = self._item(), self._rng.choice([*Action])
+        request = pb.ConditionalRequest(**item.name, action=action)
+        if action is Action.PUT:  # The condition is false, so the response has the value.
+            request.condition, request.value = pb.IF_ABSENT, b"written"
+        return Call(request, self._may_decide(item, action))
+
     def _why_not_reaped(self) -> Call:
         item = self._item()
         key = item.collection or item.key
@@ -335,6 +356,13 @@ class Requests:
             flags = pb.IN_COLLECTION if item.collection else 0
             if columns is request.gets:
                 columns.flags.append(flags | rng.choice((0, pb.GET_EXPLAIN, pb.GET_DIRECT)))
+            elif columns is request.puts and rng.random() < 0.3:
+                action = rng.choice([*Action])
+                columns.flags.append(flags | pb.PUT_CONDITIONAL)
+                columns.value.append(encode_request(ConditionalRequest(action)))
+                columns.write_id.append(rng.randbytes(16))
+                columns.timestamp.append(self._stamp())
+                self.expected[number] = self._may_decide(item, action)
             elif columns is request.puts:
                 kind = rng.choice((0, pb.PUT_DELETE, pb.PUT_TOUCH, pb.PUT_INCREMENT))
                 columns.flags.append(flags | kind)
@@ -459,6 +487,11 @@ def try_everything(world: World, model: Model, caller: Caller, requests: Request
         assert (status == 403) is (path == "/cluster.json" and not model.may("read")), path
 
 
+def contents(record: bytes) -> set[tuple[bytes, int, bool]]:
+    """Return the values of a saved record with their expiries, but without their write ids."""
+    return {(each.value, each.expires_ms, each.is_deleted) for each in saved_versions(record)}
+
+
 @pytest.fixture
 def secured() -> Iterator[Cluster]:
     with Cluster(3, links=False, is_secured=True) as cluster:
@@ -486,10 +519,14 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                 wait_for_topology(db)
                 records, settings = world.records(), world.settings(model)
 
+                requests = Requests(world, model, rng, "user")
                 with Caller(secured, "user", rng.choice(secured.ids)) as caller:
-                    try_everything(world, model, caller, Requests(world, model, rng, "user"))
+                    try_everything(world, model, caller, requests)
 
                 after = world.records()
+                for name in (item[:3] for item in requests.read):
+                    if contents(after[name]) == contents(records[name]):
+                        after[name] = records[name]
                 changed = [
                     item for item in world.items if after.pop(item[:3]) != records.pop(item[:3])
                 ]

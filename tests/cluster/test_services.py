@@ -44,7 +44,7 @@ def test_reflection_lists_and_describes_the_services(channel: grpc.Channel) -> N
     names = set(database.get_services())
     assert names >= {"kvnode.v1.KV", "kvnode.v1.Cluster", "grpc.health.v1.Health"}
     service = DescriptorPool(database).FindServiceByName("kvnode.v1.KV")
-    unary = {"Get", "Put", "Delete", "Increment", "Touch", "List", "Restore"}
+    unary = {"Get", "Put", "Delete", "Increment", "Touch", "Conditional", "List", "Restore"}
     assert {method.name for method in service.methods} == {*unary, "Lists", "Pipeline"}
 
 

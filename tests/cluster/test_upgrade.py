@@ -26,6 +26,7 @@ from tests.support import upgrade_client
 from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
 from tests.support.upgrade_client import KEYS
+from tests.support.wire import call, conditional
 
 CARTS = '\n[keyspace.carts]\nresolve = "siblings"\n'
 MAKE_FIRST_KEY = """
@@ -336,6 +337,54 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
             assert ada.get("cart:1") == name.encode()
             with pytest.raises(kvclient.PermissionDenied):
                 ada.put("cart:1", b"v")
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.slow
+def test_conditional_calls_wait_for_the_upgrade_and_then_rule_out_a_downgrade(
+    released: Released, trees: Trees
+) -> None:
+    nodes = released("0.2.0", settings=NO_SUSPICION, start=False)
+    old = nodes.local
+
+    fields = {"key": b"k", "action": kv_pb2.ACTION_ADD}
+
+    def refused(name: str):
+        with nodes.channel(name) as channel:
+            return call(channel, "KV/Conditional", kv_pb2.ConditionalRequest(**fields), timeout=60)
+
+    def add(name: str):
+        with nodes.channel(name) as channel:
+            return conditional(channel, **fields)
+
+    nodes.start("n3")
+    nodes.local = LocalCluster(old.directory)
+    nodes.start("n1", "n2")
+    nodes.wait_linked()
+    assert refused("n3").code is grpc.StatusCode.UNIMPLEMENTED
+    refusal = refused("n1")
+    assert "n3 runs a version that does not support conditional writes" in refusal.text
+    assert refusal.failure.outcome == kv_pb2.NOT_APPLIED
+
+    upgrade(nodes, "n3")
+    assert add("n1").value == b"1"
+    until(
+        lambda: all("conditional_writes_enabled" in nodes.log(name) for name in nodes.ids),
+        what="the new topology on every node",
+    )
+
+    nodes.stop("n3")
+    nodes.local = old
+    old.start(["n3"])
+    until(lambda: "n3" not in nodes.local.running(), what="the exit of the downgraded node")
+    reason = "n3 runs a version of kvnode that is too old"
+    assert reason in nodes.log("n3")
+    assert reason in nodes.log("n1") + nodes.log("n2")
+    assert add("n2").value == b"2"
+
+    start_upgraded(nodes, "n3")
+    nodes.wait_linked()
+    assert add("n3").value == b"3"
     assert_no_node_crashed(nodes)
 
 

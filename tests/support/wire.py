@@ -23,6 +23,7 @@ _REPLIES: dict[str, type[Message]] = {
     "KV/Get": kv_pb2.GetResponse,
     "KV/Put": kv_pb2.PutResponse,
     "KV/Delete": kv_pb2.PutResponse,
+    "KV/Conditional": kv_pb2.ConditionalResponse,
     "KV/Pipeline": kv_pb2.PipelineResponse,
     "Cluster/GetTopology": kv_pb2.Topology,
     "Cluster/GetStatus": kv_pb2.Status,
@@ -53,6 +54,18 @@ def call(
         return refusal(error)
     assert isinstance(answer, bytes)
     return _REPLIES[method].FromString(answer)
+
+
+def conditional(channel: grpc.Channel, **fields: Any) -> kv_pb2.ConditionalResponse:
+    """Make a conditional call, and repeat it while it is refused as unavailable."""
+    deadline = time.monotonic() + 60
+    while True:
+        reply = call(channel, "KV/Conditional", kv_pb2.ConditionalRequest(**fields), timeout=60)
+        if not isinstance(reply, Refusal):
+            return reply
+        assert reply.failure is not None and reply.failure.code == kv_pb2.UNAVAILABLE, reply
+        assert time.monotonic() < deadline, reply
+        time.sleep(0.05)
 
 
 def refusal(error: Any) -> Refusal:

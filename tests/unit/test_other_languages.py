@@ -36,7 +36,8 @@ def by_the_steps(keyspace: str, key: bytes) -> int:
 
 def as_shown() -> Callable[[str, bytes], int]:
     """Return the function that the page shows."""
-    (code,) = re.findall(r"```python\n(.+?)```", PAGE, re.DOTALL)
+    blocks = re.findall(r"```python\n(.+?)```", PAGE, re.DOTALL)
+    (code,) = [block for block in blocks if "def token(" in block]
     names: dict[str, Callable[[str, bytes], int]] = {}
     exec(code, names)
     return names["token"]

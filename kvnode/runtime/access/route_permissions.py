@@ -29,6 +29,7 @@ METHODS: Final[dict[str, Requirement]] = {
     _KV + "Delete": Requirement.CHECKED_BY_HANDLER,
     _KV + "Increment": Requirement.CHECKED_BY_HANDLER,
     _KV + "Touch": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Conditional": Requirement.CHECKED_BY_HANDLER,
     _KV + "List": Requirement.CHECKED_BY_HANDLER,
     _KV + "Lists": Requirement.CHECKED_BY_HANDLER,
     _KV + "Restore": Requirement.CHECKED_BY_HANDLER,

@@ -9,7 +9,8 @@ admission control as those of a frame. Scans are limited by the core's scan coor
 Invariants:
 - Every request gets exactly one result. A failure is a result, not an exception.
 - A write is reported as not applied only if none of its attempts can have been applied.
-- A request that fails is not retried. Its caller decides whether to try another node.
+- A request that fails is not retried. Its caller decides whether to try another node. The exception
+  is a conditional call with an uncertain outcome (kvnode.runtime.clients.conditional_calls).
 """
 
 from __future__ import annotations
@@ -35,11 +36,15 @@ from kvnode.core.messages import (
 )
 from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
+from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.conditional_calls import ConditionalRunner
 from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import (
     Caller,
+    ConditionalCall,
+    Decision,
     Read,
     Request,
     ScanRequest,
@@ -51,15 +56,16 @@ from kvnode.runtime.clients.rights.permits import scan_for_caller
 from kvnode.runtime.clients.scans import scan_result
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
 from kvnode.runtime.clock import wall_ms
-from kvnode.runtime.tracing import Tracing
+from kvnode.runtime.tracing import Tracing, conditional_name
+from kvproto.conditional import Action
 from kvproto.counter_writers import TOTAL_MAX, is_total
 from kvproto.expiry import NEVER
 from kvproto.timestamps import ms_of_hlc, should_restamp
 from kvproto.traces import Trace
 
-Response = GetResult | WriteResult | ScanResult | Failure
+Response = GetResult | WriteResult | Decision | ScanResult | Failure
 _Op = ClientGet | ClientWrite | ClientList
-_Result = Result | ListResult
+_Result = Result | ListResult | Decision
 _SPAN_NAMES = {ClientGet: "get", ClientWrite: "put", ClientList: "list"}
 
 
@@ -73,9 +79,9 @@ class PendingBatch:
         self.size = sum(map(_size, ops))
         """The approximate size of the operations in bytes."""
         self._unanswered = {op.id: op for op in ops}
-        self._received: list[_Result] = []
+        self._received: list[Result | ListResult] = []
 
-    def push(self, results: Sequence[_Result]) -> None:
+    def push(self, results: Sequence[Result | ListResult]) -> None:
         """Add results, and complete the batch once all have arrived."""
         self._received += [each for each in results if self._unanswered.pop(each.id, None)]
         if not self._unanswered and not self.results.done():
@@ -121,6 +127,12 @@ class Executor:
         self._clock = clock
         self._tracing = tracing
         self._increments = IncrementCombiner(self._submit, clock, wall_ms, host.fail)
+        self._conditionals = ConditionalRunner(
+            self._submit,
+            new_timestamp=lambda: clock.tick(wall_ms()),
+            now_us=validator.now_us,
+            why_closed=lambda: host.why_closed,
+        )
 
     async def execute(
         self,
@@ -137,7 +149,7 @@ class Executor:
         may still be applied after this call is cancelled.
 
         Args:
-            requests: The reads, writes and scans.
+            requests: The reads, writes, conditional calls and scans.
             caller: Determines the permissions, the fair-queuing share and the trace.
             timeout_ms: The time for the whole batch. 0 means the node's default.
             require_all_valid: If any request is invalid or not permitted, run none of them, and
@@ -145,7 +157,8 @@ class Executor:
 
         Returns:
             For each request a `Failure`, or else a `GetResult` for a read, a `WriteResult` for a
-            write and a `ScanResult` for a scan.
+            write, a `Decision` for a conditional call and a `ScanResult` for a scan. The failure
+            of a conditional write that may have taken effect is an `UnresolvedWrite`.
         """
         token = CALLER.set(caller.principal)
         try:
@@ -154,7 +167,7 @@ class Executor:
             if invalid and require_all_valid:
                 return [invalid[0]] * len(requests)
             valid = {op.id: op for op in ops if not isinstance(op, Failure)}
-            results = await self._run(list(valid.values()), caller)
+            results = await self._run(requests, list(valid.values()), caller)
             await self._restamp(requests, valid, results, caller)
         finally:
             CALLER.reset(token)
@@ -170,9 +183,11 @@ class Executor:
                 return self._validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
             if isinstance(request, ScanRequest):
                 return scan_for_caller(self._validator, op_id, request, timeout_ms)
+            if isinstance(request, ConditionalCall):
+                return self._prepare_write(op_id, _as_write(request), timeout_ms)
             return self._prepare_write(op_id, request, timeout_ms)
         except InvalidOperation as exc:
-            outcome = Outcome.NOT_APPLIED if isinstance(request, Write) else Outcome.NONE
+            outcome = Outcome.NOT_APPLIED if _is_write(request) else Outcome.NONE
             return Failure(op_id, exc.code, outcome, str(exc), 0, ())
 
     def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
@@ -198,24 +213,33 @@ class Executor:
         )  # fmt: skip
         return validator.require_permission(write)
 
-    async def _run(self, ops: Sequence[_Op], caller: Caller) -> dict[int, _Result]:
-        """Run one attempt of each operation, and return the results by operation id."""
-        increments, others = {}, list[_Op]()
+    async def _run(
+        self, requests: Sequence[Request], ops: Sequence[_Op], caller: Caller
+    ) -> dict[int, _Result]:
+        """Run the operations, and return the results by operation id."""
+        separate: dict[int, asyncio.Future[Any]] = {}
+        others: list[_Op] = []
         for op in ops:
-            if isinstance(op, ClientWrite) and isinstance(op.operation, Increment):
-                increments[op.id] = self._increments.add(op, caller)
+            request = requests[op.id - 1]
+            if isinstance(op, ClientWrite) and isinstance(request, ConditionalCall):
+                separate[op.id] = asyncio.create_task(self._conditionals.run(request, op, caller))
+            elif isinstance(op, ClientWrite) and isinstance(op.operation, Increment):
+                separate[op.id] = self._increments.add(op, caller)
             else:
                 others.append(op)
         traces = () if caller.trace is None else (caller.trace,)
         try:
             received = await self._submit(others, caller.share, traces) if others else []
             results = {result.id: result for result in received}
-            for op_id, future in increments.items():
-                results[op_id] = (await future)._replace(id=op_id)
+            for op_id, future in separate.items():
+                result = await future
+                # A combined increment has the id of only one of its requests.
+                is_combined = isinstance(requests[op_id - 1], Write)
+                results[op_id] = result._replace(id=op_id) if is_combined else result
             return results
         finally:
-            for future in increments.values():
-                future.cancel()  # If this call was cancelled, its queued increments are dropped.
+            for future in separate.values():
+                future.cancel()  # If this call was cancelled, queued increments and retries end.
 
     async def _restamp(
         self,
@@ -246,7 +270,7 @@ class Executor:
                 repeats.append(ops[op_id])
         if not repeats:
             return
-        for op_id, result in (await self._run(repeats, caller)).items():
+        for op_id, result in (await self._run(requests, repeats, caller)).items():
             # Even if the repeat was rejected, the first attempt has been applied.
             results[op_id] = (
                 result._replace(code=ErrorCode.UNCERTAIN, outcome=Outcome.UNCERTAIN)
@@ -266,7 +290,7 @@ class Executor:
         writes = [op for op in ops if isinstance(op, ClientWrite)]
         session = self._host.begin(batch, share, ClientOps(SessionId(0), gets, writes))
         # Each trace gets a span. Only the first operation passes a trace context on to peers.
-        name = _SPAN_NAMES[type(ops[0])]
+        name = _span_name(ops[0])
         for number, trace in enumerate(traces, ops[0].id):
             self._tracing.begin(session, number, name, trace)
 
@@ -286,9 +310,37 @@ def first_failure(results: Sequence[object]) -> Failure | None:
     return next((result for result in results if isinstance(result, Failure)), None)
 
 
+def _as_write(call: ConditionalCall) -> Write:
+    """Return a conditional call in the form that is validated.
+
+    Raises:
+        InvalidOperation: The fields that identify an attempt are incomplete.
+    """
+    if (call.write_id is None) != (call.timestamp is None):
+        raise InvalidOperation("a conditional call needs both write_id and timestamp, or neither")
+    if call.request.is_first and call.write_id is None:
+        raise InvalidOperation("is_first requires a write_id and a timestamp")
+    return Write(
+        call.keyspace, call.key, Conditional.of(call.request), call.collection,
+        write_id=call.write_id, timestamp=call.timestamp,
+    )  # fmt: skip
+
+
+def _is_write(request: Request) -> bool:
+    if isinstance(request, ConditionalCall):
+        return request.request.action is not Action.READ
+    return isinstance(request, Write)
+
+
+def _span_name(op: _Op) -> str:
+    if isinstance(op, ClientWrite) and isinstance(op.operation, Conditional):
+        return conditional_name(op.operation.request.action)
+    return _SPAN_NAMES[type(op)]
+
+
 def _response(validator: Validator, op: _Op, results: dict[int, _Result]) -> Response:
     result = results[op.id]
-    if isinstance(result, GetResult | Failure):
+    if isinstance(result, GetResult | Decision | Failure):
         return result
     if isinstance(result, ListResult):
         assert isinstance(op, ClientList)

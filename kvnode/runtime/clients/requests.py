@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages import Failure, NodeNumber
 from kvnode.core.scan_messages import ListedKey, ScanDetail
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
+from kvproto.conditional import ConditionalRequest, Verdict
 from kvproto.traces import Trace
 
 
@@ -64,6 +65,43 @@ class WriteResult(NamedTuple):
     """As in PutResult: a counter's new value, or "0" if a touch found no value."""
 
 
+class ConditionalCall(NamedTuple):
+    """Reads or conditionally writes a key, or the entry `key` of a collection, by Paxos."""
+
+    keyspace: str
+    key: bytes
+    request: ConditionalRequest
+    """Its `is_first` may be set only together with `write_id`."""
+    collection: bytes = b""
+    write_id: bytes | None = None
+    timestamp: int | None = None
+    """A caller that sets the write id and the timestamp gets a single attempt, and must follow the
+    rules of kvproto.conditional. For any other caller the executor does that.
+    """
+
+
+class Decision(NamedTuple):
+    """The result of a conditional call. `ConditionalResult` documents the first four fields."""
+
+    verdict: Verdict
+    """WON or FAILED, unless the caller has supplied a write id."""
+    version: int
+    value: bytes | None
+    expires_ms: int
+    context: bytes
+    """A plain read with this context returns a result that is at least as recent."""
+
+
+class UnresolvedWrite(Failure):
+    """The failure of a conditional write that may have taken effect, or may yet do so.
+
+    To get the verdict, repeat the call with this write id and timestamp, and without `is_first`.
+    """
+
+    write_id: bytes
+    timestamp: int
+
+
 class ScanRequest(NamedTuple):
     """Reads one page of a keyspace's keys, or of the ordered entries of a collection."""
 
@@ -99,7 +137,7 @@ class ScanResult(NamedTuple):
     """Where the next page begins, or empty if the scan is complete."""
 
 
-Request = Read | Write | ScanRequest
+Request = Read | Write | ConditionalCall | ScanRequest
 
 
 class Caller(NamedTuple):

@@ -28,21 +28,41 @@ from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
+from kvnode.runtime.clients.conditional_codec import (
+    decode_conditional,
+    encode_decision,
+    is_conditional_read,
+)
 from kvnode.runtime.clients.executor import Executor, Response, first_failure
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
-from kvnode.runtime.clients.requests import Caller, Read, Request, ScanResult, Write, WriteResult
+from kvnode.runtime.clients.requests import (
+    Caller,
+    ConditionalCall,
+    Decision,
+    Read,
+    Request,
+    ScanResult,
+    UnresolvedWrite,
+    Write,
+    WriteResult,
+)
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
 from kvproto import kv_pb2
+from kvproto.conditional import Action, Verdict
 from kvproto.expiry import requested_expiry
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 _INT64_END = 1 << 63
+_CONDITIONAL_SHARE = 0.9
+"""The share of its caller's time that a conditional call may use. An uncertain outcome must arrive
+before the deadline, because only its trailer has the write id that resolves it.
+"""
 
 
 class CallFailed(Exception):
@@ -64,7 +84,7 @@ class CallHost(Protocol):
 
 
 class UnaryCalls:
-    """Implements the Get, Put, Delete, Increment, Touch, List and Restore calls."""
+    """Implements the Get, Put, Delete, Increment, Touch, Conditional, List and Restore calls."""
 
     def __init__(
         self,
@@ -94,7 +114,17 @@ class UnaryCalls:
             name: self._guarded(name.lower(), method, outcome)
             for methods, outcome in ((reads, Outcome.NONE), (writes, Outcome.NOT_APPLIED))
             for name, method in methods.items()
-        }
+        } | {"Conditional": self._guarded_conditional()}
+
+    def _guarded_conditional(self) -> UnaryMethod:
+        """Return the handler of `Conditional`, whose reads and writes are recorded separately."""
+        read = self._guarded("get_latest", self._conditional, Outcome.NONE)
+        write = self._guarded("conditional", self._conditional, Outcome.NOT_APPLIED)
+
+        async def call(data: bytes, context: Context) -> bytes:
+            return await (read if is_conditional_read(data) else write)(data, context)
+
+        return call
 
     def _guarded(self, operation: str, method: UnaryMethod, if_invalid: Outcome) -> UnaryMethod:
         """Wrap a handler to record its latency, return failures as a status, and stop on a bug."""
@@ -119,8 +149,10 @@ class UnaryCalls:
                 self._latencies.note(operation, began)
                 return response
             self._latencies.note(operation, began, failure.code)
-            encoded = encode_failure(failure, self._validator).SerializeToString()
-            trailer = (("kvnode-failure-bin", encoded),)
+            message = encode_failure(failure, self._validator)
+            if isinstance(failure, UnresolvedWrite):
+                message.write_id, message.timestamp = failure.write_id, failure.timestamp
+            trailer = (("kvnode-failure-bin", message.SerializeToString()),)
             await context.abort(STATUSES[failure.code], failure.message, trailing_metadata=trailer)
             raise AssertionError("abort did not raise")
 
@@ -180,6 +212,20 @@ class UnaryCalls:
         )
         return response.SerializeToString()
 
+    async def _conditional(self, data: bytes, context: Context) -> bytes:
+        message = await parsed(kv_pb2.ConditionalRequest, data, context)
+        request, (key, collection) = decode_conditional(message), _key_of(message)
+        identity = message.write_id or None, message.timestamp or None
+        call = ConditionalCall(message.keyspace, key, request, collection, *identity)
+        (result,) = await self._execute([call], context, time_share=_CONDITIONAL_SHARE)
+        assert isinstance(result, Decision)
+        found = GetResult(1, result.value, b"", 0, 0, None)
+        if request.action is Action.READ:
+            self._reserve_memory(found, context)
+        elif result.verdict is not Verdict.WON and self._host.kept(found, context) is not found:
+            result = result._replace(value=None, expires_ms=0)  # The verdict needs no memory.
+        return encode_decision(result)
+
     async def _restore(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.RestoreRequest, data, context)
         writes, expired = restored_writes(request, now_ms=wall_ms())
@@ -210,12 +256,14 @@ class UnaryCalls:
         assert isinstance(result, WriteResult)
         return result
 
-    async def _execute(self, requests: Sequence[Request], context: Context) -> list[Response]:
+    async def _execute(
+        self, requests: Sequence[Request], context: Context, *, time_share: float = 1
+    ) -> list[Response]:
         """Run the requests of a call. Raise CallFailed if any of them fails."""
         trace = trace_of(context.invocation_metadata())
         caller = Caller(CALLER.get(), ("unary", context.peer()), trace)
         results = await self._executor.execute(
-            requests, caller, timeout_ms=_timeout_ms(context), require_all_valid=True
+            requests, caller, timeout_ms=_timeout_ms(context, time_share), require_all_valid=True
         )
         if (failure := first_failure(results)) is not None:
             raise CallFailed(failure)
@@ -286,10 +334,10 @@ def _key_of(request: Any) -> tuple[bytes, bytes]:
     return request.entry.key, request.entry.collection
 
 
-def _timeout_ms(context: Context) -> int:
-    """Return the time until the call's deadline, or 0 if it has none."""
+def _timeout_ms(context: Context, share: float) -> int:
+    """Return a share of the time until the call's deadline, or 0 if it has none."""
     remaining = context.time_remaining()
-    return 0 if remaining is None else max(1, int(min(remaining, 1e6) * 1_000))
+    return 0 if remaining is None else max(1, int(min(share * remaining, 1e6) * 1_000))
 
 
 def parse(kind: Any, data: bytes) -> Any:

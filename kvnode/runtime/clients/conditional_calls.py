@@ -1,0 +1,145 @@
+"""Runs conditional calls for callers that are not on a client's stream.
+
+A caller that supplies a write id gets one attempt and its raw verdict. For any other caller, the
+node follows the client's rules of kvproto.conditional, so that only WON and FAILED are returned.
+
+Invariants:
+- Only the first attempt under a write id is marked as such, and it is submitted once.
+- A call takes a new write id only if no attempt under the old one can succeed.
+- Once an attempt may have taken effect, the call ends with a verdict or as an `UnresolvedWrite`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+
+from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Instant, Outcome, PutResult
+from kvnode.core.writes.conditional import Conditional
+from kvnode.runtime.clients.increments import Submit
+from kvnode.runtime.clients.requests import Caller, ConditionalCall, Decision, UnresolvedWrite
+from kvnode.runtime.clients.validation import rejection
+from kvproto.conditional import Action, MalformedConditional, Verdict, decode_result
+
+_ATTEMPTS_MAX = 16
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25
+_TRANSIENT = (ErrorCode.UNCERTAIN, ErrorCode.UNAVAILABLE, ErrorCode.OVERLOADED)
+_OUTRUN = "other writes to the key kept overtaking this one: try again"
+_FORGOTTEN = "the key's receipts no longer show whether it was applied"
+
+
+class ConditionalRunner:
+    """Sends the attempts of conditional calls.
+
+    Args:
+        submit: Passes an attempt to the core.
+        new_timestamp: Returns a timestamp from the node's hybrid clock.
+        now_us: The monotonic clock.
+        why_closed: Returns why the node rejects new operations, or "".
+    """
+
+    def __init__(
+        self,
+        submit: Submit,
+        *,
+        new_timestamp: Callable[[], int],
+        now_us: Callable[[], Instant],
+        why_closed: Callable[[], str],
+    ) -> None:
+        self._submit = submit
+        self._new_timestamp = new_timestamp
+        self._now_us = now_us
+        self._why_closed = why_closed
+
+    async def run(
+        self, call: ConditionalCall, write: ClientWrite, caller: Caller
+    ) -> Decision | Failure:
+        """Run a call, whose validated form is `write`."""
+        if call.request.action is Action.READ:
+            return await self._read(write, caller)
+        if call.write_id is None:
+            return await self._write(write, caller)
+        result = await self._attempt(write, caller)
+        return _unresolved(write, result) if _is_uncertain(result) else result
+
+    async def _read(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
+        result = await self._attempt(write, caller)
+        if _is_uncertain(result):
+            result = await self._retry(write, caller, result)
+        if isinstance(result, Decision):
+            return result
+        code = ErrorCode.UNAVAILABLE if result.code is ErrorCode.UNCERTAIN else result.code
+        return result._replace(code=code, outcome=Outcome.NONE)
+
+    async def _write(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
+        for _ in range(_ATTEMPTS_MAX):
+            result = await self._attempt(_marked(write, is_first=True), caller)
+            if isinstance(result, Failure):
+                return (
+                    await self._resolve(write, caller, result) if _is_uncertain(result) else result
+                )
+            if result.verdict is Verdict.UNRECORDED:
+                return result._replace(verdict=Verdict.FAILED)  # There was no other attempt.
+            if result.verdict is not Verdict.FORGOTTEN:
+                return result
+            timestamp = max(self._new_timestamp(), result.version + 1)
+            write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
+        return rejection(write, ErrorCode.UNAVAILABLE, _OUTRUN)
+
+    async def _resolve(
+        self, write: ClientWrite, caller: Caller, first: Failure
+    ) -> Decision | Failure:
+        """Find out whether a write took effect, after its first attempt ended as uncertain."""
+        result = await self._retry(_marked(write, is_first=False), caller, first)
+        if isinstance(result, Decision) and result.verdict in (Verdict.WON, Verdict.FAILED):
+            return result
+        if result is not first:
+            why = _FORGOTTEN if isinstance(result, Decision) else result.message
+            first = first._replace(message=f"{first.message}; a retry did not resolve that: {why}")
+        return _unresolved(write, first)
+
+    async def _retry(
+        self, write: ClientWrite, caller: Caller, result: Decision | Failure
+    ) -> Decision | Failure:
+        """Repeat an attempt while it fails for a transient reason, and return the last result."""
+        for number in range(_ATTEMPTS_MAX):
+            if isinstance(result, Decision) or result.code not in _TRANSIENT or self._why_closed():
+                break
+            backoff_s = min(_FIRST_BACKOFF_S * 2**number, _LONGEST_BACKOFF_S)
+            backoff_s = max(backoff_s, result.retry_after_ms / 1_000)
+            if self._now_us() + 1e6 * backoff_s >= write.deadline_us:
+                break
+            await asyncio.sleep(backoff_s)
+            result = await self._attempt(write, caller)
+        return result
+
+    async def _attempt(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
+        traces = () if caller.trace is None else (caller.trace,)
+        (result,) = await self._submit([write], caller.share, traces)
+        if isinstance(result, Failure):
+            return result
+        assert isinstance(result, PutResult)
+        try:
+            return Decision(*decode_result(result.number), result.context)
+        except MalformedConditional as exc:  # The result came from another node.
+            return Failure(write.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, str(exc), 0, ())
+
+
+def _is_uncertain(result: Decision | Failure) -> bool:
+    return isinstance(result, Failure) and result.outcome is Outcome.UNCERTAIN
+
+
+def _marked(write: ClientWrite, *, is_first: bool) -> ClientWrite:
+    """Return a write as a first attempt, or as a retry."""
+    assert isinstance(write.operation, Conditional)
+    request = write.operation.request._replace(is_first=is_first)
+    return write._replace(operation=Conditional.of(request))
+
+
+def _unresolved(write: ClientWrite, failure: Decision | Failure) -> UnresolvedWrite:
+    assert isinstance(failure, Failure)
+    unresolved = UnresolvedWrite(*failure)
+    unresolved.write_id, unresolved.timestamp = write.write_id, write.timestamp
+    return unresolved
