@@ -357,9 +357,10 @@ def test_conditional_calls_wait_for_the_upgrade_and_then_rule_out_a_downgrade(
         with nodes.channel(name) as channel:
             return conditional(channel, **fields)
 
-    nodes.start("n3")
+    old.start(["n3"])
     nodes.local = LocalCluster(old.directory)
     nodes.start("n1", "n2")
+    assert not old.wait_ready(["n3"])
     nodes.wait_linked()
     assert refused("n3").code is grpc.StatusCode.UNIMPLEMENTED
     refusal = refused("n1")

@@ -28,7 +28,14 @@ from kvnode.core.paxos.backoff import ProposerBackoff
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.paxos.recovery import QuorumRecovery, check_names, is_recovery, lost_in
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, UnknownName, changed
+from kvnode.core.ring.changes import (
+    Change,
+    EnableConditionalWrites,
+    InvalidChange,
+    NameVoter,
+    UnknownName,
+    changed,
+)
 from kvnode.core.ring.membership import can_decide, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
@@ -284,7 +291,7 @@ class Proposer:
     def _begin(self, proposal: Proposal, out: Outbox) -> None:
         """Send PREPARE to all voters, unless the proposal's outcome is already known."""
         self._again_at = Instant(self._now + _AGAIN_US)
-        if self._topology.is_planned or self._obstacle(proposal.lost):
+        if self._topology.is_planned or self._obstacle_to(proposal):
             return
         outcome = self._known(proposal)
         if outcome is not None:
@@ -405,7 +412,7 @@ class Proposer:
                 ProposalResult.UNCERTAIN,
                 why="the members did not confirm the change in time; it may still be applied",
             )
-        if obstacle := self._obstacle(proposal.lost):
+        if obstacle := self._obstacle_to(proposal):
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=obstacle)
         voters = self._voters
         reached = sum(self._is_near(member) for member in voters)
@@ -442,6 +449,11 @@ class Proposer:
 
     def _is_near(self, member: Member) -> bool:
         return member.number == self._number or member.number in self._near
+
+    def _obstacle_to(self, proposal: Proposal) -> str:
+        if any(isinstance(change, EnableConditionalWrites) for change in proposal.changes):
+            return ""  # kvnode.core.paxos.enabling has checked the release of every member.
+        return self._obstacle(proposal.lost)
 
     def _obstacle(self, lost: Collection[str] = ()) -> str:
         """Return an error message if a voter may run a release that does not support topology
