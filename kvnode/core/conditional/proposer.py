@@ -22,7 +22,7 @@ See Rystsov, "CASPaxos" (arXiv:1802.07000), and docs/internals/conditional-write
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import mmh3
 
@@ -31,7 +31,7 @@ from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
 from kvnode.core.conditional.quorums import Quorum, quorums_of
-from kvnode.core.conditional.register import current_version, propose, register_of
+from kvnode.core.conditional.register import current_version, propose, register_of, without_closed
 from kvnode.core.conditional.round import Call, Phase, Round
 from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
@@ -59,7 +59,7 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import ballot_of, make_ballot, split_ballot
 from kvnode.core.versions.record import Encoded, metadata_of
-from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.operation import InvalidWrite
 from kvproto.conditional import Action, Verdict, encode_result
 
@@ -73,7 +73,8 @@ _BACKOFF_US = 2_000
 """The longest backoff after the second failure in a row. It doubles with each further failure."""
 _DOUBLINGS_MAX = 6
 _NOTHING = Encoded(b"")
-_DAMAGED = "the key's record on this node is damaged"
+_DAMAGED = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
+_NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
 _RECEIPT_LOST = "later writes have replaced the receipt that would show whether it has"
 
 
@@ -138,7 +139,7 @@ class KeyProposer:
         """Return why this node cannot propose for an operation now, or None if it can."""
         assert isinstance(write.operation, Conditional)
         if self._replica.refusal(is_delete=not write.operation.adds_data) is not None:
-            return ErrorCode.STORAGE_FULL, "this node has no disk space left"
+            return _NO_SPACE
         if not self._may_propose(write.key, write.keyspace):
             return ErrorCode.UNAVAILABLE, "the replica that was asked is still catching up"
         return None
@@ -171,7 +172,7 @@ class KeyProposer:
     def _start(self, round_: Round) -> None:
         replica = self._replica
         self.queues.expire(round_, self._replica.topology)
-        round_.calls = [call for call in round_.calls if not call.is_answered]
+        round_.drop_answered()
         round_.size = min(len(round_.calls), BATCH_MAX)
         keyspace = replica.topology.stored(keyspace_of(round_.key))
         if not round_.calls:
@@ -268,6 +269,8 @@ class KeyProposer:
             self._on_replica_failed(round_)
         else:
             round_.granted[node] = reply.record
+            if not reply.record:
+                round_.closed = max(round_.closed, Marks.decode(reply.marks).closed)
             if round_.is_met_by(round_.granted):
                 self._on_prepared_by_quorum(round_)
 
@@ -278,21 +281,26 @@ class KeyProposer:
         if keyspace is None or not is_ready or not self._may_propose(round_.key, keyspace):
             self._retry(round_)
             return
-        if not (self._merge_replies(round_) and self._decide(round_, keyspace)):
+        round_.drop_answered()
+        status = self._merge_replies(round_)
+        if status in (Status.ABSTAINED, Status.REFUSED_FULL):
+            self._hand_back(round_, _DAMAGED if status is Status.ABSTAINED else _NO_SPACE)
+        elif status is not Status.DONE or not self._decide(round_, keyspace):
             self._retry(round_)
 
-    def _merge_replies(self, round_: Round) -> bool:
-        """Merge the replies into the local record. Return whether the round can continue."""
+    def _merge_replies(self, round_: Round) -> Status:
+        """Merge the replies into the local record. Return DONE if the round can continue."""
         replica, now = self._replica, self._env.now
         try:
             for record in round_.granted.values():
                 if record and record != replica.held(round_.key):
                     repair = ReplicaWrite(0, round_.key, record, now, WriteKind.REPAIR, 0)
-                    if replica.on_write(repair, now).status is not Status.DONE:
-                        return False
+                    if (status := replica.on_write(repair, now).status) is not Status.DONE:
+                        return status
         except UnreadableRecord:
-            return False
-        return replica.marks.of(round_.partition).promise == round_.ballot
+            return Status.ABSTAINED
+        is_current = replica.marks.of(round_.partition).promise == round_.ballot
+        return Status.DONE if is_current else Status.REFUSED_BALLOT
 
     # ---- applying the batch --------------------------------------------------------------
 
@@ -303,11 +311,13 @@ class KeyProposer:
         """
         replica, key, is_prepared = self._replica, round_.key, round_.phase is Phase.PREPARE
         try:
-            record = replica.peek(key)
+            held = replica.peek(key)
         except UnreadableRecord:
             if is_prepared:
-                self.queues.give_up(round_, (ErrorCode.CORRUPT_DATA, _DAMAGED))
+                self._hand_back(round_, _DAMAGED)
             return is_prepared
+        # While this node's own `closed` is reset, it can store an outdated copy of a purged key.
+        record = without_closed(held, round_.closed) if is_prepared else held
         is_own = [*map(ballot_of, record.versions)] == [round_.ballot]
         if not (is_prepared or is_own):
             return False
@@ -332,7 +342,7 @@ class KeyProposer:
             return True
         if current is not None and len(record.versions) > 1:
             log_losers(replica, key, record, current, site.now_ms)
-        self._accept(round_, record, propose(key, record, applied.state, round_.ballot, site))
+        self._accept(round_, held, propose(key, record, applied.state, round_.ballot, site))
         return True
 
     def _is_chosen(self, round_: Round) -> bool:
@@ -354,6 +364,7 @@ class KeyProposer:
                 call.note_proposed()
         encoded = replica.store_proposal(round_.key, before, proposal)
         round_.context = proposal.context
+        round_.losses = replica.node_clock.drops_of(round_.partition)
         self.queues.enter(round_, Phase.ACCEPT, _timeout_us(round_))
         holders = [*dict.fromkeys(node for quorum in round_.quorums for node in quorum.nodes)]
         round_.pending = dict.fromkeys(env.nearest(holders))
@@ -378,7 +389,10 @@ class KeyProposer:
             self._on_replica_failed(round_)
             return
         round_.granted[node] = _NOTHING
-        if round_.is_met_by(round_.granted):
+        if self._replica.node_clock.drops_of(round_.partition) != round_.losses:
+            # The proposal may have been damaged here, and replaced with the version before it.
+            self._retry(round_)
+        elif round_.is_met_by(round_.granted):
             self._finish(round_)
 
     def _finish(self, round_: Round) -> None:
@@ -477,16 +491,25 @@ class KeyProposer:
                 return True
         return False
 
-    def _hand_back(self, round_: Round) -> None:
-        """Pass on the operations of a key for which this node can no longer propose."""
+    def _hand_back(self, round_: Round, reason: Reason | None = None) -> None:
+        """Pass on the operations of a key for which this node can no longer propose.
+
+        A `reason` is one that `obstacle` cannot see. It keeps the operations from coming back.
+        """
         self.queues.close(round_)
+        round_.drop_answered()
         for call in round_.calls:
             if call.is_proposed:
                 why = "the replica that proposed the write can no longer take part"
                 self.queues.answer(call, failure_of(call, ErrorCode.UNAVAILABLE, why))
             else:
                 self.queues.release(call)
-                self._restart(call.origin, (call.write,))
+                write, operation = call.write, call.write.operation
+                assert isinstance(operation, Conditional)
+                if reason is not None:
+                    declined = (*operation.declined, Declined(self._replica.number, *reason))
+                    write = write._replace(operation=replace(operation, declined=declined))
+                self._restart(call.origin, (write,))
 
 
 def _timeout_us(round_: Round) -> int:

@@ -17,6 +17,7 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import ErrorCode, Failure, Instant, NodeNumber, Outbox, PutResult, Result
 from kvnode.core.ring.topology import Topology
 from kvnode.core.timer_wheel import TimerWheel, at_common_instant
+from kvnode.core.versions.paxos_note import NO_BALLOT
 
 Reason = tuple[ErrorCode, str]
 
@@ -94,7 +95,7 @@ class KeyQueues:
         self.rounds.pop(round_.id, None)
         round_.id, round_.phase = self._env.take_id(), phase
         round_.due_at = Instant(self._env.now + duration_us)
-        round_.pending, round_.granted = {}, {}
+        round_.pending, round_.granted, round_.closed = {}, {}, NO_BALLOT
         if phase is not Phase.WAITING:
             round_.refused = {}
         self.rounds[round_.id] = round_

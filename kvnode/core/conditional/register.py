@@ -20,6 +20,7 @@ from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.paxos_note import (
     Ballot,
     PaxosNote,
+    ballot_of,
     encode_paxos_note,
     is_proposal,
     latest_stamp,
@@ -67,6 +68,17 @@ def current_version(record: Record, resolve: Resolve, site: Site) -> Version | N
             "read or replace"
         )
     return current
+
+
+def without_closed(record: Record, closed: Ballot) -> Record:
+    """Return a record without a proposal whose ballot is below `closed`."""
+    kept = {
+        one.dot: one
+        for one in record.versions
+        if not (is_proposal(one.extension) and ballot_of(one) < closed)
+    }
+    is_whole = len(kept) == len(record.versions)
+    return record if is_whole else assemble(record.context, kept, record.votes)
 
 
 def _among_siblings(record: Record, resolve: Resolve, now_ms: int) -> Version:

@@ -75,12 +75,18 @@ class Round:
     """The replicas that were sent this phase's request and have not replied."""
     granted: dict[NodeNumber, Encoded] = field(default_factory=dict)
     """The replicas that have granted this phase's request, with the records that they returned."""
+    closed: Ballot = NO_BALLOT
+    """The highest `closed` among the replicas that have granted PREPARE and hold nothing of the
+    key. A proposal below it has failed, or was superseded and purged.
+    """
     refused: dict[NodeNumber, Status] = field(default_factory=dict)
     """The replicas that have refused the latest request."""
     results: list[ConditionalResult] = field(default_factory=list)
     """The results to return once the proposal is chosen."""
     context: Context = NOTHING_SEEN
     """The causal context of the proposal."""
+    losses: int = 0
+    """How often this node had lost records of the partition when it stored the proposal."""
 
     @property
     def needed(self) -> tuple[Quorum, ...]:
@@ -90,6 +96,13 @@ class Round:
     def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
         """Return whether these replicas include every quorum that the current phase needs."""
         return all(quorum.count(nodes) >= quorum.size for quorum in self.needed)
+
+    def drop_answered(self) -> None:
+        """Remove the operations that have timed out. Their clients may have been told that they
+        were not applied, so no proposal may include them.
+        """
+        self.size -= sum([call.is_answered for call in self.calls[: self.size]])
+        self.calls = [call for call in self.calls if not call.is_answered]
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Return whether the current phase is waiting for a replica's reply."""

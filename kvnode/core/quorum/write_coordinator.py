@@ -206,12 +206,14 @@ class WriteCoordinator:
         reasons = [(each.code, each.message) for each in operation.declined]
         owners = ops.owners(write.key, write.keyspace.n)
         for node in owners:
+            if node in declined:
+                continue
             if node == number:
                 if (why := self._proposer.obstacle(write)) is None:
                     self._proposer.submit(origin, write)
                     return
                 reasons.append(why)
-            elif origin >= 0 and node not in declined and ops.is_healthy(node):
+            elif origin >= 0 and ops.is_healthy(node):
                 self.forwards.forward(origin, write, node)
                 return
         if not reasons:

@@ -1,0 +1,134 @@
+"""Tests for Paxos rounds that meet deadlines, full disks, damage and outdated records."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.batch import Family
+from kvnode.core.messages import ErrorCode, Outcome, ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.versions.paxos_note import ballot_of
+from kvnode.core.writes.conditional import Conditional
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from tests.support.conditional_cluster import ConditionalCluster
+
+READ, PUT, DELETE, ADD = Action
+
+
+@pytest.fixture
+def cluster():
+    made = ConditionalCluster(5)
+    yield made
+    for node in made.nodes.values():
+        assert node.coordinator.in_flight == 0
+
+
+def entry_node(cluster, entry):
+    """Return the node to which the client sends a call."""
+    others = [node for node in cluster.nodes if node not in cluster.replicas]
+    return {"first replica": cluster.replicas[0], "no replica": others[0]}[entry]
+
+
+def fill_disk(cluster, node):
+    cluster.nodes[node].replica.note_disk_space(is_full=True, is_exhausted=False)
+
+
+@pytest.mark.parametrize("shares_the_round", [True, False])
+def test_a_write_that_times_out_during_prepare_is_not_applied_afterwards(cluster, shares_the_round):
+    request = ConditionalRequest(PUT, value=b"late", is_first=True)
+    hasty = cluster.write(Conditional.of(request))._replace(deadline_us=cluster.now + 20_000)
+    patient = cluster.attempt(READ)
+    for writes in [(hasty, patient)] if shares_the_round else [(hasty,), (patient,)]:
+        cluster.send(*writes)
+    delayed = [*cluster.network]
+    cluster.network.clear()
+    cluster.advance(40)
+    assert cluster.result(hasty).outcome is Outcome.NOT_APPLIED
+    cluster.network += delayed
+    cluster.settle()
+    assert cluster.result(patient)[:3] == (Verdict.WON, 0, None)
+    assert cluster.call(READ).value is None
+
+
+@pytest.mark.parametrize("entry", ["first replica", "no replica"])
+def test_a_replica_with_a_full_disk_leaves_a_key_that_it_lacks_to_the_next(cluster, entry):
+    fill_disk(cluster, cluster.replicas[0])
+    to = entry_node(cluster, entry)
+    won = cluster.call(PUT, value=b"v", to=to)
+    assert cluster.call(READ, to=to).value == b"v"
+    assert cluster.call(DELETE, Condition.VERSION, version=won.version, to=to)[0] is Verdict.WON
+
+
+def test_a_delete_succeeds_although_all_disks_are_full(cluster):
+    cluster.call(PUT, value=b"v")
+    for node in cluster.replicas:
+        fill_disk(cluster, node)
+    assert cluster.call(DELETE, Condition.PRESENT).verdict is Verdict.WON
+
+
+def damage(cluster, node):
+    store, name = cluster.stores[node], (Family.RECORDS, cluster.key)
+    store[name] = store[name][:-1] + b"?"
+
+
+@pytest.mark.parametrize("entry", ["first replica", "no replica"])
+def test_a_replica_with_a_damaged_record_leaves_the_call_to_the_next(cluster, entry):
+    cluster.call(ADD, amount=1, is_exclusive=True)
+    damage(cluster, cluster.replicas[0])
+    cluster.drops = lambda _sender, _receiver, message: message.id > OPERATION_ID_MAX  # No repair.
+    result = cluster.call(ADD, amount=1, is_exclusive=True, to=entry_node(cluster, entry))
+    assert result.value == b"2"
+
+
+def test_a_call_fails_if_the_only_replica_has_a_damaged_record():
+    cluster = ConditionalCluster(1)
+    cluster.call(PUT, value=b"v")
+    damage(cluster, cluster.replicas[0])
+    call = cluster.attempt(READ)
+    cluster.send(call)
+    cluster.advance(6_000)
+    assert cluster.result(call).code is ErrorCode.UNAVAILABLE
+
+
+def test_a_purged_value_that_returns_to_the_proposer_does_not_revive_the_key(cluster):
+    first, second, _ = cluster.replicas
+    cluster.call(PUT, value=b"old", to=first)
+    old = cluster.stores[first][Family.RECORDS, cluster.key]
+    cluster.disconnect(first)
+    cluster.call(DELETE, to=second)
+    cluster.connect(first)
+    cluster.call(READ)
+    ballot = ballot_of(cluster.record(first).versions[0])
+    for node in cluster.replicas:
+        replica = cluster.nodes[node].replica
+        replica.marks.raise_closed(cluster.partition, ballot, replica.turn)
+        cluster.purge(node)
+    # Damage to another key costs the proposer its node clock and `closed`. A former replica then
+    # hands over its outdated copy.
+    cluster.nodes[first].replica.note_lost(cluster.key)
+    handoff = ReplicaWrite(0, cluster.key, old, cluster.now + 1, WriteKind.HANDOFF, 0)
+    cluster.network.append((entry_node(cluster, "no replica"), first, handoff))
+    cluster.settle()
+    assert cluster.record(first).versions[0].value == b"old"
+    assert cluster.call(READ).value is None
+
+
+def test_a_proposer_that_has_lost_its_proposal_to_damage_does_not_count_itself(cluster):
+    first, second, third = cluster.replicas
+    cluster.call(ADD, amount=1, is_exclusive=True)
+    slow = cluster.attempt(ADD, amount=1, is_exclusive=True)
+    cluster.send(slow)
+    accepts = [each for each in cluster.network if each[1] == second]
+    own = [each for each in cluster.network if each[1] == first]
+    cluster.network.clear()
+    cluster.network += own
+    cluster.settle()
+    # The record is restored from the other replicas before the proposal has reached them.
+    damage(cluster, first)
+    cluster.network.append((third, first, ReplicaRead(1, cluster.key, cluster.now + 1, b"")))
+    cluster.settle()
+    assert cluster.record(first).versions[0].value == b"1"
+    cluster.network += accepts
+    cluster.settle()
+    assert cluster.result(slow).value == b"2"
+    assert cluster.call(ADD, amount=1, is_exclusive=True).value == b"3"
