@@ -101,7 +101,7 @@ class Uncertain(KVError):
 
         The request has the identity of the original one, so the write takes effect at most once. If
         it has not taken effect yet and its condition holds, it does so now. Resolve soon: a key
-        remembers the outcomes of its last 256 conditional writes, for at least a minute.
+        remembers the outcomes of its last 256 conditional writes, for a minute.
 
         Args:
             timeout: Seconds for this call, including retries. Defaults to the client's timeout.

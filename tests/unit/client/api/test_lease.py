@@ -1,0 +1,243 @@
+"""Locks: waiting, renewal, loss, uncertain outcomes and cancellation, on the test's own clock."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from datetime import timedelta
+
+import pytest
+
+import kvclient
+from kvclient import InvalidRequest, LockLost, LockTimeout, Unavailable, Uncertain
+from kvclient._api import async_lease, lease
+from tests.unit.client.registers import (
+    FORGET,
+    LOSE_REQUEST,
+    LOSE_RESPONSE,
+    REFUSE,
+    AsyncRegisters,
+    Registers,
+)
+
+UNCERTAIN = [
+    [LOSE_REQUEST],
+    [LOSE_RESPONSE],
+    [FORGET],
+    [LOSE_RESPONSE, REFUSE],
+    [LOSE_REQUEST, REFUSE],
+]
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    made = Registers()
+    monkeypatch.setattr(lease, "_now", lambda: made.now)
+    monkeypatch.setattr(lease, "sleep", made.sleep)
+    return made
+
+
+@pytest.fixture
+def lock(nodes):
+    keys = kvclient.Keyspace(nodes, "default", None)
+    return lambda **options: keys.lock("door", **{"renew": False} | options)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        *(({"ttl": ttl}, InvalidRequest) for ttl in (0, -1, math.nan, math.inf)),
+        *(({"ttl": ttl}, TypeError) for ttl in (True, None, "5", kvclient.ExpiresAt(5))),
+        *(({"wait": wait}, InvalidRequest) for wait in (-1, math.nan, timedelta(seconds=-1))),
+        *(({"wait": wait}, TypeError) for wait in (True, None)),
+        ({"renew": 1}, TypeError),
+        ({"timeout": 0}, InvalidRequest),
+    ],
+)
+def test_invalid_arguments_are_rejected(lock, options, error):
+    with pytest.raises(error):
+        lock(**options)
+
+
+def test_renewal_extends_the_lease_and_keeps_the_token(nodes, lock):
+    with lock(ttl=timedelta(seconds=10)) as held:
+        token = held.token
+        nodes.now += 4
+        assert held.remaining == 6
+        held.renew()
+        assert (held.remaining, held.token) == (10, token)
+    assert (held.remaining, nodes.value(b"door")) == (0, None)
+    assert all(request.is_exclusive for request in nodes.requests)
+    assert lock().acquire().token > token
+
+
+def test_remaining_is_counted_from_before_the_request(nodes, lock, monkeypatch):
+    finish = nodes.finish
+    monkeypatch.setattr(nodes, "finish", lambda *a, **k: (nodes.sleep(3), finish(*a, **k)))
+    held = lock(ttl=10).acquire()
+    assert held.remaining == 7
+    held.renew()
+    assert held.remaining == 7
+
+
+def test_lease_must_be_acquired_exactly_once(lock):
+    unused = lock()
+    for misuse in (lambda: unused.token, unused.renew):
+        with pytest.raises(RuntimeError):
+            misuse()
+    with unused:
+        unused.release()
+    with pytest.raises(RuntimeError, match="only once"):
+        unused.acquire()
+
+
+@pytest.mark.parametrize("wait", [0, 5])
+def test_wait_runs_out_while_another_client_holds_the_lock(nodes, lock, wait):
+    lock(ttl=10).acquire()
+    with pytest.raises(LockTimeout, match=f"'door' is held by another client .waited {wait} s"):
+        lock(wait=wait).acquire()
+    assert nodes.now == pytest.approx(wait)
+
+
+def test_waiter_gets_an_expired_lock_and_the_old_holder_learns_of_the_loss(nodes, lock):
+    first = lock(ttl=10).acquire()
+    second = lock(wait=math.inf).acquire()
+    assert second.token > first.token
+    assert first.remaining == 0
+    for call in (first.renew, first.release):
+        with pytest.raises(LockLost):
+            call()
+    second.release()
+
+
+def test_leaving_the_block_reports_a_lost_lease_unless_the_block_raised(nodes, lock):
+    with pytest.raises(LockLost), lock(ttl=1):
+        nodes.now += 2
+    with pytest.raises(KeyError), lock(ttl=1):
+        nodes.now += 2
+        raise KeyError
+
+
+def test_lease_is_lost_as_soon_as_a_renewal_finds_the_key_changed(nodes, lock):
+    held = lock().acquire()
+    kvclient.Keyspace(nodes, "default", None).put_if("door", b"thief", present=True)
+    with pytest.raises(LockLost):
+        held.renew()
+    assert held.remaining == 0
+
+
+def test_unreachable_cluster_is_retried_until_the_wait_runs_out(nodes, lock):
+    nodes.faults += [REFUSE] * 3
+    lock().acquire().release()
+    nodes.faults.append(REFUSE)
+    with pytest.raises(Unavailable):
+        lock(wait=0).acquire()
+
+
+@pytest.mark.parametrize("faults", [*UNCERTAIN, [LOSE_RESPONSE] + [REFUSE] * 7])
+def test_uncertain_acquisition_is_resolved_without_waiting_for_the_ttl(nodes, lock, faults):
+    nodes.faults += faults
+    with lock(ttl=100, wait=10) as held:
+        assert held.token == nodes.keys[b"door"].version
+    assert nodes.value(b"door") is None
+
+
+def test_acquisition_that_expired_during_an_outage_is_repeated(nodes, lock):
+    nodes.faults += [LOSE_RESPONSE] + [REFUSE] * 300
+    with lock(ttl=0.5, wait=math.inf) as held:
+        assert held.remaining == pytest.approx(0.5)
+
+
+def test_acquisition_that_stays_uncertain_says_so(nodes, lock):
+    nodes.faults += [LOSE_RESPONSE, REFUSE, REFUSE]
+    with pytest.raises(Uncertain, match="may stay taken for 10 s"):
+        lock(wait=0).acquire()
+
+
+@pytest.mark.parametrize("faults", [[FORGET], [LOSE_RESPONSE, REFUSE], [LOSE_REQUEST, REFUSE]])
+def test_lock_is_released_after_an_uncertain_renewal(nodes, lock, faults):
+    with lock() as held:
+        nodes.now += 4
+        nodes.faults += faults
+        with pytest.raises(Uncertain):
+            held.renew()
+        assert held.remaining == 6
+    assert nodes.value(b"door") is None
+
+
+@pytest.mark.parametrize("faults", UNCERTAIN)
+def test_uncertain_release_is_resolved(nodes, lock, faults):
+    held = lock().acquire()
+    nodes.faults += faults
+    held.release()
+    assert nodes.value(b"door") is None
+
+
+def test_failed_release_is_an_error_only_if_the_lease_had_run_out(nodes, lock, caplog):
+    with lock(ttl=1):
+        nodes.faults.append(REFUSE)
+    assert caplog.messages == ["lock_not_released"]
+    with pytest.raises(LockLost, match="not be renewed in time"), lock(ttl=1):
+        nodes.now += 2
+        nodes.faults.append(REFUSE)
+
+
+def test_interrupted_acquisition_frees_the_lock(nodes, lock):
+    nodes.faults.append(KeyboardInterrupt())
+    with pytest.raises(KeyboardInterrupt):
+        lock().acquire()
+    assert nodes.value(b"door") is None
+
+
+def test_forked_child_does_not_release_the_lock_of_its_parent(nodes, lock, monkeypatch):
+    with lock():
+        monkeypatch.setattr(lease.os, "getpid", lambda: -1)
+    assert nodes.value(b"door") is not None
+
+
+def test_thread_renews_the_lease_also_after_a_failure(nodes, lock, monkeypatch):
+    finish, one_at_a_time, requests = nodes.finish, threading.Lock(), threading.Semaphore(0)
+
+    def counted(*arguments, **options):
+        with one_at_a_time:
+            finish(*arguments, **options)
+        requests.release()
+
+    monkeypatch.setattr(nodes, "finish", counted)
+    nodes.faults += [None, REFUSE]
+    with lock(ttl=0.01, renew=True) as held:  # The test's clock stands still.
+        assert all(requests.acquire(timeout=60) for _ in range(4))
+        assert nodes.keys[b"door"].version > held.token
+    assert nodes.value(b"door") is None
+
+
+@pytest.mark.parametrize("steps", range(1, 10))
+def test_cancellation_at_any_step_frees_the_lock_and_leaves_no_task(steps):
+    async def hold(keys):
+        async with keys.lock("door", ttl=600):
+            await asyncio.sleep(0)
+
+    async def cancel():
+        nodes = AsyncRegisters()
+        task = asyncio.create_task(hold(kvclient.AsyncKeyspace(nodes, "default", None)))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        assert nodes.value(b"door") is None
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(cancel())
+
+
+def test_task_renews_the_lease(monkeypatch):
+    async def hold():
+        nodes = AsyncRegisters()
+        monkeypatch.setattr(async_lease, "_now", lambda: nodes.now)
+        async with kvclient.AsyncKeyspace(nodes, "default", None).lock("door", ttl=0.01) as held:
+            while nodes.keys[b"door"].version == held.token:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+        assert nodes.value(b"door") is None
+
+    asyncio.run(asyncio.wait_for(hold(), 60))
