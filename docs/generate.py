@@ -95,7 +95,7 @@ def amount(value: object, unit: str = "") -> str:
 
 MAIN_CLASSES = (
     "Client", "SessionClient", "Keyspace", "Collection", "TypedKeyspace", "TypedCollection",
-    "Session", "Listing",
+    "Session", "Listing", "Lease",
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
 

@@ -89,7 +89,7 @@ class AsyncClaims(AsyncKeys):
     ) -> Claimed[Any, Any] | None:
         """Delete a listed entry and return it, or return None if it is gone."""
         key, value = item
-        # A large value may not fit in a request as its condition.
+        # A large value is not sent back as the condition. Its version takes its place.
         if len(value) <= self._connection.bounds.bulk_bytes:
             entry = Claimed(*decode(item))
             try:

@@ -139,15 +139,6 @@ def add_one(keyspace: str, name: Name) -> ConditionalOperation:
 
 
 def _result_of(operation: ConditionalOperation) -> ConditionalResult:
-    error = operation.error
-    if isinstance(error, InvalidRequest) and str(error).startswith("value must be at most"):
-        _, _, value, _, expected, *_ = operation.request
-        raise InvalidRequest(
-            f"the conditional write is too large for one record ({error}): its value has "
-            f"{len(value):,} bytes, and the limit also covers a small header and the "
-            f"{len(expected):,} bytes of equals=",
-            replies=error.replies,
-        )
     require_answer(operation)
     assert operation.result is not None
     return operation.result

@@ -10,12 +10,10 @@ import pytest
 
 import kvclient
 from kvclient import ConditionFailed, InvalidRequest, Uncertain
-from kvproto import kv_pb2 as pb
 from kvproto.conditional import NUMBER_MAX
 from kvproto.expiry import NEVER
 from kvproto.parts import MARK, whole
 from kvproto.reserved import MANIFEST_MARK
-from tests.unit.client.fakes import Refuse
 from tests.unit.client.registers import (
     FORGET,
     LOSE_REQUEST,
@@ -88,12 +86,6 @@ def test_value_with_the_reserved_prefix_is_returned_and_compared_unchanged(nodes
         keys.put_if("k", b"other", absent=True)
     assert failed.value.value == value
     keys.delete_if("k", equals=value)
-
-
-def test_too_large_write_is_refused_with_the_sizes_of_its_parts(cluster, db):
-    cluster.script(lambda _: Refuse(pb.INVALID_REQUEST, message="value must be at most 9 bytes"))
-    with pytest.raises(InvalidRequest, match=r"too large.* has 8 bytes.* 3 bytes of equals"):
-        db.put_if("k", bytes(8), equals=bytes(3))
 
 
 def test_sequence_starts_at_one_and_never_expires(nodes, keys):
