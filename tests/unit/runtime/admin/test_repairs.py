@@ -13,6 +13,7 @@ from kvnode.core.messages import Outbox
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.paxos_note import PaxosNote, encode_paxos_note, make_ballot
 from kvnode.core.versions.record import encode
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from kvnode.runtime.admin.repairs import RepairCalls
@@ -178,6 +179,15 @@ def test_tombstone_waits_for_replicas_without_a_recent_exchange() -> None:
         == waits["n3"]
         == ("no anti-entropy exchange with it since the last topology change", [])
     )
+
+
+def test_tombstone_of_a_conditional_write_is_reported_as_waiting_for_exchanges() -> None:
+    desk = Desk()
+    note = encode_paxos_note(PaxosNote(make_ballot(1, 1, 9), 0, b""))
+    desk.hold(record(tombstone("a1", extension=note)))
+    desk.node.replica.node_clock.add(P, dot("a1"))
+    waits = {each.node: each.why for each in desk.why().waits_for}
+    assert waits["n1"].startswith("the key was written conditionally")
 
 
 def test_unproven_replica_is_reported_as_blocking_the_tombstone() -> None:
