@@ -17,7 +17,7 @@ from kvnode.core.ring.changes import EnableConditionalWrites
 from kvnode.core.ring.topology import Topology
 from kvproto.formatting import listed
 
-_CHANGE_ID = b"conditional writes"
+ENABLING_ID = b"conditional writes"
 """All nodes use the same id, so that the change is made once even if several propose it."""
 _TIMEOUT_US = 5_000_000
 
@@ -50,7 +50,9 @@ class ConditionalWritesSwitch:
         if not self._is_pending:
             self._is_pending = True
             ends_at = Instant(now + _TIMEOUT_US)
-            self._submit(Proposal(_CHANGE_ID, (EnableConditionalWrites(),), ends_at, self._on_done))
+            self._submit(
+                Proposal(ENABLING_ID, (EnableConditionalWrites(),), ends_at, self._on_done)
+            )
         return ""
 
     def _on_done(self, outcome: ProposalOutcome) -> None:

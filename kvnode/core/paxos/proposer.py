@@ -25,6 +25,7 @@ from kvnode.core.features import FeatureLevel, PeerLevels
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.backoff import ProposerBackoff
+from kvnode.core.paxos.enabling import ENABLING_ID
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.paxos.recovery import QuorumRecovery, check_names, is_recovery, lost_in
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
@@ -319,8 +320,9 @@ class Proposer:
             )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
         # Rebalancing steps create epochs too, but an operator's plan becomes stale only when
-        # another requested change has been made since.
-        changes = [topology.epoch] if proposal.following else [made.epoch for made in topology.made]
+        # another requested change has been made since. Enabling conditional writes affects no plan.
+        requested = [made.epoch for made in topology.made if made.id != ENABLING_ID]
+        changes = [topology.epoch] if proposal.following else requested
         if proposal.epoch and (latest := max(changes, default=0)) > proposal.epoch:
             text = f"it changed in epoch {latest}, and the plan is from epoch {proposal.epoch}"
             return ProposalOutcome(

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.features import FeatureLevel, PeerLevels
+from kvnode.core.paxos.enabling import ENABLING_ID
 from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.ballots import BallotKind
@@ -15,6 +16,7 @@ from kvnode.core.ring.changes import (
     Change,
     CreateKeyspace,
     DropKeyspace,
+    EnableConditionalWrites,
     Recover,
     RemoveNode,
 )
@@ -170,6 +172,16 @@ def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes(
     group.settle(1)
     assert [one.result for one in late] == [ProposalResult.STALE]
     assert "(it changed in epoch 4, and the plan is from epoch 3)" in late[0].why
+
+
+def test_plan_stays_valid_when_conditional_writes_are_enabled():
+    group = PaxosGroup(3)
+    group.propose(1, ENABLING_ID, EnableConditionalWrites())
+    group.settle(1)
+    planned = group.propose(1, b"one", CARTS, epoch=1)
+    group.settle(1)
+    assert [(one.result, one.epoch) for one in planned] == [(ProposalResult.MADE, 3)]
+    assert group.members[1].topology.has_conditional_writes
 
 
 def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> None:
