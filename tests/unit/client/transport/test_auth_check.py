@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import kvclient
+from kvclient._routing.kinds import PUT
 from kvclient._routing.operation import ConnectionState
 from kvclient._transport.auth_check import Rejection
 
@@ -29,7 +30,7 @@ class FakeEngine:
 
 def operation(number: int, *, may_have_applied: bool = False) -> SimpleNamespace:
     return SimpleNamespace(
-        id=number, may_have_applied=may_have_applied, is_put=True, others=(), replies=()
+        id=number, may_have_applied=may_have_applied, kind=PUT, others=(), replies=()
     )
 
 
