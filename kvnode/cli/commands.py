@@ -26,7 +26,8 @@ COMMANDS: dict[str, Command] = {
 GROUPS: dict[str, tuple[str, ...]] = {
     "Run a cluster": ("up", "down", "start", "kill", "serve", "config"),
     "Read and write": (
-        "get", "put", "delete", "incr", "touch", "ttl", "keys", "count", "collections", "range",
+        "get", "put", "delete", "incr", "next", "touch", "ttl", "keys", "count", "collections",
+        "range",
     ),
     "Import, export and back up": (
         "import", "export", "load", "save", "verify", "backup", "restore",

@@ -23,8 +23,8 @@ _READ_ONLY = (
 )  # fmt: skip
 _SET_OWN_OUTCOME = (
     "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
-    "kill", "load", "put", "recover", "remove", "repair", "replace", "set", "start", "touch",
-    "transfers", "up",
+    "kill", "load", "next", "put", "recover", "remove", "repair", "replace", "set", "start",
+    "touch", "transfers", "up",
 )  # fmt: skip
 _OUTCOMES = {
     **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),

@@ -1,8 +1,8 @@
 """Turns every failure into one line on standard error and an exit status.
 
-The status is 1 for a failure and 2 for wrong usage. A traceback is printed only with
-KVNODE_DEBUG=1. To keep start-up fast, this module does not import the client or the storage: an
-exception whose module was never imported cannot have been raised.
+The status is 1 for a failure and 2 for wrong usage; conditional writes also use 3 and 4. A
+traceback is printed only with KVNODE_DEBUG=1. To keep start-up fast, this module does not import
+the client or the storage: an exception whose module was never imported cannot have been raised.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
 
 FAILED = 1
 WRONG_USAGE = 2
+CONDITION_FAILED = 3
+UNCERTAIN = 4
+"""The status of a conditional write whose outcome is unknown. A plain write exits with 1 then."""
 
 
 class CommandError(Exception):

@@ -61,7 +61,11 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("page", "default_file", "expected_files"),
     [
-        ("patterns.md", "shop.py", ["shop.py", "api.py", "conftest.py", "test_shop.py"]),
+        (
+            "patterns.md",
+            "shop.py",
+            ["shop.py", "api.py", "conftest.py", "test_shop.py", "test_shop_races.py"],
+        ),
         ("chaos.md", None, ["conftest.py", "test_failures.py"]),
     ],
     ids=["patterns.md", "chaos.md"],
@@ -80,7 +84,7 @@ def test_pytest_examples_pass(page, default_file, expected_files, tmp_path):
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=300,
         check=False,
     )
     assert result.returncode == 0, result.stdout[-6_000:] + result.stderr[-2_000:]

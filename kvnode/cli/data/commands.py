@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import math
 from pathlib import Path
 
@@ -37,6 +38,18 @@ def _get(parser: Parser) -> None:
         action="store_true",
         help="show each replica's response and how the result was chosen",
     )
+    parser.add_argument(
+        "--latest", action="store_true",
+        help="do a linearizable read, which also finds the version for --if-version",
+    )  # fmt: skip
+    parser.add_argument(
+        "--with-version", action="store_true",
+        help="with --latest: print the version on a line before the value",
+    )  # fmt: skip
+    parser.add_argument(
+        "--json", action="store_true",
+        help="with --latest: print the version, value and expiry time as JSON",
+    )  # fmt: skip
 
 
 def _write(parser: Parser) -> None:
@@ -89,8 +102,51 @@ def _put(parser: Parser) -> None:
         "--ttl", type=_lifetime, metavar="SECONDS", help="expire after this long, or `never`"
     )
     parser.add_argument(
-        "--raw", action="store_true", help="store V literally, even if it is - or starts with @"
+        "--raw", action="store_true", help="take V and X literally, even if - or starting with @"
     )
+    parser.add_argument("--if-absent", action="store_true", help="only if the key does not exist")
+    _conditions(parser)
+
+
+def _delete(parser: Parser) -> None:
+    _write(parser)
+    # The option is accepted so that the command can explain why it makes no sense here.
+    parser.add_argument("--if-absent", action="store_true", help=argparse.SUPPRESS)
+    _conditions(parser)
+    parser.add_argument(
+        "--raw", action="store_true", help="take X literally, even if it is - or starts with @"
+    )
+
+
+def _conditions(parser: Parser) -> None:
+    parser.add_argument("--if-present", action="store_true", help="only if the key exists")
+    parser.add_argument(
+        "--if-version", type=_version, metavar="VERSION",
+        help="only if the key has this version, from `get --latest` or a conditional put",
+    )  # fmt: skip
+    parser.add_argument(
+        "--if-value", metavar="X",
+        help="only if the key has this value; @FILE reads a file, and - reads standard input",
+    )  # fmt: skip
+    parser.add_argument(
+        "--exclusive", action="store_true",
+        help="with a condition: promise that the key gets no plain writes, which saves a round "
+        "trip",
+    )  # fmt: skip
+    parser.add_argument(
+        "--json", action="store_true", help="with a condition: print the outcome as JSON"
+    )
+    parser.epilog = (
+        "With a condition, the command prints the new version. It exits with status 3 if the\n"
+        "condition did not hold, and with status 4 if the outcome is unknown."
+    )
+
+
+def _version(text: str) -> int:
+    """Parse the argument of --if-version."""
+    if text == "0":
+        raise argparse.ArgumentTypeError("no key has version 0; a put can use --if-absent instead")
+    return integer("a version", 1, (1 << 64) - 1)(text)
 
 
 def _files(parser: Parser) -> None:
@@ -199,8 +255,11 @@ def _inspect(parser: Parser) -> None:
 COMMANDS = {
     "get": Command("Print a key's value.", "data.requests:get", _get),
     "put": Command("Store a value under a key.", "data.requests:put", _put),
-    "delete": Command("Delete a key.", "data.requests:delete", _write),
+    "delete": Command("Delete a key.", "data.requests:delete", _delete),
     "incr": Command("Add to a counter and print its new value.", "data.counters:incr", _incr),
+    "next": Command(
+        "Take the next number of a sequence and print it.", "data.requests:next_number", _request
+    ),
     "touch": Command("Set a key's TTL without changing its value.", "data.expiry:touch", _touch),
     "ttl": Command("Print a key's remaining TTL in seconds.", "data.expiry:ttl", _ttl),
     "keys": Command("List keys.", "data.listing:keys", _keys),

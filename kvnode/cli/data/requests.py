@@ -1,4 +1,4 @@
-"""`kvnode get`, `put` and `delete`: single-key requests.
+"""`kvnode get`, `put`, `delete` and `next`: single-key requests.
 
 A value comes from an argument, from @FILE or from standard input. It is written unchanged to a
 pipe, and escaped with a final newline on a terminal. A missing key is reported on standard error
@@ -11,15 +11,16 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import BinaryIO, cast
 
 import kvclient
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
-from kvnode.cli.data import notes
+from kvnode.cli.data import conditional, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_rule
-from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.errors import FAILED, CommandError, UsageError
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
@@ -29,8 +30,11 @@ memory.
 
 def get(arguments: Arguments) -> int:
     """Print a key's value, or with --explain the responses of its replicas."""
+    conditional.check_get(arguments)
     how = {"r": arguments.r, "timeout": arguments.timeout}
     with opened(arguments) as keys:
+        if arguments.latest:
+            return 0 if conditional.get_latest(keys, arguments) else _not_found(keys, arguments)
         if arguments.explain:
             return _explain(keys.get_record(arguments.key, explain=True, **how))
         try:
@@ -42,19 +46,29 @@ def get(arguments: Arguments) -> int:
                 "the application to merge; `kvnode get --explain` shows them"
             ) from several
         if pieces is None:
-            print(f"kvnode: key '{terminal.printable(arguments.key)}' not found", file=sys.stderr)
-            if arguments.collection is None:
-                notes.after_missing_key(cast("kvclient.Keyspace", keys), arguments)
-            return FAILED
+            return _not_found(keys, arguments)
         terminal.show_value(pieces)
     return 0
 
 
+def _not_found(keys: conditional.Keys, arguments: Arguments) -> int:
+    print(f"kvnode: key '{terminal.printable(arguments.key)}' not found", file=sys.stderr)
+    if arguments.collection is None:
+        notes.after_missing_key(cast("kvclient.Keyspace", keys), arguments)
+    return FAILED
+
+
 def put(arguments: Arguments) -> int:
-    """Store a value."""
-    value = os.fsencode(arguments.value) if arguments.raw else _value(arguments.value)
+    """Store a value, or with a condition only if that holds."""
+    if arguments.value == arguments.if_value == "-" and not arguments.raw:
+        raise UsageError("V and --if-value cannot both be read from standard input: use @FILE")
+    condition = conditional.condition_of(arguments, partial(_value, is_raw=arguments.raw))
+    value = _value(arguments.value, is_raw=arguments.raw)
     with opened(arguments) as keys:
         expect_write("the value")
+        if condition is not None:
+            conditional.put(keys, arguments, value, condition)
+            return 0
         result = keys.put(
             arguments.key, value, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
         )
@@ -64,14 +78,30 @@ def put(arguments: Arguments) -> int:
 
 
 def delete(arguments: Arguments) -> int:
-    """Delete a key; deleting an absent one is no error."""
+    """Delete a key; deleting an absent one is no error unless a condition is given."""
+    if arguments.if_absent:
+        raise UsageError("--if-absent would never delete anything: did you mean --if-present?")
+    if arguments.raw and arguments.if_value is None:
+        raise UsageError("--raw needs --if-value")
+    condition = conditional.condition_of(arguments, partial(_value, is_raw=arguments.raw))
     with opened(arguments) as keys:
         expect_write("the delete")
+        if condition is not None:
+            conditional.delete(keys, arguments, condition)
+            return 0
         result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
         interrupts.set_outcome("the key was deleted")
         print(f"deleted on {', '.join(sorted(result.acked_by))}", flush=True)
         if arguments.collection is None:
             notes.after_delete(cast("kvclient.Keyspace", keys), arguments)
+    return 0
+
+
+def next_number(arguments: Arguments) -> int:
+    """Take the next number of a sequence, and print it."""
+    with opened(arguments) as keys:
+        interrupts.set_outcome("a number may or may not have been used up")
+        conditional.next_number(keys, arguments)
     return 0
 
 
@@ -97,7 +127,9 @@ def opened(arguments: Arguments) -> Iterator[kvclient.Keyspace | kvclient.Collec
         yield keyspace if collection is None else keyspace.collection(collection)
 
 
-def _value(word: str) -> bytes:
+def _value(word: str, *, is_raw: bool) -> bytes:
+    if is_raw:
+        return os.fsencode(word)
     if word == "-":
         if sys.stdin is None:
             raise CommandError("no value: standard input is closed")
@@ -108,7 +140,7 @@ def _value(word: str) -> bytes:
         with open(word[1:], "rb") as file:  # noqa: PTH123 (Path would normalise the name)
             return _limited(file, word[1:])
     except FileNotFoundError:
-        text = f"file not found: {word[1:]}; pass --raw to store {word} literally"
+        text = f"file not found: {word[1:]}; pass --raw to use {word} literally"
         raise CommandError(text) from None
 
 

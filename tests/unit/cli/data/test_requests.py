@@ -137,7 +137,7 @@ def test_put_and_delete_print_the_nodes_that_acknowledged(run: Run, fake: Fake) 
 
 def test_put_reports_a_missing_file_before_connecting(run: Run, fake: Fake) -> None:
     assert run("put", "k", "@missing", *SEEDS) == (
-        1, "", "kvnode: file not found: missing; pass --raw to store @missing literally\n",
+        1, "", "kvnode: file not found: missing; pass --raw to use @missing literally\n",
     )  # fmt: skip
     assert fake.asked == []
 
