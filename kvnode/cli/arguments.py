@@ -53,13 +53,22 @@ class _Parser(Parser):
         raise UsageError(f"{message} (see `{self.prog} --help`)")
 
 
+class _Formatter(argparse.RawDescriptionHelpFormatter):
+    """Shows an option that names each of its optional values as taking only those values."""
+
+    def _format_args(self, action: argparse.Action, default_metavar: str) -> str:
+        if action.nargs == "*" and isinstance(action.metavar, tuple):
+            return f"[{' ['.join(action.metavar)}{']' * len(action.metavar)}"
+        return super()._format_args(action, default_metavar)
+
+
 def build_parser(name: str, command: Command) -> Parser:
     """Return the parser of one command."""
     parser = _Parser(
         prog=f"kvnode {name}",
         description=command.summary,
         allow_abbrev=False,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=_Formatter,
     )
     command.declare(parser)
     return parser

@@ -171,7 +171,10 @@ async def _alter(client: AsyncClient, numbers: tuple[int, int, int]) -> None:
             if not _is_temporary(error):
                 raise
         await asyncio.sleep(_POLL_S)
-    raise KitError(f"cannot set n = {n} for keyspace {PASSING}: rebalancing did not finish in time")
+    raise KitError(
+        f"cannot set the replication factor of keyspace {PASSING!r} to {n}: rebalancing did not "
+        "finish in time"
+    )
 
 
 def _is_temporary(error: KVError) -> bool:

@@ -335,10 +335,10 @@ def _limits(source: Source) -> Limits:
     limits = source.settings(given, LIMITS, path=path, label="[limits]")
     for larger, times, smaller, otherwise in RATIOS:
         if limits[larger] < times * limits[smaller]:
-            least = f"{times} times {smaller}" if times > 1 else smaller
+            rule = f"{times} times {smaller}" if times > 1 else smaller
             text = (
-                f"[limits]: {larger} is {limits[larger]}, and must be at least {least}, "
-                f"which is {limits[smaller]}: {otherwise}"
+                f"[limits]: {larger} is {limits[larger]}, and must be at least "
+                f"{times * limits[smaller]} ({rule}): {otherwise}"
             )
             raise source.error(text, path, larger if larger in given else smaller)
     return Limits(**limits)

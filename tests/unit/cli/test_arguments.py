@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.arguments import command_line, parse
+from kvnode.cli.arguments import build_parser, command_line, parse
 from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import UsageError
 
@@ -116,3 +116,9 @@ def test_values_are_read_into_their_types() -> None:
     assert found.config == Path("f")
     assert found.insecure
     assert parse("get", COMMANDS["get"], ["k", "--seeds", "a:1, b:2,"]).seeds == ("a:1", "b:2")
+
+
+def test_help_shows_that_a_right_takes_at_most_one_prefix() -> None:
+    shown = build_parser("user add", COMMANDS["user add"]).format_help()
+    assert "--read [KEYSPACE [PREFIX]]" in shown
+    assert "PREFIX ..." not in shown

@@ -236,15 +236,15 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         (
             "[limits]\noutbox_bytes = 1048576\n",
             (
-                "11: [limits]: outbox_bytes is 1048576, and must be at least 4 times value_bytes, "
-                "which is 1048576: otherwise writes of large values would overflow peer connections"
+                "11: [limits]: outbox_bytes is 1048576, and must be at least 4194304 (4 times "
+                "value_bytes): otherwise writes of large values would overflow peer connections"
             ),
         ),
         (
             "[limits]\ntimeout_ms = 99\nheartbeat_ms = 501\n",
             (
-                "12: [limits]: silence_ms is 1000, and must be at least 2 times heartbeat_ms, "
-                "which is 501: otherwise idle peers would be considered unreachable"
+                "12: [limits]: silence_ms is 1000, and must be at least 1002 (2 times "
+                "heartbeat_ms): otherwise idle peers would be considered unreachable"
             ),
         ),
         (
@@ -307,7 +307,7 @@ def test_invalid_setting_is_rejected_with_its_line_and_the_allowed_values(
 def test_ratios_between_limits_are_enforced(key: str, least: int, beside: str) -> None:
     text = f"{THREE}[limits]\n{beside}\n{key} = "
     assert getattr(parse(f"{text}{least}").limits, key) == least
-    assert f"{key} is {least - 1}, and must be at least" in refusal(f"{text}{least - 1}")
+    assert f"{key} is {least - 1}, and must be at least {least} (" in refusal(f"{text}{least - 1}")
 
 
 def test_all_attempts_at_a_put_must_fit_into_a_record() -> None:
