@@ -20,7 +20,6 @@ import kvclient
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import CONDITION_FAILED, UNCERTAIN, CommandError, UsageError
-from kvnode.cli.exports.expiry import format_time
 
 Keys = kvclient.Keyspace | kvclient.Collection
 
@@ -118,8 +117,8 @@ def get_latest(keys: Keys, arguments: Arguments) -> bool:
     if latest is None:
         return False
     if arguments.json:
-        expires = format_time(latest.expires_ms) if latest.expires_ms else None
-        _print_json({**_state(latest.version, latest.value), "expires": expires})
+        expiry = {"expires_ms": latest.expires_ms or None}
+        _print_json({**_state(latest.version, latest.value), **expiry})
         return True
     if arguments.with_version:
         print(latest.version)
@@ -185,5 +184,5 @@ def _state(version: int, value: bytes | None) -> dict[str, str | None]:
     return fields
 
 
-def _print_json(fields: Mapping[str, str | None]) -> None:
+def _print_json(fields: Mapping[str, object]) -> None:
     print(json.dumps(fields), flush=True)

@@ -114,7 +114,7 @@ def test_get_latest_prints_the_value_and_on_request_the_version(run, client):
     assert json.loads(run("get", "k", "--latest", "--json", *SEEDS)[1]) == {
         "version": str(VERSION),
         "value_base64": "/w==",
-        "expires": "2027-01-15T08:00:00.000Z",
+        "expires_ms": 1_800_000_000_000,
     }
     client.result = None
     assert run("get", "k", "--latest", "--json", *SEEDS) == (1, "", "kvnode: key 'k' not found\n")
