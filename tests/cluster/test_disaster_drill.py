@@ -64,6 +64,7 @@ def fill(db):
     bulk, rng = db.keyspace("bulk"), random.Random(2)
     bulk.put_many({f"b{at}": rng.randbytes(2_700) for at in range(BULK_KEYS)})
     bulk.incr("visits", 41)
+    bulk.put_if("invoices", b"1000", absent=True)
     bulk.collection("room").put_many({f"m{at:03}": b"hello" for at in range(300)})
     db.create_keyspace("live")
     db.create_user(
@@ -196,6 +197,7 @@ def test_a_destroyed_cluster_is_restored_completely_despite_an_interruption(dril
         ]
         assert db.get("film") == db.keyspace("bulk").get("film") == FILM
         assert db.keyspace("bulk").incr("visits") == 42
+        assert db.keyspace("bulk").next_number("invoices") > 1_000
 
     refusal = run(cluster, "restore", folder, "--keyspace", "bulk", status=1)
     assert "is not empty" in refusal

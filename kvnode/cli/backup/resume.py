@@ -1,7 +1,10 @@
 """Finds out how far an interrupted restore got, from the contents of the target keyspace alone.
 
-A restored version keeps its timestamp and write id, so it can be recognised. If every version in a
-keyspace is one of the snapshot's, the restore can go on without mixing with other data.
+A restored version keeps its timestamp, so it can be recognised by that and its content. Its write
+id is not compared, because `get_latest` can store the same version again under another one. If
+every version in a keyspace is one of the snapshot's, the restore can go on without mixing with
+other data.
+
 No progress file is needed: a restore resumes after SIGKILL, from a read-only folder, and from
 another machine.
 
@@ -103,8 +106,9 @@ class _VersionIndex:
         self._keys: list[int] = []
         """The number of keys in each segment."""
         database.execute(
-            "CREATE TABLE versions (id BLOB PRIMARY KEY, content BLOB, expires_s REAL,"
-            " is_deleted INTEGER, segment INTEGER, is_present INTEGER DEFAULT 0) WITHOUT ROWID"
+            "CREATE TABLE versions (id BLOB, content BLOB, expires_s REAL, is_deleted INTEGER,"
+            " segment INTEGER, is_present INTEGER DEFAULT 0, PRIMARY KEY (id, content))"
+            " WITHOUT ROWID"
         )
 
     def add_segment(self, data: bytes) -> None:
@@ -151,15 +155,14 @@ class _VersionIndex:
 
 
 def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:
-    """Yield the versions of a key, each with a digest that identifies the write."""
+    """Yield the versions of a key, each with a digest of the key and the version's timestamp."""
     for one in saved_versions(key.versions):
-        write = b"%d %b" % (one.timestamp, one.write_id)
-        yield _digest(packed(key._replace(versions=write))), one
+        yield _digest(packed(key._replace(versions=b"%d" % one.timestamp))), one
 
 
 def _content(one: SavedVersion) -> bytes:
     """Return a digest of a version's value, expiry and deletion flag, which increments and TTL
-    updates can change under the same write id.
+    updates can change under the same timestamp.
     """
     return _digest(b"%d %d %b" % (stored_expiry(one.expires_ms), one.is_deleted, one.value))
 

@@ -146,6 +146,19 @@ def test_a_keyspace_with_any_other_write_is_not_resumed(folder, other):
         resume(folder, saved_space(folder, [[record(0), record(1)]]), [record(0), other])
 
 
+def test_a_version_that_get_latest_has_written_back_counts_as_restored(folder):
+    keyspace = saved_space(folder, [[record(0)]])
+    assert resume_point(folder, keyspace, [record(0, write_id=b"\1" * 16)]).has_all_values
+
+
+def test_siblings_with_the_same_timestamp_are_told_apart_by_their_values(folder):
+    one, other = (SavedVersion(7, bytes([at]) * 16, 0, False, b"%d" % at) for at in (1, 2))
+    both = record(0)._replace(versions=saved.packed([one, other]))
+    keyspace = saved_space(folder, [[both]])
+    assert resume_point(folder, keyspace, [both]).has_all_values
+    assert not resume_point(folder, keyspace, [record(0, **one._asdict())]).has_all_values
+
+
 def test_changes_that_nodes_make_to_large_values_do_not_prevent_resuming(folder):
     manifest = parts.manifest_of(2 * parts.PART_BYTES, parts.digest())
     part, card = next(manifest.keys(b"film")), manifest.card(b"film")
