@@ -189,6 +189,8 @@ def test_all_workloads_pass_under_faults_and_the_tally_matches_the_history(
         Fault(at_s=0.3, kind="cut", nodes=("n3", "n1"), for_s=0.5),
         Fault(at_s=0.9, kind="kill", nodes=("n2",), for_s=60),
     ]
+    with kit.client(timeout=WITHIN_S) as db:
+        db.get_latest("first")  # The first conditional call changes the topology, before any fault.
     recorder, tally = Recorder(), Tally()
     outcome = asyncio.run(run(kit, load, faults, recorder, tally=tally))
     found = [f for f in outcome.verdict.findings if f.kind is not Kind.RESURFACED]
@@ -199,6 +201,7 @@ def test_all_workloads_pass_under_faults_and_the_tally_matches_the_history(
     assert outcome.faults == tuple(faults)
     assert outcome.verdict.failed == 0, outcome.verdict.errors
     assert outcome.verdict.operations == tally.done > 0
+    assert outcome.verdict.linearizable > 0
     assert outcome.verdict.worst_ms == tally.worst_ms
     assert (kit.running, outcome.verdict.unread) == (kit.ids, 0)
 

@@ -73,6 +73,7 @@ JOBS = (
     _rolling("rolling ring", "ring"),
     _rolling("rolling one-way cut", "cut"),
     Job("changes", ("tests/cluster/test_growing.py",)),
+    Job("linearizability", ("tests/cluster/test_linearizable.py",)),
     Job("time bounds", (
         "tests/cluster/test_dead_node.py", "tests/cluster/test_direct.py",
         "tests/cluster/test_liveness.py", "tests/unit/client/test_closing.py",

@@ -3,18 +3,12 @@
 Nothing here uses the kit's linearizability checker, so that the two can be compared.
 """
 
-from kvclient.errors import KVError
+from kvclient.errors import Unavailable, Uncertain
 from kvclient.testing.history import Recorder
 
 REGISTER = ("put_if",) * 4 + ("delete_if", "get_latest", "get_latest")
 SEQUENCE = ("next_number",) * 3 + ("get_latest",)
 PLAIN = ("put", "put", "get", "get", "delete")
-
-
-class _Failure(KVError):
-    def __init__(self, outcome):
-        Exception.__init__(self, outcome)
-        self.outcome = outcome
 
 
 def _holds(op, value, version):
@@ -95,7 +89,7 @@ def valid_history(rng, count, *, workers, kinds=REGISTER, failures=0.0, values=(
         op, result = running.pop(worker)
         if rng.random() < failures / 2:
             is_refused = result is None and rng.random() < 0.3
-            recorder.failed(op, _Failure("not applied" if is_refused else "uncertain"))
+            recorder.failed(op, Unavailable("refused") if is_refused else Uncertain("late"))
             if result is None and not is_refused and rng.random() < 0.5:
                 late.append(op)
         elif result is None:
@@ -120,6 +114,25 @@ def corrupt(rng, ops):
         case _:
             op.invoked = other.invoked + rng.choice([-1, 0, 1])
             op.ended = op.invoked + rng.randint(0, 3)
+
+
+def replay(ops, recorder, key):
+    """Record copies of `ops` on `key`, with their events in the same order. Return the copies."""
+    events = [(op.invoked, False, op) for op in ops] + [(op.ended, True, op) for op in ops]
+    copies = {}
+    for _, is_end, op in sorted(events, key=lambda event: event[:2]):
+        if not is_end:
+            copies[op.op] = recorder.invoke(
+                op.worker, op.f, key, value=op.value, condition=op.condition, expected=op.expected
+            )
+        elif op.end == "ok":
+            recorder.ok(copies[op.op], op.values, version=op.version)
+        elif op.end == "condition_failed":
+            recorder.condition_failed(copies[op.op], op.version, *op.values)
+        else:
+            error = Unavailable("refused") if op.end == "not_applied" else Uncertain("late")
+            recorder.failed(copies[op.op], error)
+    return list(copies.values())
 
 
 def is_linearizable(ops, optional=()):

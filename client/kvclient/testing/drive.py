@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack
 
 from kvclient._api.async_client import AsyncClient
+from kvclient.testing.checks import final_reads
 from kvclient.testing.history import Recorder
 from kvclient.testing.workloads import WORKLOADS, Load, Pace, Tally, Worker, Workload
 
@@ -105,6 +106,7 @@ def _workers(
             keyspace=load.keyspace_of(chosen[kind]),
             place=place,
             peers=len(range(kind, load.workers, len(chosen))),
+            key_prefix=load.key_prefix,
         )
         yield chosen[kind], worker
 
@@ -127,7 +129,7 @@ async def read_all(
 
     Args:
         seeds: The cluster's addresses.
-        load: Supplies the timeout of each read.
+        load: Supplies the timeout of each read, and the prefix of the keys.
         recorder: Supplies the keys, and records the reads.
         tally: Receives running totals.
         limit_s: The time limit for all reads.
@@ -137,7 +139,8 @@ async def read_all(
     """
     loop = asyncio.get_running_loop()
     end_s = loop.time() + limit_s
-    waiting = deque(dict.fromkeys((op.keyspace, op.key) for op in recorder.history.ops))
+    reads = final_reads(recorder.history)
+    waiting = deque(reads)
     async with AsyncClient(seeds, timeout=load.timeout_s, session=False) as client:
         pace = Pace(_FINAL_RATE)
 
@@ -152,8 +155,12 @@ async def read_all(
                     pace=pace,
                     tally=tally,
                     keyspace=keyspace,
+                    key_prefix=load.key_prefix,
                 )
-                read, _ = await worker.get(key)
+                if reads[keyspace, key] == "get_latest":
+                    read = await worker.get_latest(key)
+                else:
+                    read, _ = await worker.get(key)
                 if read.end != "ok":
                     waiting.append((keyspace, key))
                     await asyncio.sleep(_AGAIN_S)

@@ -59,7 +59,8 @@ class Outcome:
 
     @property
     def is_sound(self) -> bool:
-        """Whether the cluster converged, every key was read, and no violation was found.
+        """Whether the cluster converged, every key was read and checked, and no violation was
+        found.
 
         This ignores `missed`. Check that too if every fault has to happen.
         """
@@ -117,7 +118,7 @@ async def run(
     await _inject_faults(nemesis, changer, driving())
     cluster.refuse_crashed()
     on_phase("converging")
-    keys = dict.fromkeys((op.keyspace, op.key) for op in recorder.history.ops)
+    keys = dict.fromkeys((op.keyspace, load.key_prefix + op.key) for op in recorder.history.ops)
     async with AsyncClient(cluster.seeds, session=False) as client:
         converge_s = await _converged(client, keys, converge_timeout_s)
     on_phase("reading")

@@ -5,6 +5,7 @@
     context    puts shared keys with the context of a read  reveals lost siblings
     rewrite    puts, deletes and rewrites its own keys      reveals resurrected values
     mixed      reads, puts and deletes shared and own keys  resembles an application
+    cas        calls conditional operations on hot keys     reveals non-linearizable results
 
 Invariants:
 - Every value is a token that no other write has.
@@ -19,9 +20,10 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from kvclient._api.async_keyspace import AsyncSessionClient
-from kvclient.errors import KVError
+from kvclient.errors import ConditionFailed, KVError, Uncertain
 from kvclient.results import Record, WriteResult
 from kvclient.testing.history import DEFAULT, Op, Recorder
 
@@ -51,6 +53,13 @@ WRITES_OF_A_KEY = 2_000
 """A worker switches to a new key after this many writes, because the checker's cost is quadratic in
 the number of writes to a key.
 """
+HOT_KEYS = 6
+SEQUENCE_KEYS = 2
+"""The number of keys that the `cas` workload uses at a time, and how many of them are sequences."""
+OPERATIONS_PER_NEW_KEY = 2_500
+"""After this many operations of a run, `cas` replaces its oldest key with a new one. A long run
+thus covers many partitions, and the history of each key stays short enough for other checkers.
+"""
 _TRIES = 10
 
 
@@ -68,7 +77,7 @@ class Tally:
         """Count the finished operation `op`."""
         took_ms = op.latency_ms or 0.0
         self.done += 1
-        self.failed += op.end != "ok"
+        self.failed += not op.is_answered
         self.worst_ms = max(self.worst_ms, took_ms)
         self.latest_worst_ms = max(self.latest_worst_ms, took_ms)
 
@@ -105,6 +114,7 @@ class Worker:
         keyspace: The keyspace that it uses.
         place: Its index among the workers of the same workload.
         peers: The number of workers of that workload, including this one.
+        key_prefix: Text that precedes each key in the cluster, but not in the history.
     """
 
     def __init__(
@@ -119,6 +129,7 @@ class Worker:
         keyspace: str = DEFAULT,
         place: int = 0,
         peers: int = 1,
+        key_prefix: str = "",
     ) -> None:
         self.number = number
         self.place = place
@@ -128,9 +139,15 @@ class Worker:
         self.count = 0
         """The number of puts so far."""
         self._space = session.keyspace(keyspace)
+        self._prefix = key_prefix
         self._recorder = recorder
         self._pace = pace
         self._tally = tally
+
+    @property
+    def recorded(self) -> int:
+        """The number of operations that all workers together have started."""
+        return len(self._recorder.history.ops)
 
     async def put(self, key: str, *, context: Record | None = None, read: Op | None = None) -> Op:
         """Put a new unique value, and return the recorded operation.
@@ -140,16 +157,16 @@ class Worker:
             context: A record whose context the put uses.
             read: The recorded get that returned that record.
         """
-        self.count += 1
-        token = f"{self.number}.{self.count}"
+        token = self._new_token()
         given = None if context is None else context.context
         op = await self._begun("put", key, value=token, context=None if read is None else read.op)
-        return await self._written(op, self._space.put(key, token.encode(), context=given))
+        write = self._space.put(self._prefix + key, token.encode(), context=given)
+        return await self._written(op, write)
 
     async def delete(self, key: str) -> Op:
         """Delete `key`, and return the recorded operation."""
         op = await self._begun("delete", key)
-        return await self._written(op, self._space.delete(key))
+        return await self._written(op, self._space.delete(self._prefix + key))
 
     async def get(self, key: str) -> tuple[Op, Record | None]:
         """Read `key`. Return the recorded operation and the record (None if absent or on
@@ -157,7 +174,7 @@ class Worker:
         """
         op = await self._begun("get", key)
         try:
-            record = await self._space.get_record(key)
+            record = await self._space.get_record(self._prefix + key)
         except KVError as error:
             self._recorder.failed(op, error)
             record = None
@@ -166,13 +183,88 @@ class Worker:
         self._tally.add(op)
         return op, record
 
-    async def _begun(
-        self, f: str, key: str, *, value: str | None = None, context: int | None = None
-    ) -> Op:
+    async def get_latest(self, key: str) -> Op:
+        """Read `key` with a linearizable read, and return the recorded operation."""
+        op = await self._begun("get_latest", key)
+        try:
+            latest = await self._space.get_latest(self._prefix + key)
+        except KVError as error:
+            self._recorder.failed(op, error)
+        else:
+            if latest is None:
+                self._recorder.ok(op, version=0)
+            else:
+                self._recorder.ok(op, [latest.value.decode()], version=latest.version)
+        self._tally.add(op)
+        return op
+
+    async def put_if(self, key: str, condition: str, expected: int | str | None = None) -> Op:
+        """Put a new unique value if a condition holds, and return the recorded operation.
+
+        Args:
+            key: The key.
+            condition: One of `history.CONDITIONS`.
+            expected: The version or value that the condition compares with.
+        """
+        token = self._new_token()
+        op = await self._begun("put_if", key, value=token, condition=condition, expected=expected)
+        write = self._space.put_if(self._prefix + key, token.encode(), **self._options(op))
+        return await self._written_conditionally(op, write)
+
+    async def delete_if(self, key: str, condition: str, expected: int | str | None = None) -> Op:
+        """Delete `key` if a condition holds. The arguments and result are those of `put_if`."""
+        op = await self._begun("delete_if", key, condition=condition, expected=expected)
+        write = self._space.delete_if(self._prefix + key, **self._options(op))
+        return await self._written_conditionally(op, write)
+
+    async def next_number(self, key: str) -> Op:
+        """Take the next number of the sequence `key`, and return the recorded operation."""
+        op = await self._begun("next_number", key)
+        return await self._written_conditionally(op, self._space.next_number(self._prefix + key))
+
+    def _new_token(self) -> str:
+        self.count += 1
+        return f"{self.number}.{self.count}"
+
+    def _options(self, op: Op) -> dict[str, Any]:
+        """Return the keyword arguments of a conditional write. Half of the writes are exclusive,
+        because the nodes then take a different path.
+        """
+        assert op.condition is not None
+        expected = op.expected.encode() if isinstance(op.expected, str) else op.expected
+        is_exclusive = self.chance.random() < 0.5
+        return {op.condition: True if expected is None else expected, "exclusive": is_exclusive}
+
+    async def _written_conditionally(self, op: Op, write: Awaitable[int]) -> Op:
+        """Record the result of a conditional write.
+
+        Half of the uncertain writes are resolved once, as part of the same operation. The others
+        stay uncertain, so that the history tests both cases.
+        """
+        resolves = self.chance.random() < 0.5
+        try:
+            try:
+                result = await write
+            except Uncertain as error:
+                if not resolves:
+                    raise
+                result = await error.resolve()
+        except ConditionFailed as error:
+            found = None if error.value is None else error.value.decode()
+            self._recorder.condition_failed(op, error.version, found)
+        except KVError as error:
+            self._recorder.failed(op, error)
+        else:
+            if op.f == "next_number":
+                self._recorder.ok(op, [str(result)])
+            else:
+                self._recorder.ok(op, version=result)
+        self._tally.add(op)
+        return op
+
+    async def _begun(self, f: str, key: str, **request: Any) -> Op:
         await self._pace.turn()
-        return self._recorder.invoke(
-            self.number, f, key, value=value, keyspace=self.keyspace, context=context
-        )
+        return self._recorder.invoke(self.number, f, key, keyspace=self.keyspace, **request)
 
     async def _written(self, op: Op, write: Awaitable[WriteResult]) -> Op:
         try:
@@ -268,6 +360,37 @@ async def _step_mixed(worker: Worker) -> None:
         await worker.get(key)
 
 
+async def _step_cas(worker: Worker) -> None:
+    """Take a number from a sequence, or update a register with or without reading it first."""
+    chance = worker.chance
+    slot = chance.randrange(HOT_KEYS)
+    name = f"{slot}.{(worker.recorded // OPERATIONS_PER_NEW_KEY + slot) // HOT_KEYS}"
+    what = chance.random()
+    if slot < SEQUENCE_KEYS:
+        await (worker.next_number if what < 0.8 else worker.get_latest)(f"seq{name}")
+    elif what < 0.1:
+        await worker.put_if(f"cas{name}", "absent")
+    elif what < 0.2:
+        await chance.choice((worker.put_if, worker.delete_if))(f"cas{name}", "present")
+    else:
+        last = await worker.get_latest(f"cas{name}")
+        for _ in range(chance.randint(1, 3)):
+            if last.is_answered:
+                last = await _write_if_unchanged(worker, last)
+
+
+async def _write_if_unchanged(worker: Worker, last: Op) -> Op:
+    """Write a key on the condition that it is still as the operation `last` left or found it."""
+    has_written = last.is_write and last.end == "ok"
+    value = last.value if has_written else next(iter(last.values), None)
+    if not last.version or (has_written and value is None):
+        return await worker.put_if(last.key, "absent")
+    write = worker.put_if if worker.chance.random() < 0.75 else worker.delete_if
+    if value is None or worker.chance.random() < 0.5:
+        return await write(last.key, "version", last.version)
+    return await write(last.key, "equals", value)
+
+
 @dataclass(frozen=True, slots=True)
 class Workload:
     """The behaviour of one kind of worker: `prepare` runs once before the load, and `step`
@@ -288,6 +411,7 @@ WORKLOADS: Mapping[str, Workload] = {
         Workload("context", _step_context, _prepare_context, keeps_siblings=True),
         Workload("rewrite", _step_rewrite),
         Workload("mixed", _step_mixed),
+        Workload("cas", _step_cas),
     )
 }
 
@@ -306,6 +430,8 @@ class Load:
         seed: The random seed.
         timeout_s: The timeout of each operation.
         is_strict: Whether to use keyspaces without sloppy quorums, and check real-time order.
+        key_prefix: Text that precedes each key in the cluster, but not in the history. The checks
+            assume that all keys are absent at first, so each run on a cluster needs a new prefix.
     """
 
     workloads: tuple[str, ...] = ("mixed",)
@@ -316,6 +442,7 @@ class Load:
     seed: int = 0
     timeout_s: float = 5.0
     is_strict: bool = False
+    key_prefix: str = ""
 
     def keyspace_of(self, workload: Workload) -> str:
         """Return the keyspace that `workload` uses under this load."""

@@ -8,14 +8,16 @@ import random
 import pytest
 
 from kvclient import errors
-from kvclient.results import Record, Sibling, WriteResult
+from kvclient.results import Latest, Record, Sibling, WriteResult
 from kvclient.testing.checks import Kind, check
 from kvclient.testing.drive import READER
 from kvclient.testing.history import History, Recorder
 from kvclient.testing.workloads import (
     DELETED_KEYS,
+    HOT_KEYS,
     KEPT,
     KEPT_KEYS,
+    OPERATIONS_PER_NEW_KEY,
     SHARED_KEYS,
     STRICT_KEPT,
     WORKLOADS,
@@ -35,6 +37,7 @@ class Store:
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
+        self.versions: dict[str, int] = {}
         self.asked = 0
 
     def keyspace(self, name: str) -> Store:
@@ -61,10 +64,54 @@ class Store:
         value = self.values.get(key)
         return None if value is None else Record(value, value, 0)
 
+    async def get_latest(self, key):
+        self.failing()
+        return Latest(self.values[key], self.versions[key], 0) if key in self.values else None
 
-def work(name: str, steps: int, *, seed: int = 0, workers: int = 2) -> tuple[Recorder, Tally]:
+    async def put_if(self, key, value, *, exclusive, **condition):
+        return await self.attempt(lambda: self.write_if(key, value, **condition))
+
+    async def delete_if(self, key, *, exclusive, **condition):
+        return await self.attempt(lambda: self.write_if(key, None, **condition))
+
+    async def next_number(self, key):
+        def add():
+            self.write_if(key, b"%d" % (int(self.values.get(key, 0)) + 1))
+            return int(self.values[key])
+
+        return await self.attempt(add)
+
+    async def attempt(self, write):
+        """Run a conditional write. An uncertain one takes effect when it is resolved."""
+
+        async def resolver(_):
+            self.asked += 1
+            return write()
+
+        if (self.asked + 1) % 10:
+            return await resolver(None)
+        self.asked += 1
+        error = errors.Uncertain("late")
+        error.resolver = resolver
+        raise error
+
+    def write_if(self, key, value, *, absent=False, present=False, version=None, equals=None):
+        old = self.values.get(key)
+        current = 0 if old is None else self.versions[key]
+        is_wrong = version not in (None, current) or equals not in (None, old)
+        if is_wrong or (absent and current) or (present and not current):
+            raise errors.ConditionFailed("no", version=current, value=old)
+        self.values[key], self.versions[key] = value, self.asked
+        if value is None:
+            del self.values[key]
+        return self.asked
+
+
+def work(
+    name: str, steps: int, *, seed: int = 0, workers: int = 2, store=None, key_prefix=""
+) -> tuple[Recorder, Tally]:
     """Run steps of a workload, alternating between the workers."""
-    recorder, tally, store = Recorder(), Tally(), Store()
+    recorder, tally, store = Recorder(), Tally(), store or Store()
 
     async def main() -> None:
         pace, workload = Pace(1e9), WORKLOADS[name]
@@ -72,7 +119,7 @@ def work(name: str, steps: int, *, seed: int = 0, workers: int = 2) -> tuple[Rec
             Worker(
                 number, store, recorder, chance=random.Random(f"{seed} {number}"), pace=pace,  # type: ignore[arg-type]
                 tally=tally, place=number, peers=workers,
-                keyspace=Load().keyspace_of(workload),
+                keyspace=Load().keyspace_of(workload), key_prefix=key_prefix,
             )
             for number in range(workers)
         ]  # fmt: skip
@@ -90,11 +137,11 @@ def work(name: str, steps: int, *, seed: int = 0, workers: int = 2) -> tuple[Rec
 def test_values_are_unique_and_failures_recorded_and_counted(name: str) -> None:
     recorder, tally = work(name, 300)
     history = recorder.history
-    tokens = [op.value for op in history.ops if op.f == "put"]
+    tokens = [op.value for op in history.ops if op.f in ("put", "put_if")]
     assert len(set(tokens)) == len(tokens) > 0
     assert all(op.end is not None for op in history.ops)
     assert tally.done == len(history.ops)
-    assert tally.failed == sum(op.end != "ok" for op in history.ops) > 0
+    assert tally.failed == sum(not op.is_answered for op in history.ops) > 0
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
@@ -111,6 +158,38 @@ def test_same_seed_gives_the_same_operations(name: str) -> None:
 def test_history_of_an_unreplicated_store_has_no_findings(name: str) -> None:
     recorder, _ = work(name, 300)
     assert check(recorder.history, strict=("default",)).findings == ()
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_runs_with_different_key_prefixes_do_not_see_each_other(name):
+    store = Store()
+    for prefix in ("a/", "b/"):
+        recorder, _ = work(name, 100, store=store, key_prefix=prefix)
+        assert check(recorder.history, strict=("default",)).findings == ()
+    assert {key[:2] for key in store.values} == {"a/", "b/"}
+
+
+def test_cas_workload_succeeds_with_every_condition_and_replaces_its_keys():
+    ops = work("cas", 2_000)[0].history.ops
+
+    assert {(op.f, op.condition) for op in ops if op.end == "ok"} == {
+        *(("put_if", each) for each in ("absent", "present", "version", "equals")),
+        *(("delete_if", each) for each in ("present", "version", "equals")),
+        ("get_latest", None),
+        ("next_number", None),
+    }
+    assert {op.end for op in ops} == {"ok", "condition_failed", "uncertain", "fail"}
+    assert len({op.key for op in ops}) == HOT_KEYS + len(ops) // OPERATIONS_PER_NEW_KEY > HOT_KEYS
+
+
+def test_cas_workload_reveals_a_store_that_ignores_the_condition_absent():
+    class Careless(Store):
+        def write_if(self, key, value, *, absent=False, **condition):
+            return super().write_if(key, value, **condition)
+
+    verdict = check(work("cas", 300, store=Careless())[0].history)
+
+    assert {finding.kind for finding in verdict.findings} == {Kind.NOT_LINEARIZABLE}
 
 
 def test_a_set_puts_each_key_once() -> None:
