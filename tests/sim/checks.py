@@ -289,7 +289,6 @@ class Watch:
         if incarnation is not None and not incarnation.replica.is_proven:
             self._note_unproven(incarnation)
         for message in messages:
-            self.conditional.steps.on_sent(source, target, message)
             if type(message) is ReplicaWrite:
                 self.steps.note_versions(message)  # a store sees only the last write of each turn
             if type(message) is ReplicaRead and message.is_fallback:

@@ -261,6 +261,7 @@ class Cluster:
             self.network.link(ghost.slot, number)
             self.network.link(number, ghost.slot)
         ghost.disk.restore(self.hosts[source].disk.image())
+        ghost.is_on_copy = True
         ghost.start()
         return ghost
 

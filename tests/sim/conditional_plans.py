@@ -38,6 +38,9 @@ _ROLES: dict[str, dict[str, int]] = {
 _WITH_TTL = frozenset(("reserve", "replace_version", "replace_value", "replace_any"))
 _BUSY_SHARE = 0.15
 """The fraction of plans with a lock that is written without pause."""
+_LIVENESS_SHARE = 0.5
+"""The probability that a plan keeps its liveness phase."""
+_LATE_EVERY_US = 500_000
 
 
 class _Key(NamedTuple):
@@ -68,8 +71,15 @@ def with_conditional_calls(plan: Plan) -> Plan:
             knobs["core RECEIPTS_MAX"] = chance.choice((1, 2, 8))
         if chance.random() < 0.2:
             knobs["core BATCH_MAX"] = chance.choice((1, 3))
+    liveness_us = plan.liveness_us if chance.random() < _LIVENESS_SHARE else 0
+    operations += _late_operations(plan, keys, liveness_us)
     return replace(
-        plan, limits=limits, knobs=knobs, operations=tuple(operations), faults=faults, liveness_us=0
+        plan,
+        limits=limits,
+        knobs=knobs,
+        operations=tuple(operations),
+        faults=faults,
+        liveness_us=liveness_us,
     )
 
 
@@ -119,4 +129,21 @@ def _operations(
             at=own.randint(1, plan.nodes) if own.random() < elsewhere else 0,
             timeout_ms=own.choice((50, 300, 1_000)) if own.random() < hurries else 5_000,
             is_exclusive=own.random() < key.exclusive_share,
+        )
+
+
+def _late_operations(plan: Plan, keys: list[_Key], liveness_us: int) -> Iterator[Operation]:
+    """Generate the calls of the second half of the liveness phase."""
+    chance = random.Random(f"{plan.seed} late conditional operations")
+    for number, after_us in enumerate(range(liveness_us // 2, liveness_us, _LATE_EVERY_US)):
+        key = chance.choice(keys)
+        writes = ("next",) if key.role == "sequence" else ("reserve", "release")
+        yield Operation(
+            id=f"q{number}",
+            at_us=plan.safety_us + after_us,
+            client=chance.randrange(len(plan.clients)),
+            kind=chance.choice(("latest", *writes)),
+            keyspace=key.keyspace,
+            key=key.name,
+            is_exclusive=chance.random() < key.exclusive_share,
         )

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.core.batch import Family
 from kvnode.core.conditional.proposer import KeyProposer
+from kvnode.core.conditional.register import without_closed
 from kvnode.core.conditional.round import Round
 from kvnode.core.handoff.hints import decode_hint, split_hint_key
 from kvnode.core.keys import StorageKey, keyspace_of
@@ -51,6 +52,7 @@ from tests.sim.story import Stored, brief_ballot, brief_record, brief_version
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
+    from tests.sim.host import Host
 
 _MARKS = marks_key(0)[:-4]
 """The prefix of the keys under which a node stores its promises."""
@@ -117,29 +119,34 @@ class ConditionalSteps:
         self._unsynced: dict[NodeNumber, set[tuple[int, Ballot] | tuple[StorageKey, Dot]]] = {}
         """The promises and the proposals that each node has written, but not yet synced."""
         self._won: dict[ConditionalCall, Proposal] = {}
+        self._outdated: dict[Host, int] = {}
+        """For each machine that runs from a copy of a data directory, the store id of the copy."""
+        self._has_outdated_vote = False
+        """Whether such a machine has taken part in a round before its store got a new id."""
 
     # ---- proposers -------------------------------------------------------------------------
 
-    def observe(self, node: Node) -> None:
+    def observe(self, host: Host, node: Node) -> None:
         """Make a starting node's proposer report its proposals.
 
         Messages would not do: they show neither a proposal's parent, nor the writes whose receipts
         were dropped at once.
         """
-        on_proposed = partial(self._on_proposed, node.number)
+        on_proposed = partial(self._on_proposed, host)
 
         class ObservedProposer(KeyProposer):
             __slots__ = ()
 
             def _accept(self, round_: Round, before: Record, proposal: Record) -> None:
                 super()._accept(round_, before, proposal)
-                on_proposed(round_, before, proposal.versions[0])
+                on_proposed(round_, without_closed(before, round_.closed), proposal.versions[0])
 
         node.coordinator.conditional.__class__ = ObservedProposer
+        if host.is_on_copy and node.replica.proofs.fences.is_named:
+            self._outdated[host] = node.proposer.voter.store_id
 
-    def _on_proposed(
-        self, node: NodeNumber, round_: Round, before: Record, version: Version
-    ) -> None:
+    def _on_proposed(self, host: Host, round_: Round, before: Record, version: Version) -> None:
+        self._note_vote(host)
         known = self._keys.setdefault(round_.key, _KeyProposals())
         lineage = bit = 1 << len(known.by_dot)
         parents = [known.by_dot[one.dot] for one in before.versions if one.dot in known.by_dot]
@@ -154,7 +161,7 @@ class ConditionalSteps:
             is_repeated = any(result.version <= parent.version.timestamp for parent in parents)
             if not is_repeated and call not in proposal.winners:
                 proposal.winners.append(call)
-        known.by_dot[version.dot] = self._accepts[node, round_.id] = proposal
+        known.by_dot[version.dot] = self._accepts[host.number, round_.id] = proposal
         for chosen in known.acknowledged:
             self._check_descent(chosen, proposal)
 
@@ -223,19 +230,27 @@ class ConditionalSteps:
             noted = _Request(request.key, Ballot(ballot), place, granted)
             self._requests.setdefault((target, source, request.id), noted)
 
-    def on_sent(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
-        """Check a message that a node sends, if it grants a PREPARE or an ACCEPT."""
+    def on_sent(self, host: Host, target: NodeNumber, message: PeerMessage) -> None:
+        """Check a message that a machine sends, if it grants a PREPARE or an ACCEPT."""
+        source = host.number
         is_write = type(message) is ReplicaWriteReply
         if not (is_write or type(message) is ReplicaReadReply) or message.status is not Status.DONE:
             return
         for number in range(message.id, message.id + 1 + (message.more if is_write else 0)):
             if (request := self._requests.get((source, target, number))) is not None:
+                self._note_vote(host)
+                if not host.is_member:
+                    continue  # The checker does not follow this machine's disk.
                 self._on_granted(source, request)
             if is_write and (proposal := self._accepts.get((target, number))) is not None:
                 if (proposal.key, proposal.version.dot) in self._unsynced.get(source, ()):
                     text = f"node {source} accepts {brief_version(proposal.version)} before a sync"
                     self._cluster.fail(proposal.key, text, name="12-promises-kept")
                 self._on_accepted(source, proposal)
+
+    def _note_vote(self, host: Host) -> None:
+        if self._outdated.get(host) == host.incarnation.proposer.voter.store_id:
+            self._has_outdated_vote = True
 
     def _on_granted(self, node: NodeNumber, request: _Request) -> None:
         text = f"node {node} grants {brief_ballot(request.ballot)}"
@@ -342,6 +357,8 @@ class ConditionalSteps:
     def may_go_back(self, granted: Granted) -> bool:
         """Return whether a granted excuse allows that a key has gone back to an earlier state."""
         watch = self._cluster.watch
+        if Excuse.UNDETECTED_ROLLBACK in granted and self._has_outdated_vote:
+            return True
         return Excuse.ALL_COPIES_LOST in granted and watch.is_unsafe and watch.damaged_us >= 0
 
 

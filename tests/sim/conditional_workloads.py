@@ -48,6 +48,8 @@ class ConditionalWorkloads:
         """The number of calls by the kind of their operation and by their outcome."""
         self.running = 0
         """The number of operations that have not ended."""
+        self.unanswered: set[Operation] = set()
+        """The operations in which a call ended without a result."""
         self._world = world
         self._clients = clients
         self._keys: dict[StorageKey, tuple[str, bytes]] = {}
@@ -66,7 +68,9 @@ class ConditionalWorkloads:
     ) -> None:
         if last is not None:
             self.outcomes[f"{item.kind} {last.outcome}"] += 1
-            if last.result is not None and last.result.value is not None:
+            if last.result is None:
+                self.unanswered.add(item)
+            elif last.result.value is not None:
                 self._last_seen[item.client, item.keyspace, item.key] = last.result
         try:
             step = script.send(last)

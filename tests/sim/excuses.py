@@ -35,6 +35,7 @@ class Excuse(StrEnum):
     EXPIRY_CLOCK_SKEW = "expiry-clock-skew"
     TOUCH_MISSES_SIBLING = "touch-misses-sibling"
     MIXED_WRITES = "mixed-writes"
+    UNDETECTED_ROLLBACK = "undetected-rollback"
 
 
 Granted = frozenset[Excuse]

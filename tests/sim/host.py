@@ -93,6 +93,8 @@ class Host:
         self.wire: Wire | None = None
         self.why_ended = ""
         """Why the latest incarnation ended."""
+        self.is_on_copy = False
+        """Whether the next incarnation is the first to run from a copy of the data directory."""
         self._paused_us = 0
         self._boots = 1
 
@@ -207,6 +209,7 @@ class Host:
         self.incarnation, self.identity = begun.node, begun.identity
         self.disk.incarnations += (begun.identity.incarnation,)
         self.pump = CheckedPump(self, world, begun.node)
+        self.is_on_copy = False
         begun.identity.attach(self.pump)
         begun.identity.follow = self._on_followed
         self._trace("start", self.incarnation.replica.actor)
@@ -372,6 +375,7 @@ class Host:
         """Restore an older disk image. The node must not be running."""
         assert self.incarnation is None
         self.disk.restore(image)
+        self.is_on_copy = True
         self._trace("restore")
 
     def mark_unproven(self) -> None:

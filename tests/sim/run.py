@@ -29,12 +29,13 @@ from kvnode.core.settings import Limits
 from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
+from tests.sim.conditional_workloads import KINDS as CONDITIONAL_KINDS
 from tests.sim.faults import Faults
 from tests.sim.handing_on import drain_a_voter
 from tests.sim.healing import describe_differences, end_well, let_end, wait_until
 from tests.sim.history import OK
 from tests.sim.invariants import check_bounds, check_core, check_phase
-from tests.sim.keys import name_of, storage_key
+from tests.sim.keys import is_mixed, name_of, storage_key
 from tests.sim.plan import Fault, Operation, Plan
 from tests.sim.rivals import Rivals
 from tests.sim.story import Broken
@@ -259,6 +260,9 @@ class Running:
         for item, call in self.workloads.calls:
             if item in self._must_serve and call.outcome != OK:
                 self._fail(item)
+        for item in self._must_serve:
+            if item in self.workloads.conditional.unanswered:
+                self._fail(item)
         if self.faults.atlas.is_whole:  # otherwise repairing the damage may need all replicas
             wait_until(world, self._describe_core, "8-core-is-equal", self._core)
             if self._knows_newest():
@@ -294,10 +298,28 @@ class Running:
             return False
         if self.faults.atlas.damaged is not None or self._sends_watermark(item, partition):
             return False
+        if item.kind in CONDITIONAL_KINDS:
+            return self._can_decide(item, partition)
         if not self._can_go_by_both(item, partition):
             return False
         can_write = item.kind == "get" or self._can_write(item)
         return can_write and (item.kind in _BLIND or self._can_read(item, partition))
+
+    def _can_decide(self, item: Operation, partition: Partition) -> bool:
+        """Return whether the core has a Paxos quorum of replicas that may take part in a round.
+
+        A call may also fail because its key has siblings, or because a retry finds no receipt.
+        """
+        name, keyspace = storage_key(item.keyspace, item.key.encode()), self._keyspace_of(item)
+        if is_mixed(name) or "core RECEIPTS_MAX" in self.plan.knobs or self._held_beside(item):
+            return False
+        incarnations = [self.world.hosts[node].incarnation for node in self._core_owners(item)]
+        eligible = sum(
+            each is not None and each.acceptor.eligibility.can_prepare(partition, name)
+            for each in incarnations
+        )
+        needed = max(keyspace.r, keyspace.w, keyspace.n // 2 + 1)
+        return self.world.topology.has_conditional_writes and eligible >= needed
 
     def _can_go_by_both(self, item: Operation, partition: Partition) -> bool:
         """Return whether the core also meets the other n, r and w of a keyspace being altered."""
@@ -374,7 +396,8 @@ class Running:
         world = self.world
         name = storage_key(item.keyspace, item.key.encode())
         outcomes = [call.outcome for each, call in self.workloads.calls if each is item]
-        message = f"{item} ended {outcomes}; core {self._core}, owners {world.owners(name)}"
+        ended = outcomes or "without a result"
+        message = f"{item} ended {ended}; core {self._core}, owners {world.owners(name)}"
         world.fail(
             name, f"what the core could serve failed: {message}", name="liveness-core-serves"
         )

@@ -229,7 +229,7 @@ class CheckedPump(Pump):
         self.on_blocked = host.turn_away
         self.on_restored = lambda *response: host.restored.append(response)
         node.apply = self._checked_apply  # type: ignore[method-assign]
-        world.watch.conditional.steps.observe(node)
+        world.watch.conditional.steps.observe(host, node)
         self.known_before: Topology | None = None
         """The topology before the turn that is responding now, or None for the current one."""
         self._last_topology: Topology | None = None
@@ -332,6 +332,10 @@ class CheckedPump(Pump):
         host, world = self._host, self._world
         assert host.transport is not None
         host.transport.note_ballots(boxes)
+        if (conditional := world.watch.conditional.steps).calls_by_id:
+            for target, messages in boxes.items():
+                for message in messages:
+                    conditional.on_sent(host, target, message)
         if host.is_member:
             for target, messages in boxes.items():
                 world.watch.on_sent(self._number, target, messages)

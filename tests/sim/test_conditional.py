@@ -120,3 +120,27 @@ def test_conditional_call_that_misses_a_plain_put_is_excused_only_after_a_fault(
     else:
         with pytest.raises(Broken, match="12-sees-acknowledged"):
             stage.call(stage.nodes[0], READ, key=key)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_witness_reachable", [False, True])
+def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reachable):
+    stage = Stage()
+    world, (a, b, c) = stage.world, stage.nodes
+    stage.separate((a,), (b, c))
+    image = world.hosts[c].disk.image()
+    world.hosts[c].end()
+    world.hosts[c].start()
+    assert stage.call(b, CREATE, timeout_ms=5_000).outcome == OK
+    world.hosts[c].kill()
+    world.hosts[c].restore(image)
+    world.reconnect(a, c)
+    if not is_witness_reachable:
+        world.cut(b, c)
+    world.hosts[c].start()
+
+    read = stage.call(a, READ, timeout_ms=4_000)
+
+    stage.check()
+    assert (read.outcome == OK) != is_witness_reachable
+    assert (Excuse.UNDETECTED_ROLLBACK in world.watch.excuses.used) != is_witness_reachable

@@ -10,6 +10,7 @@ from itertools import count, filterfalse, islice
 
 import pytest
 
+from kvnode.core.conditional.round import Round
 from kvnode.core.keys import encode_key
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
@@ -97,6 +98,22 @@ def test_without_faults_every_operation_succeeds() -> None:
 
     assert verdict.violation is None
     assert {name.split()[1] for name in verdict.operations} == {"ok"}
+
+
+@pytest.mark.slow
+def test_failed_conditional_call_that_a_majority_could_decide_is_a_violation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    first = replace(quiet_plan().operations[0], kind="reserve", key="?name")
+    late = replace(first, id="late", at_us=8_000_000)
+    plan = quiet_plan(nodes=3, operations=(first, late), liveness_us=7_000_000, core=(1, 2))
+    assert run(plan).violation is None
+    monkeypatch.setattr(Round, "is_met_by", lambda self, nodes: len(nodes) == 3)
+
+    violation = run(plan).violation
+
+    assert violation is not None
+    assert violation.invariant == "liveness-core-serves"
 
 
 def test_failed_operation_that_the_healthy_nodes_could_serve_is_a_violation(
