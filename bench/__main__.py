@@ -15,7 +15,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import uvloop
+
 from bench import (
+    cas,
     compare,
     driver,
     failover,
@@ -201,6 +204,29 @@ def single_operations(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def compare_and_set(arguments: argparse.Namespace) -> int:
+    """Print the rate and the latency of compare-and-set updates of one key, for each store."""
+    where = _machine(arguments.dir)
+    wanted = Wanted(parent=arguments.dir)
+    with ExitStack() as stack:
+        targets = [stack.enter_context(starter(name)(wanted)) for name in arguments.systems]
+        runs = uvloop.run(
+            cas.measure(
+                targets,
+                callers=arguments.callers,
+                seconds=arguments.seconds,
+                warm_s=arguments.warm,
+                rounds=arguments.rounds,
+                report=lambda line: print(line, file=sys.stderr, flush=True),
+            )
+        )
+    notes = {target.name: target.notes for target in targets}
+    made = cas.document(machine=where, settings=_kept(arguments), notes=notes, runs=runs)
+    print(report.aligned(cas.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -225,6 +251,7 @@ _DOES = {
     "growth": grow,
     "start": start,
     "single": single_operations,
+    "cas": compare_and_set,
     "page": draw,
     "top": top,
 }

@@ -6,11 +6,12 @@ Invalid arguments are rejected here, before any process is started.
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import profiler
+from bench import cas, profiler
 from bench.compare import FIGURES
 from bench.target import SYSTEMS
 from kvnode.bench import keys
@@ -85,6 +86,25 @@ def _add_single(parser: argparse.ArgumentParser) -> None:
         "--keys", type=_positive, default=100, metavar="N", help="operations of each kind per round"
     )
     parser.add_argument("--rounds", type=_positive, default=9, metavar="N")
+    _add_folder(parser)
+
+
+def _add_cas(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--systems",
+        type=_several(_word(cas.SYSTEMS)),
+        default=("kvnode",),
+        metavar=",".join(cas.SYSTEMS),
+    )
+    parser.add_argument("--callers", type=_several(_positive), default=(1, 50), metavar="N,...")
+    parser.add_argument("--seconds", type=_duration, default=2.0, help="duration of each run")
+    parser.add_argument(
+        "--warm",
+        type=float,
+        default=1.0,
+        help="seconds of warm-up for each store; Cassandra gets at least 30, unless this is 0",
+    )
+    parser.add_argument("--rounds", type=_positive, default=3, metavar="N")
     _add_folder(parser)
 
 
@@ -255,6 +275,13 @@ def _positive(text: str) -> int:
     return number
 
 
+def _duration(text: str) -> float:
+    seconds = float(text)
+    if not 0 < seconds < math.inf:
+        raise argparse.ArgumentTypeError(f"must be a positive number of seconds, not {text}")
+    return seconds
+
+
 def _word(known: Sequence[str] | dict[str, Any]) -> Callable[[str], str]:
     def read(text: str) -> str:
         if text not in known:
@@ -282,6 +309,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "growth": ("measure clusters of several sizes", _add_growth),
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "single": ("measure each kind of operation with one request in flight", _add_single),
+    "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),
 }

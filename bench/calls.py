@@ -166,9 +166,11 @@ def totals(results: Mapping[str, PerOperation]) -> str:
     """Format the calls per operation, in total and per process."""
     rows = {name: {"total": sum(one.values()), **by_process(one)} for name, one in results.items()}
     columns = list(dict.fromkeys(column for row in rows.values() for column in row))
-    lines = [" " * 6 + "".join(f"{column:>8}" for column in columns)]
+    width = max(map(len, rows))
+    lines = [" " * width + "".join(f"{column:>8}" for column in columns)]
     for name, row in rows.items():
-        lines.append(f"{name:6}" + "".join(f"{row.get(column, 0):8,.0f}" for column in columns))
+        cells = (f"{row.get(column, 0):8,.0f}" for column in columns)
+        lines.append(name.ljust(width) + "".join(cells))
     return "\n".join(lines)
 
 
@@ -211,9 +213,11 @@ def main(words: Sequence[str] | None = None) -> int:
             parser.error(f"{given.checkout} is not a checkout of kvnode")
         _run_in(given.checkout, checkout.parse_known_args(words)[1])
     client = "Client" if given.sync else "AsyncClient"
+    # Another checkout's client may predate some of the operations.
+    available = [name for name in OPERATIONS if name == "range" or hasattr(kvclient.Client, name)]
     try:
         results = measure(
-            given.only or OPERATIONS, rounds=given.rounds, client=client, callers=given.callers
+            given.only or available, rounds=given.rounds, client=client, callers=given.callers
         )
     except (BenchError, kvclient.KVError) as error:
         print(f"bench.calls: {error}", file=sys.stderr)

@@ -12,7 +12,7 @@ import uvloop
 
 import kvclient
 
-OPERATIONS = ("put", "get", "incr", "touch", "range")
+OPERATIONS = ("put", "get", "incr", "touch", "range", "put_if", "get_latest", "next_number")
 Run: TypeAlias = Callable[[str], list[float]]
 """Runs the named operation once on each key, and returns the latencies in seconds."""
 
@@ -24,8 +24,23 @@ _TTL_S = 3600
 def _operations(
     db: Any, keys: Sequence[str], collect: Callable[[Any], Any]
 ) -> dict[str, Callable[[str], Any]]:
-    """Return each operation as a function of a key, for either kind of client."""
+    """Return each operation as a function of a key, for either kind of client.
+
+    The conditional operations have keys of their own, which get no plain writes. The first call on
+    such a key creates it, during the warm-up, so the other operations also run on older checkouts.
+    """
     collections = {key: db.collection(key) for key in keys}
+    registers: dict[str, str] = {}
+
+    def put_if(key: str) -> Any:
+        if key in registers:
+            return db.put_if(registers[key], _VALUE, equals=_VALUE)
+        registers[key] = f"register-{type(db).__name__}-{key}"
+        return db.put_if(registers[key], _VALUE, absent=True)
+
+    def get_latest(key: str) -> Any:
+        return db.get_latest(registers[key]) if key in registers else put_if(key)
+
     return {
         "load values": lambda key: db.put_many([(key, _VALUE), (f"touched-{key}", _VALUE)]),
         "load entries": lambda key: collections[key].put_many(_ENTRIES),
@@ -34,6 +49,9 @@ def _operations(
         "incr": lambda key: db.incr(f"counter-{key}"),
         "touch": lambda key: db.touch(f"touched-{key}", ttl=_TTL_S),
         "range": lambda key: collect(collections[key].range(limit=len(_ENTRIES))),
+        "put_if": put_if,
+        "get_latest": get_latest,
+        "next_number": lambda key: db.next_number(f"sequence-{key}"),
     }
 
 

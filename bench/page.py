@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import growth, scale, single, starting
+from bench import cas, growth, scale, single, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
@@ -186,6 +186,19 @@ def _single(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     return [*lines, *_markdown_tables([single.table(document)])], []
 
 
+def _compared_and_set(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "All callers increment one counter. `CAS` starts from the value that the caller saw last,\n"
+        "and `read + CAS` reads the key first. Both retry with the value that a failed condition\n"
+        "returns. `next_number` is not a compare-and-set: kvnode computes the number itself, so\n"
+        "no attempt fails. Only successful updates count, and their latency includes all retries.\n"
+        "Errors are attempts that timed out or failed otherwise, in all rounds together.\n"
+    )
+    title = f"Compare-and-set of one key on {listed([*document['notes']])}"
+    lines = [*_origin(name, document, title), about, *_notes(document["notes"])]
+    return [*lines, *_markdown_tables([cas.table(document)])], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -201,6 +214,7 @@ _SECTIONS = {
     "scale": _scaled,
     "start": _started,
     "single": _single,
+    "cas": _compared_and_set,
 }
 
 

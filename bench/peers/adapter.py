@@ -9,6 +9,15 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+
+class Versioned(NamedTuple):
+    """The state of a key that a compare-and-set expects (see bench/cas.py)."""
+
+    value: bytes
+    version: int = 0
+    """0 for a store whose conditions compare the value."""
 
 
 class Peer(ABC):

@@ -10,7 +10,8 @@ statements. The synced setting uses `commitlog_sync: batch`. The default is `per
 acknowledges a write up to 10 s before it is synced.
 
 A read-modify-write is a plain read and a write, so it silently overwrites concurrent writes.
-Detecting those would take a Paxos round.
+Detecting those takes a lightweight transaction, which `swap` measures. The nodes use Paxos v2,
+which needs fewer round trips than the default, v1.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ from cassandra.cluster import (
     Session,
 )
 from cassandra.policies import DCAwareRoundRobinPolicy, TokenAwarePolicy
+from cassandra.protocol import ErrorMessage
 from cassandra.query import SimpleStatement
 
-from bench.peers.adapter import Peer
+from bench.peers.adapter import Peer, Versioned
 from bench.peers.processes import Processes, cache, is_listening, processes, program
 from bench.target import BenchError, Target, Wanted
 from kvnode.bench.store import TIMEOUT_S, Options
@@ -62,6 +64,7 @@ rpc_address: {host}
 storage_port: {peer_port}
 native_transport_port: {port}
 auto_bootstrap: false
+paxos_variant: v2
 data_file_directories: [{folder}/data]
 commitlog_directory: {folder}/commitlog
 saved_caches_directory: {folder}/caches
@@ -231,7 +234,14 @@ def _cluster(hosts: Sequence[str]) -> Cluster:
         consistency_level=ConsistencyLevel.QUORUM,
         request_timeout=TIMEOUT_S,
     )
-    return Cluster(hosts, port=PORT, execution_profiles={EXEC_PROFILE_DEFAULT: profile})
+    return Cluster(
+        hosts,
+        port=PORT,
+        execution_profiles={EXEC_PROFILE_DEFAULT: profile},
+        # A JVM that has just started can take longer to respond than the driver's defaults allow.
+        connect_timeout=TIMEOUT_S,
+        control_connection_timeout=TIMEOUT_S,
+    )
 
 
 class Cassandra(Peer):
@@ -239,6 +249,7 @@ class Cassandra(Peer):
 
     failures: tuple[type[Exception], ...] = (
         DriverException,
+        ErrorMessage,  # The driver has no class for a transaction whose outcome is unknown.
         OperationTimedOut,
         NoHostAvailable,
         TimeoutError,
@@ -252,6 +263,8 @@ class Cassandra(Peer):
         self._get = self._session.prepare("SELECT v FROM kv WHERE k = ?")
         self._insert = self._session.prepare("INSERT INTO rows (c, k, v) VALUES (?, ?, ?)")
         self._scan = self._session.prepare("SELECT v FROM rows WHERE c = ? AND k >= ? LIMIT ?")
+        self._create = self._session.prepare("INSERT INTO kv (k, v) VALUES (?, ?) IF NOT EXISTS")
+        self._swap = self._session.prepare("UPDATE kv SET v = ? WHERE k = ? IF v = ?")
 
     async def put(self, key: bytes, value: bytes, /) -> None:
         """Set a key at QUORUM."""
@@ -267,6 +280,20 @@ class Cassandra(Peer):
         found = await self.get(key)
         await self.put(key, value)
         return found is not None
+
+    async def create(self, key: bytes, value: bytes) -> None:
+        """Set a key that does not exist yet, in a lightweight transaction."""
+        await self._done(self._create, key, value)
+
+    async def read(self, key: bytes) -> Versioned:
+        """Read a key at QUORUM. That is cheaper than SERIAL, and `swap` checks the value anyway."""
+        (row,) = await self._done(self._get, key)
+        return Versioned(row.v)
+
+    async def swap(self, key: bytes, expected: Versioned, value: bytes) -> tuple[bool, Versioned]:
+        """Set a key if its value is unchanged, in a lightweight transaction."""
+        (row,) = await self._done(self._swap, value, key, expected.value)
+        return row.applied, Versioned(value if row.applied else row.v)
 
     async def insert(self, collection: bytes, key: bytes, value: bytes) -> object:
         """Set a row, by its clustering column, at QUORUM."""

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 import aetcd
 import grpc
 
-from bench.peers.adapter import Peer
+from bench.peers.adapter import Peer, Versioned
 from bench.peers.processes import Processes, free_ports, processes, program
 from bench.target import Target, Wanted
 from kvnode.bench.store import TIMEOUT_S, Options
@@ -106,6 +106,28 @@ class Etcd(Peer):
             if done:
                 return True
         return False
+
+    async def create(self, key: bytes, value: bytes) -> None:
+        """Set a key that does not exist yet."""
+        await self._db.put(key, value)
+
+    async def read(self, key: bytes) -> Versioned:
+        """Return a key's value and revision, linearizably."""
+        found = await self._db.get(key)
+        return Versioned(found.value, found.mod_revision)
+
+    async def swap(self, key: bytes, expected: Versioned, value: bytes) -> tuple[bool, Versioned]:
+        """Set a key if its revision is unchanged, and otherwise read it, in one transaction."""
+        has = self._db.transactions
+        is_done, (response,) = await self._db.transaction(
+            compare=[has.mod(key) == expected.version],
+            success=[has.put(key, value)],
+            failure=[has.get(key)],
+        )
+        if is_done:
+            return True, Versioned(value, response.response_put.header.revision)
+        ((current, found),) = response
+        return False, Versioned(current, found.mod_revision)
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Read the keys in one transaction. By default etcd allows up to 128."""
