@@ -53,7 +53,7 @@ class CompactableStore(Protocol):
         """Change the options of a column family."""
 
     def write_out(self, family: Family) -> None:
-        """Start flushing the memtables to files."""
+        """Start flushing one column family's memtables to files."""
 
     def write(self, changes: list[Change]) -> None:
         """Apply changes."""
@@ -112,7 +112,11 @@ class Compactor:
                 store.set_options(each, {"level0_file_num_compaction_trigger": str(most)})
         self._written, self._merges_each = written, merges_each
         if is_due:
-            for each in reversed(families):  # chunks before the records that refer to them
+            # The write-ahead log is kept until every column family has been flushed. Writes go on
+            # meanwhile, so the records come last: the flushed node clocks then cover no others.
+            # The chunks come before the records that refer to them.
+            others = [each for each in store.families if each not in families]
+            for each in (*others, *reversed(families)):
                 store.write_out(each)
 
     def _is_emptied_due(self, *, is_needed: bool) -> bool:

@@ -325,9 +325,8 @@ class RocksStore:
             self._families[family].set_options(options)
 
     def write_out(self, family: Family) -> None:
-        """Start flushing the memtables to files, without waiting."""
-        # With atomic flush, flushing one column family flushes all of them. `Rdict.flush` on the
-        # database itself would flush only the default family.
+        """Start flushing one column family's memtables to files, without waiting."""
+        # Atomic flush does not extend a manual flush to the other column families.
         with _translated():
             self._families[family].flush(wait=False)
 

@@ -89,6 +89,22 @@ def test_consecutive_range_deletions_share_one_compaction_unless_space_is_low(
     assert short.triggers == ["1"]
 
 
+def test_write_ahead_log_of_deleted_records_is_removed_when_idle(tmp_path: Path) -> None:
+    """A log stays on disk for as long as any column family has changes in it that are unflushed."""
+    with closing(RocksStore(tmp_path / "store", tuning=Tuning())) as store:
+        names = [b"%08d" % number for number in range(4_000)]
+        store.write_blocking([(Family.TOMBSTONES, b"index", b"entry")])
+        store.write_blocking([(Family.RECORDS, name, os.urandom(1_000)) for name in names])
+        store.write_blocking([(Family.RECORDS, name, None) for name in names])
+        (log,) = (tmp_path / "store").glob("*.log")
+
+        def is_removed() -> bool:
+            store.tidy()
+            return not log.exists()
+
+        wait_until(is_removed)
+
+
 def test_range_deletion_is_compacted_even_on_a_large_disk(tmp_path: Path) -> None:
     """RocksDB counts a range deletion as one change, which would never trigger a compaction."""
     with closing(RocksStore(tmp_path / "store", tuning=Tuning(write_buffer=4 * _MIB))) as store:
