@@ -51,6 +51,7 @@ def _rolling(name: str, kind: str) -> Job:
 
 
 COMMAND = "tests/cluster/test_command.py"
+CONDITIONAL = "tests/cluster/test_conditional_load.py"
 HINTS = "tests/cluster/test_hints.py"
 SLOW = "tests/cluster/test_slow_nodes.py"
 MUTANTS = "tests/sim/test_mutants.py"
@@ -97,6 +98,17 @@ JOBS = (
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
     Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_of_one_node",)),
+    Job("sequence", (
+        f"{CONDITIONAL}::test_no_number_is_given_twice_while_nodes_are_killed_in_turn",
+    )),
+    Job("queue", (f"{CONDITIONAL}::test_eight_workers_claim_every_job_once",)),
+    Job("released locks", (f"{CONDITIONAL}::test_released_locks_leave_nothing_behind",)),
+    Job("busy lock", (
+        f"{CONDITIONAL}::test_busy_lock_delays_neither_purging_nor_a_wiped_replica",
+    )),
+    Job("sequence and n", (
+        f"{CONDITIONAL}::test_numbers_stay_unique_while_n_is_lowered_and_raised",
+    )),
     # These run at CI's size. The tests that scale up have jobs of their own.
     Job("every test on real processes", ("tests/cluster",), runs=3, settings={VARIABLE: "0"}),
     Job("unit tests", ("tests/unit", "tests/contract"), runs=3, settings={VARIABLE: "0"}),

@@ -1,0 +1,335 @@
+"""Sequences, queues and locks on real nodes: under load, with faults, and with other features.
+
+In CI the tests are small and share one cluster, and any error that the guarantees allow is
+tolerated. In a soak each has its full size and a new cluster, and no call may fail.
+"""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import time
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+import kvclient
+from tests.support.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
+from tests.support.measurements import report_measurements
+from tests.support.nodes import Nodes, until, wait_for_topology
+from tests.support.pressure import resident_mib
+from tests.support.scale import is_soak, lasting, scaled, soak_bound
+
+pytestmark = pytest.mark.slow
+
+QUICK_PURGING = """
+[limits]
+max_skew_ms = 1000
+exchange_interval_ms = 1000
+exchange_grace_ms = 300
+"""
+MIB = 1 << 20
+DISK_SLACK_MIB = 4
+"""RocksDB's own log grows, and a node does not compact in order to free a mebibyte or so."""
+MEMORY_SLACK_MIB = 64
+"""The block cache stays filled, and the allocator keeps some of the memory that is freed."""
+_names = (f"space{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def _shared(tmp_path_factory):
+    nodes = Nodes(tmp_path_factory.mktemp("conditional") / "cluster", 3, settings=QUICK_PURGING)
+    try:
+        yield nodes
+    finally:
+        nodes.close()
+
+
+@pytest.fixture
+def settings():
+    """The settings of a soak's cluster. Tests that wait for purging override the defaults."""
+    return ""
+
+
+@pytest.fixture
+def nodes(_shared, cluster, settings):
+    if is_soak():
+        return cluster(3, settings=settings)
+    _shared.start()
+    _shared.wait_linked()
+    return _shared
+
+
+@pytest.fixture
+def db(nodes):
+    with nodes.client(timeout=TIMEOUT_S) as client:
+        yield client
+
+
+@pytest.fixture
+def space(db):
+    """Return the name of a new keyspace, and drop the keyspace afterwards."""
+    name = next(_names)
+    change(db, db.create_keyspace, name)
+    latest(db.keyspace(name), "absent")  # The first conditional call changes the topology.
+    yield name
+    change(db, db.drop_keyspace, name)
+
+
+def change(db, method, name, **settings):
+    """Change a keyspace, and wait until the change is complete on all nodes."""
+    method(name, **settings)
+    until(lambda: db.transfers().is_over, within_s=STUCK_S, what="the end of the change")
+    wait_for_topology(db)
+
+
+def latest(keys, key):
+    """Return the result of `get_latest`, as soon as a majority of the replicas is available."""
+
+    def read():
+        with suppress(kvclient.Unavailable):
+            return [keys.get_latest(key)]
+        return None
+
+    return until(read, what="a linearizable read")[0]
+
+
+def ensure(keys, key, value):
+    """Create a key with a conditional write, or delete it if `value` is None. Return its state."""
+    while ((found := latest(keys, key)) is None) != (value is None):
+        with suppress(kvclient.Uncertain, kvclient.Unavailable, kvclient.ConditionFailed):
+            if value is None:
+                keys.delete_if(key, present=True)
+            else:
+                keys.put_if(key, value, absent=True)
+    return found
+
+
+def restart(nodes, name):
+    nodes.start(name)
+    nodes.wait_linked()
+    until(lambda: nodes.metric(name, "proven"), within_s=STUCK_S, what=f"{name} catching up")
+
+
+def wait_for_records(nodes, *, at_most):
+    def are_purged():
+        return all(nodes.status(name).records <= at_most for name in nodes.ids)
+
+    until(are_purged, within_s=STUCK_S, what=f"purging all but {at_most} records")
+
+
+def report(what, callers, **measurements):
+    """Report a run's measurements. In a soak, no call may have failed."""
+    longest_ms, failed = round(1e3 * callers.longest_s), dict(callers.errors) or 0
+    report_measurements(
+        what, calls=callers.done, failed=failed, longest_ms=longest_ms, **measurements
+    )
+    soak_bound("failed calls", callers.errors.total(), at_most=0)
+
+
+class Sequence:
+    """Takes numbers from one key, and checks that each exceeds all that were returned before."""
+
+    def __init__(self, space, collection=None):
+        self.space, self.collection = space, collection
+        self.numbers, self.highest = [], 0
+
+    async def take(self, db):
+        keys, floor = db.keyspace(self.space), self.highest
+        keys = keys.collection(self.collection) if self.collection else keys
+        number = await keys.next_number("sequence")
+        assert number > floor
+        self.numbers.append(number)
+        self.highest = max(self.highest, number)
+
+    def check(self):
+        assert self.numbers
+        assert [number for number, count in Counter(self.numbers).items() if count > 1] == []
+
+
+# ---- sequences and queues ----
+
+
+def test_no_number_is_given_twice_while_nodes_are_killed_in_turn(nodes, space):
+    sequence, clients, calls = Sequence(space), scaled(10, soak=50), scaled(50, soak=2_000)
+    began = time.monotonic()
+    with calling(nodes, [sequence.take] * clients) as callers:
+        first = busiest_proposer(nodes, callers)
+        in_turn = itertools.cycle([first, *(name for name in nodes.ids if name != first)])
+        victims = list(itertools.islice(in_turn, lasting(2, soak_s=12)))
+        for victim in victims:
+            callers.wait_for(calls)
+            nodes.kill(victim)
+            callers.wait_for(calls)
+            restart(nodes, victim)
+        callers.wait_for(calls)
+    sequence.check()
+    report(
+        f"{clients} clients on one sequence",
+        callers,
+        kills=len(victims),
+        calls_per_s=round(callers.done / (time.monotonic() - began)),
+        gaps=sequence.highest - len(sequence.numbers),
+    )
+    soak_bound("the longest call, s", callers.longest_s, at_most=1)
+
+
+@pytest.mark.parametrize("fault", ["healthy", "killed"])
+def test_eight_workers_claim_every_job_once(nodes, db, space, fault):
+    jobs = {b"job%06d" % number: b"%d" % number for number in range(lasting(80, soak_s=10_000))}
+    db.keyspace(space).collection("jobs").put_many(list(jobs.items()))
+    db.wait_converged(STUCK_S)
+    claimed, uncertain = [], []
+
+    async def claim(worker):
+        try:
+            job = await worker.keyspace(space).collection("jobs").claim()
+        except kvclient.Uncertain as error:
+            uncertain.append(error.entry.key)
+            raise
+        if job is not None:
+            assert job.value == jobs[job.key]
+            claimed.append(job.key)
+        return job is not None
+
+    began = time.monotonic()
+    with calling(nodes, [claim] * 8) as callers:
+        if fault == "killed":
+            victim = busiest_proposer(nodes, callers, len(jobs) // 4)
+            nodes.kill(victim)
+            callers.wait_for(len(jobs) // 4)
+            restart(nodes, victim)
+        callers.join()
+    jobs_per_s = round(len(claimed) / (time.monotonic() - began))
+    assert [key for key, count in Counter(claimed).items() if count > 1] == []
+    assert {*claimed, *uncertain} == set(jobs)
+    assert db.keyspace(space).collection("jobs").count() <= len(uncertain)
+    report(f"8 workers, {fault}", callers, jobs=len(jobs), jobs_per_s=jobs_per_s)
+
+
+# ---- purging ----
+
+
+def disk_mib(nodes, name):
+    """Return the size of a node's store, including its write-ahead logs."""
+    size = 0
+    for path in nodes.store(name).rglob("*"):
+        with suppress(FileNotFoundError):  # A compaction has removed the file.
+            size += path.stat().st_size
+    return size / MIB
+
+
+def footprint(nodes):
+    """Return the highest disk usage and the highest resident memory among the nodes, in MiB."""
+    disk = max(disk_mib(nodes, name) for name in nodes.ids)
+    return round(disk, 1), round(max(resident_mib(nodes.pid(name)) for name in nodes.ids))
+
+
+@pytest.mark.parametrize("settings", [QUICK_PURGING], ids=["quick"])
+def test_released_locks_leave_nothing_behind(nodes, space):
+    count = lasting(200, soak_s=100_000)
+    keys = (f"lock{number}" for number in range(count))
+
+    async def lock(db):
+        if (key := next(keys, None)) is not None:
+            async with db.keyspace(space).lock(key, ttl=30):
+                pass
+        return key is not None
+
+    wait_for_records(nodes, at_most=0)
+    before, began = footprint(nodes), time.monotonic()
+    with calling(nodes, [lock] * scaled(16, soak=256), clients=1) as callers:
+        callers.join()
+    peak, released = footprint(nodes), time.monotonic()
+    wait_for_records(nodes, at_most=0)
+    until(
+        lambda: not any(nodes.metric(name, "reaped_remembered") for name in nodes.ids),
+        within_s=STUCK_S,
+        what="forgetting the purged keys",
+    )
+    purged_s = time.monotonic() - released
+    # An idle node flushes and compacts by itself, unless that would free too little.
+    deadline = time.monotonic() + scaled(0, soak=40)
+    until(lambda: footprint(nodes)[0] <= before[0] + DISK_SLACK_MIB or time.monotonic() > deadline)
+    after = footprint(nodes)
+    report(
+        f"{count:,} locks",
+        callers,
+        locks_per_s=round(count / (released - began)),
+        purged_after_s=round(purged_s),
+        disk_MiB=f"{before[0]} -> {peak[0]} -> {after[0]}",
+        memory_MiB=f"{before[1]} -> {peak[1]} -> {after[1]}",
+    )
+    soak_bound("growth of the disk usage, MiB", after[0] - before[0], at_most=DISK_SLACK_MIB)
+    soak_bound("growth of the memory, MiB", after[1] - before[1], at_most=MEMORY_SLACK_MIB)
+
+
+@pytest.mark.parametrize("settings", [QUICK_PURGING], ids=["quick"])
+def test_busy_lock_delays_neither_purging_nor_a_wiped_replica(nodes, db, space):
+    # All entries of a collection are in one partition. The sequence always has a round in flight.
+    entries, sequence = db.keyspace(space).collection("busy"), Sequence(space, "busy")
+    tokens, count = [], lasting(3, soak_s=300)
+
+    async def lock(holder):
+        async with holder.keyspace(space).collection("busy").lock("lock", wait=STUCK_S) as lease:
+            tokens.append(lease.token)
+
+    def delete_and_purge(prefix):
+        for key in (f"{prefix}{number}" for number in range(count)):
+            ensure(entries, key, b"doomed")
+            ensure(entries, key, None)
+            with suppress(kvclient.Uncertain):
+                entries.delete(f"plain {key}")
+        began = time.monotonic()
+        wait_for_records(nodes, at_most=3)  # The lock, the sequence and "kept" remain.
+        return round(time.monotonic() - began, 1)
+
+    kept = ensure(entries, "kept", b"value")
+    with calling(nodes, [lock, *[sequence.take] * scaled(2, soak=8)]) as callers:
+        victim = busiest_proposer(nodes, callers)
+        purged_s = delete_and_purge("before")
+        epoch = max(nodes.status(name).epoch for name in nodes.ids)
+        nodes.kill(victim)
+        shutil.rmtree(nodes.store(victim))
+        began = time.monotonic()
+        restart(nodes, victim)
+        until(
+            lambda: all(nodes.status(name).epoch > epoch for name in nodes.ids),
+            what="the epoch that names the new store",
+        )
+        caught_up_s = round(time.monotonic() - began, 1)
+        # Tombstones of the new epoch are purged only once the wiped replica is a full acceptor
+        # again, which it must be before another node may fail.
+        purged_again_s = delete_and_purge("after")
+        other = next(name for name in nodes.ids if name != victim)
+        nodes.kill(other)
+        callers.wait_for(20)
+        assert latest(entries, "kept") == kept
+        restart(nodes, other)
+    sequence.check()
+    assert tokens
+    assert tokens == sorted(set(tokens))
+    report(
+        "busy lock",
+        callers,
+        locks=len(tokens),
+        purged_after_s=purged_s,
+        caught_up_after_s=caught_up_s,
+        purged_again_after_s=purged_again_s,
+    )
+    soak_bound("the longest wait, s", max(purged_s, caught_up_s, purged_again_s), at_most=20)
+
+
+# ---- with other features ----
+
+
+def test_numbers_stay_unique_while_n_is_lowered_and_raised(nodes, db, space):
+    sequence = Sequence(space)
+    with calling(nodes, [sequence.take] * scaled(2, soak=16)) as callers:
+        for n in (1, 3, 2, 3, 1, 2, 3)[: scaled(2, soak=7)]:
+            callers.wait_for(scaled(10, soak=500))
+            change(db, db.alter_keyspace, space, n=n, r=n // 2 + 1, w=n // 2 + 1)
+        callers.wait_for(10)
+    sequence.check()
+    report("altering n", callers, gaps=sequence.highest - len(sequence.numbers))
