@@ -14,7 +14,7 @@ from kvclient.errors import Unavailable, Uncertain
 from kvclient.testing import linearizability
 from kvclient.testing.checks import Kind, check
 from kvclient.testing.history import HistoryError, Recorder, read
-from kvclient.testing.linearizability import check_key, counterexample
+from kvclient.testing.linearizability import check_key, counterexample, search
 from kvnode.cli.main import main
 from tests.support.register_histories import REGISTER, SEQUENCE, replay, valid_history
 
@@ -112,12 +112,14 @@ def test_violation_is_reported_even_if_it_cannot_be_reduced(monkeypatch):
     assert len(finding.counterexample) == 2
 
 
-def test_search_gives_up_on_a_history_with_exponentially_many_orders():
+@pytest.mark.parametrize(("steps", "branches"), [(50_000, 1 << 60), (1 << 60, 100)])
+def test_search_gives_up_on_a_history_with_exponentially_many_orders(steps, branches, monkeypatch):
+    monkeypatch.setattr(search, "BRANCHES_MAX", branches)
     recorder = Recorder()
     for op in [recorder.invoke(n, "put", KEY, value=str(n)) for n in range(40)]:
         recorder.ok(op)
 
-    result = check_key(recorder.history.ops, max_steps=50_000)
+    result = check_key(recorder.history.ops, max_steps=steps)
 
     assert (result.status, result.is_linearizable) == ("undecided", False)
 

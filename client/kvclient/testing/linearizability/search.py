@@ -35,9 +35,12 @@ from kvclient.testing.linearizability.model import (
     number_of,
 )
 
+BRANCHES_MAX = 100_000
+"""The number of distinct branches at which the search gives up, to limit its memory."""
+
 
 class OutOfSteps(Exception):
-    """The search has used up its budget."""
+    """The search has used up its budget, or has too many branches."""
 
 
 @dataclass(slots=True)
@@ -77,6 +80,8 @@ class _Branches:
         value, version, is_exact = new.state
         group = self._groups.setdefault((value, version if is_exact else None, new.applied), [])
         self._budget.spend(1 + len(group))
+        if len(self._groups) > BRANCHES_MAX:
+            raise OutOfSteps
         if group:
             if any(_is_as_good(old, new) for old in group):
                 return False
