@@ -310,7 +310,11 @@ class ConditionalSteps:
             return
         for was in [known.by_dot[one.dot] for one in old.versions if one not in new.versions]:
             if not proposals and was.version.is_absence(cluster.wall_ms + cluster.watch.lead_ms):
-                known.reaped |= was.lineage
+                # A proposal below a chosen one is not reaped, but dropped as superseded.
+                if all(chosen.rank <= was.rank for chosen in known.acknowledged):
+                    known.reaped |= was.lineage
+            elif was.bit & known.reaped:
+                continue  # The replica held an outdated copy of a key that has been reaped.
             elif was.bit & known.chosen and not any(_rank(one) > was.rank for one in proposals):
                 text = f"node {node} drops the chosen {brief_version(was.version)}"
                 self.report("12-chosen-stays", key, f"{text}, and holds no higher version")
