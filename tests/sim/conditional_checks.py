@@ -22,7 +22,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import wall_ms
 from kvproto.conditional import Action
 from tests.sim.conditional_steps import ConditionalSteps
-from tests.sim.excuses import Excuse, Finding, Granted
+from tests.sim.excuses import ALL, Excuse, Finding, Granted
 from tests.sim.history import NOT_APPLIED, OK, Read, Write
 from tests.sim.keys import is_mixed
 from tests.sim.linearizability import ConditionalCall, find_misfit
@@ -136,18 +136,43 @@ class ConditionalChecks:
 
     def describe_remains(self) -> str:
         """Describe a record of a deleted or expired key that is due to be reaped, or return ""."""
+        finding = self.find_remains(ALL)
+        return "" if finding is None else finding.message
+
+    def find_remains(self, granted: Granted) -> Finding | None:
+        """Find a record of a deleted or expired key that is due to be reaped."""
         cluster = self._cluster
         due_ms = cluster.wall_ms + _SOON_MS - cluster.limits.max_skew_ms
         for key in self._calls:
             for node in cluster.hosts:
                 record = self._record(node, key)
-                if record.versions and all(
+                is_due = record.versions and all(
                     one.is_absence(cluster.wall_ms)
                     and max(wall_ms(one.timestamp), one.expires_ms) < due_ms
                     for one in record.versions
-                ):
-                    return f"node {node} holds {brief_record(record)} of {brief_key(key)}"
-        return ""
+                )
+                if is_due and not self._has_permanent_gap(key, record, granted):
+                    text = f"node {node} holds {brief_record(record)} of {brief_key(key)}"
+                    return Finding("12-nothing-remains", text)
+        return None
+
+    def _has_permanent_gap(self, key: StorageKey, record: Record, granted: Granted) -> bool:
+        """Return whether a replica's node clock may never cover a record's context."""
+        cluster, partition = self._cluster, self._cluster.partition_of(key)
+        incarnations = [cluster.hosts[node].incarnation for node in cluster.owners(key)]
+        replicas = [each.replica for each in incarnations if each is not None]
+        lacking = [
+            {missing.actor for missing in replica.node_clock.lacks(partition, record.context)}
+            for replica in replicas
+        ]
+        if not any(lacking):
+            return False
+        # Only the process that issued a dot can vouch for it once no other replica has seen it.
+        is_lost = set.intersection(*lacking) - {replica.actor for replica in replicas}
+        factors = {space.n for each in cluster.epochs.values() for space in each.keyspaces}
+        return (Excuse.LOST_DOT in granted and bool(is_lost)) or (
+            Excuse.MIXED_REPLICATION in granted and len(factors) > 1
+        )
 
     def _record(self, node: int, key: StorageKey) -> Record:
         (data,) = self._cluster.hosts[node].engine.multi_get(Family.RECORDS, (key,))

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
+from kvnode.core.background_messages import RootsRequest
 from kvnode.core.batch import Family
 from kvnode.core.messages import ClientWrite, PeerMessage, ReplicaRead, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
@@ -56,6 +57,11 @@ def is_repair(message: PeerMessage) -> bool:
         return message.key == NAME and not message.ballot
     is_write = type(message) is ReplicaWrite and message.key == NAME
     return is_write and message.kind is WriteKind.REPAIR
+
+
+def is_exchange(message: PeerMessage) -> bool:
+    """Select the requests that begin an anti-entropy exchange."""
+    return type(message) is RootsRequest
 
 
 def is_topology_vote(message: PeerMessage) -> bool:

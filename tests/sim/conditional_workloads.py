@@ -96,6 +96,7 @@ class ConditionalWorkloads:
         """Check a healed cluster: deleted keys disappear, and each history fits its final read."""
         world, checks = self._world, self._world.watch.conditional
         wait_until(world, checks.describe_remains, "12-nothing-remains")
+        world.watch.excuses.judge(checks.find_remains)  # This only counts the excuses.
         for name, (keyspace, key) in self._keys.items():
             reads = (run_call(reader, key, READ, keyspace=keyspace) for _ in range(_FINAL_READS))
             if not any(read.outcome == OK for read in reads) and not checks.has_siblings(name):

@@ -36,6 +36,7 @@ class Excuse(StrEnum):
     TOUCH_MISSES_SIBLING = "touch-misses-sibling"
     MIXED_WRITES = "mixed-writes"
     UNDETECTED_ROLLBACK = "undetected-rollback"
+    LOST_DOT = "lost-dot"
 
 
 Granted = frozenset[Excuse]

@@ -16,10 +16,19 @@ from kvproto.conditional import Action, Condition, ConditionalRequest
 from tests.sim import healing
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
-from tests.sim.conditional_stage import KEY, NAME, NEIGHBOUR, SECOND_US, Stage, is_repair
+from tests.sim.conditional_stage import (
+    KEY,
+    NAME,
+    NEIGHBOUR,
+    SECOND_US,
+    Stage,
+    is_accept,
+    is_exchange,
+    is_repair,
+)
 from tests.sim.conditional_workloads import KINDS, READ, ConditionalWorkloads
 from tests.sim.excuses import Excuse
-from tests.sim.history import OK, Read
+from tests.sim.history import OK, UNCERTAIN, Read
 from tests.sim.plan import Operation
 from tests.sim.story import Broken
 
@@ -144,3 +153,23 @@ def test_restored_replica_loses_a_write_only_if_no_peer_notices(is_witness_reach
     stage.check()
     assert (read.outcome == OK) != is_witness_reachable
     assert (Excuse.UNDETECTED_ROLLBACK in world.watch.excuses.used) != is_witness_reachable
+
+
+@pytest.mark.slow
+def test_tombstone_may_stay_if_an_earlier_proposal_was_lost_with_its_proposer():
+    stage = Stage()
+    a = stage.nodes[0]
+    assert stage.call(a, CREATE, key=NEIGHBOUR).outcome == OK
+    stage.hold(is_exchange)
+    stage.hold(is_accept, a)
+    assert stage.call(a, CREATE).outcome == UNCERTAIN
+    stage.allow(is_accept)
+    assert stage.call(a, DELETE, key=NEIGHBOUR).outcome == OK
+    stage.wipe(a)
+    stage.allow(is_exchange)
+    stage.allow(is_repair)
+    stage.world.run(8 * SECOND_US)
+
+    workloads_on(stage).check_healed(stage.client(*stage.nodes))
+
+    assert stage.world.watch.excuses.used == {Excuse.LOST_DOT: 1}
