@@ -5,6 +5,8 @@ from collections import Counter
 import pytest
 
 from kvclient.testing.linearizability import check_key
+from kvclient.testing.linearizability.model import calls_of
+from kvclient.testing.linearizability.search import Budget, find_dead_end
 from tests.support.register_histories import (
     PLAIN,
     REGISTER,
@@ -43,6 +45,8 @@ def test_checker_agrees_with_brute_force_on_small_histories(rng, shape):
 
         statuses[result.status] += 1
         assert result.status == ("linearizable" if is_linearizable(ops) else "violated"), ops
+        exhaustive = find_dead_end(calls_of(ops), Budget(1 << 30))
+        assert (exhaustive is None) == result.is_linearizable, ops
         if result.is_conclusive:
             shown = result.counterexample
             others = [op for op in ops if op.is_write and op not in shown]

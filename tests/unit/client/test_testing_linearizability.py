@@ -64,6 +64,11 @@ VALID = {
     "uncertain write never takes effect": [("put_if a absent", LATE), ABSENT],
     "uncertain delete explains an absence": [CREATE, ("delete_if present", LATE), ABSENT],
     "uncertain number explains a gap": [("next_number", LATE), ("next_number", ("2", None))],
+    "the shorter explanation needs a write that is only seen later": [
+        CREATE, ("put_if b present", LATE), ("delete_if present", LATE), ("put_if c absent", LATE),
+        ("put_if x absent", ("failed", None, 20)), ("put_if d version=20", (None, 30)),
+        ("get_latest", ("b", 40)),
+    ],
     "failure shows only the version of an uncertain write": [
         CREATE, ("put_if b version=10", LATE), ("put_if c equals=a", ("failed", None, 20)),
     ],

@@ -77,9 +77,9 @@ def check_key(ops: Sequence[Op], *, max_steps: int | None = None) -> KeyResult:
     """
     if max_steps is None:
         max_steps = BASE_STEPS + STEPS_PER_OPERATION * len(ops)
-    calls = calls_of(ops)
+    calls, budget = calls_of(ops), Budget(max_steps)
     try:
-        dead_end = find_dead_end(calls, Budget(max_steps))
+        dead_end = find_dead_end(calls, budget, is_greedy=True) and find_dead_end(calls, budget)
     except OutOfSteps:
         return KeyResult("undecided")
     if dead_end is None:

@@ -15,6 +15,10 @@ These rules keep the number of branches small. None of them loses a valid order:
 - A branch is dropped if another is equal, except that it has used fewer optional writes or has a
   lower bound on the version.
 
+Branches that differ only in which optional writes they have used can still pile up in a long
+history. A *greedy* search keeps just one of them. An order that it finds is valid, but its failure
+proves nothing.
+
 The problem is NP-complete in general, so all work is charged to a `Budget`.
 """
 
@@ -91,6 +95,10 @@ class _Branches:
 
     def to_list(self) -> list[_Branch]:
         return [branch for group in self._groups.values() for branch in group]
+
+    def cheapest(self) -> list[_Branch]:
+        """Of branches that are otherwise alike, return one that used the fewest optional writes."""
+        return [min(group, key=lambda one: one.used.bit_count()) for group in self._groups.values()]
 
 
 def _is_as_good(one: _Branch, other: _Branch) -> bool:
@@ -183,8 +191,11 @@ class _OptionalWrites:
 class _Search:
     """The state of one pass through a history."""
 
-    def __init__(self, calls: Sequence[Call], budget: Budget, starts: Sequence[State]) -> None:
+    def __init__(
+        self, calls: Sequence[Call], budget: Budget, starts: Sequence[State], *, is_greedy: bool
+    ) -> None:
         self._budget = budget
+        self._is_greedy = is_greedy
         self._branches = [_Branch(state, 0, 0) for state in starts]
         self._optional = _OptionalWrites(calls)
         self._in_flight: dict[Call, int] = {}
@@ -220,7 +231,7 @@ class _Search:
                 waiting.extend(self._successors(branch))
         del self._in_flight[call]
         self._taken_bits ^= bit
-        self._branches = survivors.to_list()
+        self._branches = survivors.cheapest() if self._is_greedy else survivors.to_list()
         if self._branches:
             self._discard_optional_writes()
         return bool(self._branches)
@@ -272,7 +283,11 @@ class _Search:
 
 
 def find_dead_end(
-    calls: Sequence[Call], budget: Budget, starts: Sequence[State] = (EMPTY,)
+    calls: Sequence[Call],
+    budget: Budget,
+    starts: Sequence[State] = (EMPTY,),
+    *,
+    is_greedy: bool = False,
 ) -> Call | None:
     """Return the call at whose end no valid order remains, or None if the calls are linearizable.
 
@@ -282,6 +297,7 @@ def find_dead_end(
         calls: The calls on one key.
         budget: Limits the work.
         starts: The states that the key may have at first.
+        is_greedy: Whether to search faster, at the risk of a dead end in a linearizable history.
 
     Raises:
         OutOfSteps: The budget did not suffice for an answer.
@@ -289,7 +305,7 @@ def find_dead_end(
     budget.spend(len(calls))
     events = [(call.op.invoked, False, call) for call in calls]
     events += [(call.op.ended, True, call) for call in calls if not call.is_optional]
-    search = _Search(calls, budget, starts)
+    search = _Search(calls, budget, starts, is_greedy=is_greedy)
     for _, is_end, call in sorted(events, key=lambda event: event[:2]):
         if not is_end:
             search.start(call)
