@@ -96,6 +96,46 @@ def test_a_lost_write_is_found_and_shrunk_to_a_file_that_repeats_it(tmp_path, mo
 
 
 @pytest.mark.slow
+def test_conditional_calls_agree_with_the_model_through_faults_a_restore_and_rights(tmp_path):
+    steps = parse_steps(
+        """
+        CreateKeyspace(keyspace='red', settings={'ttl': 3600, 'resolve': 'siblings'})
+        PutIf(keyspace='red', key='key:0', size=3000000)
+        PutIf(keyspace='red', key='e1', collection='key:queue')
+        NextNumber(keyspace='red')
+        Lock(keyspace='red', client='async', keeps=True)
+        SetRights(user='ada', rights=[['read', 'red', ''], ['write', 'red', 'key:s']])
+        ConditionalAsUser(client='ada', keyspace='red', key='key:0')
+        ConditionalAsUser(client='ada', keyspace='red', key='key:0', action='delete_if')
+        ConditionalAsUser(client='ada', keyspace='red', key='key:lock', action='lock')
+        ConditionalAsUser(client='ada', keyspace='red', key='key:sequence', action='next_number')
+        Backup(keyspace='red')
+        FinishCommand()
+        Kill(node='n1')
+        PutIf(keyspace='red', key='key:0', condition='version', tag=1)
+        ClaimEntry(keyspace='red')
+        Kill(node='n2')
+        NextNumber(keyspace='red')
+        Converge()
+        DropKeyspace(keyspace='red')
+        Restore(keyspace='red', into='red')
+        FinishCommand()
+        Converge()
+        NextNumber(keyspace='red')
+        Lock(keyspace='red')
+        DeleteIf(keyspace='red', key='key:0', condition='equals')
+        ClaimEntry(keyspace='red')
+        ClaimEntry(keyspace='red')
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert len(result.steps) == len(steps) + 1
+    assert result.notes["denied as expected"] == 2
+    assert result.notes["conditions held"] + result.notes["conditions failed"] == 4
+
+
+@pytest.mark.slow
 def test_rights_that_change_while_a_node_is_down_agree_with_the_model(tmp_path):
     steps = parse_steps(
         "SetRights(user='ada', rights=[['read', '', ''], ['write', 'default', 'k1']])\n"

@@ -30,7 +30,7 @@ def _parser() -> argparse.ArgumentParser:
     length.add_argument("--seeds", type=int, default=1, help="run this many consecutive seeds")
     length.add_argument("--minutes", type=float, help="start further seeds for this long")
     length.add_argument("--replay", type=Path, metavar="FILE", help="run the steps in this file")
-    add("--rounds", type=int, default=2, help="rounds of about 300 steps per seed (default: 2)")
+    add("--rounds", type=int, default=2, help="rounds of about 400 steps per seed (default: 2)")
     add("--collection-max", type=int, default=30_000, metavar="N", help="largest collection")
     add("--users", action="store_true", help="use TLS, and add users with limited rights")
     add("--kvnode", metavar="PATH", help="run nodes and commands with this `kvnode` command")

@@ -57,13 +57,20 @@ class Caller:
         self._notes = notes
         self._retry_timeout_s = retry_timeout_s
 
-    def read(self, client: str, place: Place, call: Call) -> tuple[Any, Attempt]:
-        """Return the result of a read and its circumstances. Raises: NoQuorum, Failure."""
-        return self._call(client, place, call, None)
+    def read(
+        self, client: str, place: Place, call: Call, *, may_fail: bool = False
+    ) -> tuple[Any, Attempt]:
+        """Return the result of a read and its circumstances. Raises: NoQuorum, Failure.
 
-    def write(self, client: str, place: Place, call: Call, rule: Rule) -> Any:
+        With `may_fail`, the call is treated as if its keyspace lacked a quorum.
+        """
+        return self._call(client, place, call, None, may_fail=may_fail)
+
+    def write(
+        self, client: str, place: Place, call: Call, rule: Rule, *, may_fail: bool = False
+    ) -> Any:
         """Make a write and apply its rule to the model. Raises: NoQuorum, Failure."""
-        result, attempt = self._call(client, place, call, rule)
+        result, attempt = self._call(client, place, call, rule, may_fail=may_fail)
         rule(result, attempt)
         return result
 
@@ -84,9 +91,9 @@ class Caller:
                 time.sleep(_RETRY_PAUSE_S)
 
     def _call(
-        self, client: str, place: Place, call: Call, rule: Rule | None
+        self, client: str, place: Place, call: Call, rule: Rule | None, *, may_fail: bool
     ) -> tuple[Any, Attempt]:
-        if self._model.layout.is_available(place.keyspace):
+        if self._model.layout.is_available(place.keyspace) and not may_fail:
             what = f"a call in keyspace {place.keyspace}"
             return self.insist(what, lambda: self._attempt(client, place, call, rule, None))
         try:

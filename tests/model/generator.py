@@ -11,7 +11,7 @@ import random
 from collections import deque
 
 from tests.model.reference.layout import Layout
-from tests.model.steps.base import DRAWS, USER_DRAWS, Draw, Step
+from tests.model.steps.base import DRAWS, INTERLEAVED_DRAWS, USER_DRAWS, Draw, Step
 
 _TRIES = 12
 """How often a round retries drawing a step that is impossible, each time a few steps later."""
@@ -19,20 +19,27 @@ _TRIES = 12
 
 def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False) -> list[Step]:
     """Return the steps for a seed. `layout` is the initial layout, and is modified."""
-    rng = random.Random(seed)
+    rng, other_rng = random.Random(seed), random.Random(f"interleaved {seed}")
     steps: list[Step] = []
     registered = [*DRAWS, *USER_DRAWS] if users else DRAWS
     for _ in range(rounds):
-        draws = [draw for draw, count in registered for _ in range(count)]
-        rng.shuffle(draws)
-        waiting = deque((draw, _TRIES) for draw in draws)
+        waiting = deque((draw, _TRIES) for draw in _shuffled(registered, rng))
+        interleaved = _shuffled(INTERLEAVED_DRAWS, other_rng)
         while waiting:
+            while other_rng.random() * len(waiting) < len(interleaved):
+                steps += _possible_steps(interleaved.pop(), other_rng, layout)
             draw, tries = waiting.popleft()
             drawn = _possible_steps(draw, rng, layout)
             steps += drawn
             if not drawn and tries > 1:
                 waiting.insert(rng.randrange(5, 40), (draw, tries - 1))
     return steps
+
+
+def _shuffled(registered: list[tuple[Draw, int]], rng: random.Random) -> list[Draw]:
+    draws = [draw for draw, count in registered for _ in range(count)]
+    rng.shuffle(draws)
+    return draws
 
 
 def _possible_steps(draw: Draw, rng: random.Random, layout: Layout) -> list[Step]:

@@ -9,6 +9,9 @@ COUNTERS = ("count:0", "count:1")
 FILES = ("file/0", "file/1", "file/sub/2", "file/3")
 COLLECTIONS = ("room", "k0", "\xffz")
 LARGE_COLLECTION = "large"
+CONDITIONAL_KEYS = ("key:0", "key:\xff")
+SEQUENCE, LOCK, QUEUE = "key:sequence", "key:lock", "key:queue"
+"""These names begin with k, so that the prefixes of exports and of rights select them."""
 VALUE_BYTES_MAX = 4 << 20
 SHORT_TTL_S = 2
 

@@ -44,6 +44,8 @@ class World:
         change: the membership change that runs in the background.
         exports: the checked contents of each export file.
         backup: the expected contents of the latest backup.
+        supports_conditional_writes: False for another version, which may not have them.
+        has_conditional_writes: the cluster has answered its first conditional call.
     """
 
     def __init__(
@@ -87,6 +89,8 @@ class World:
         self.change: Future | None = None
         self.exports: dict[str, Contents] = {}
         self.backup: dict[str, Snapshot] = {}
+        self.supports_conditional_writes = kvnode is None
+        self.has_conditional_writes = False
 
     def seeds(self) -> list[str]:
         return [self.cluster.node(node).address for node in self.layout.members]

@@ -91,5 +91,7 @@ def restore(model: Model, keyspace: str, saved: Snapshot, attempt: Attempt) -> N
     """Fill a new keyspace from a backup. A stale read may still find a key absent."""
     past = ((ABSENT, attempt.during.end),)
     for name, states in saved.items():
-        restored = {key: state._replace(past=past) for key, state in states.items()}
+        restored = {
+            key: state._replace(past=past, has_plain_write=True) for key, state in states.items()
+        }
         model.places[Place(keyspace, name)] = restored

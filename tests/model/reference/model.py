@@ -188,11 +188,15 @@ class Model:
         self, place: Place, key: bytes, versions: tuple[Version, ...], attempt: Attempt
     ) -> None:
         """Apply a write that replaces all earlier versions with one of `versions`."""
-        state = self.state(place, key)
+        state = self.state(place, key)._replace(has_plain_write=True)
         if state.is_counter and not self._resets_exactly(place, state, attempt):
             versions = (ANY_NUMBER,)
         if not attempt.is_acknowledged:
             state = state._replace(pending=distinct((*state.pending, *versions)))
+        elif state.is_conditional:  # Mixed writes can be concurrent, and either may win.
+            versions = distinct((*versions, *state.current))
+            rivals = distinct((*state.rivals, *versions))
+            state = state.replaced_by(versions, attempt.during.end)._replace(rivals=rivals)
         elif self.is_calm and self.is_fresh(place.keyspace):
             state = state.replaced_by(versions, attempt.during.end)
         else:
@@ -302,7 +306,10 @@ class Model:
         state = self.state(place, key)
         if has_conflict and not state.is_counter:
             versions = distinct((*state.current, *state.pending, *state.rivals))
-            self.places[place][key] = KeyState(versions, rivals=versions)
+            pinned = KeyState(versions, rivals=versions)
         else:
             version = Version(seen.value, seen.expiry) if seen.expiry else ABSENT
-            self.places[place][key] = KeyState((version,), is_counter=state.is_counter)
+            pinned = KeyState((version,), is_counter=state.is_counter)
+        self.places[place][key] = pinned._replace(
+            is_conditional=state.is_conditional, version_number=state.version_number
+        )

@@ -80,6 +80,7 @@ class Version(NamedTuple):
         is_any_number: the key is a counter whose state the guarantees leave open.
         session: the session that wrote this version with a plain put or delete.
         was_retried: the client sent the write to several nodes, so it may be stored twice.
+        is_any_value: the value is unknown, because the client library has chosen it for a lock.
     """
 
     value: bytes | None
@@ -87,6 +88,7 @@ class Version(NamedTuple):
     is_any_number: bool = False
     session: int | None = None
     was_retried: bool = False
+    is_any_value: bool = False
 
     def may_be_present(self, during: Interval) -> bool:
         return self.is_any_number or (
@@ -104,7 +106,7 @@ class Version(NamedTuple):
             return seen.value is None or re.fullmatch(rb"-?\d+", seen.value) is not None
         return (
             self.may_be_present(during)
-            and seen.value in (None, self.value)
+            and (self.is_any_value or seen.value in (None, self.value))
             and (seen.expiry is None or seen.expiry.overlaps(self.expiry))
         )
 
@@ -128,6 +130,9 @@ class KeyState(NamedTuple):
         past: replaced versions, each with the time by which it was replaced. Stale reads and
             long-running commands may return them.
         is_counter: the key has been incremented at some time.
+        is_conditional: the key has had a conditional call at some time.
+        has_plain_write: the key has had a plain write since the cluster last converged.
+        version_number: the highest version that a conditional write has returned.
     """
 
     current: tuple[Version, ...] = (ABSENT,)
@@ -135,6 +140,9 @@ class KeyState(NamedTuple):
     rivals: tuple[Version, ...] = ()
     past: tuple[tuple[Version, float], ...] = ()
     is_counter: bool = False
+    is_conditional: bool = False
+    has_plain_write: bool = False
+    version_number: int = 0
 
     @property
     def is_certain(self) -> bool:

@@ -3,6 +3,7 @@
 from tests.model.steps import (
     backups,
     collections,
+    conditional,
     counters,
     files,
     jobs,
@@ -16,6 +17,7 @@ from tests.model.steps import (
 __all__ = [
     "backups",
     "collections",
+    "conditional",
     "counters",
     "files",
     "jobs",

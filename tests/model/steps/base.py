@@ -19,6 +19,10 @@ STEP_TYPES: dict[str, type[Step]] = {}
 DRAWS: list[tuple[Draw, int]] = []
 USER_DRAWS: list[tuple[Draw, int]] = []
 """Drawn only on request, so that they do not change the sequence of a seed without users."""
+INTERLEAVED_DRAWS: list[tuple[Draw, int]] = []
+"""Drawn between the others from a random stream of their own, so that they do not change which
+other steps a seed gives. They must leave the layout unchanged.
+"""
 
 
 class Step:
@@ -41,7 +45,9 @@ class Step:
         """Record the step's effect on the structure of the cluster, after it has run."""
 
 
-def step(per_round: int = 0, *, needs_users: bool = False) -> Callable[[type], type]:
+def step(
+    per_round: int = 0, *, needs_users: bool = False, is_interleaved: bool = False
+) -> Callable[[type], type]:
     """Make a class a frozen dataclass and register it. Its `draw` is called `per_round` times."""
 
     def register(cls: type) -> type:
@@ -49,17 +55,18 @@ def step(per_round: int = 0, *, needs_users: bool = False) -> Callable[[type], t
         STEP_TYPES[cls.__name__] = cls
         cls.needs_users = needs_users
         if per_round:
-            (USER_DRAWS if needs_users else DRAWS).append((cls.draw, per_round))
+            draws = USER_DRAWS if needs_users else INTERLEAVED_DRAWS if is_interleaved else DRAWS
+            draws.append((cls.draw, per_round))
         return cls
 
     return register
 
 
-def scenario(per_round: int = 1) -> Callable[[Draw], Draw]:
+def scenario(per_round: int = 1, *, is_interleaved: bool = False) -> Callable[[Draw], Draw]:
     """Register a function that draws a sequence of steps which would rarely occur at random."""
 
     def register(draw: Draw) -> Draw:
-        DRAWS.append((draw, per_round))
+        (INTERLEAVED_DRAWS if is_interleaved else DRAWS).append((draw, per_round))
         return draw
 
     return register
