@@ -23,7 +23,7 @@ import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.examples import examples, stated_values, with_ports
-from tests.support.nodes import free_base
+from tests.support.nodes import free_base, without_progress
 from tests.support.scale import is_soak
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -57,7 +57,7 @@ def normalized(printed: str) -> list[str]:
     on a terminal they would be a progress bar.
     """
     progress = r"^(\w+ [\d,]+ of [\d,]+ files|[\d,]+ cop(y|ies) left to move).*$"
-    printed = re.sub(progress, "", printed, flags=re.MULTILINE)
+    printed = re.sub(progress, "", without_progress(printed), flags=re.MULTILINE)
     text = re.sub(r" on n\d(, n\d)*", " on some", printed)
     text = re.sub(r"(?<!\bn)\d[\d,.]*( (B|kB|MB|GB|ms|s|min \d+ s)\b)?", "#", text)
     return sorted(" ".join(line.split()) for line in text.splitlines() if line)
