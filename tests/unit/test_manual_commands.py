@@ -27,7 +27,13 @@ def commands(text: str) -> list[list[str]]:
     code = [each.text for each in examples(text) if each.language == "sh"]
     code += re.findall(r"^    (kvnode .*)$", text, re.MULTILINE)
     lines = "\n".join(code).splitlines()
-    return [shlex.split(line, comments=True)[1:] for line in lines if line.startswith("kvnode ")]
+    return [arguments_of(line) for line in lines if line.startswith("kvnode ")]
+
+
+def arguments_of(line: str) -> list[str]:
+    """Return the arguments of a line's first command. Variables and arithmetic expand to 1."""
+    words = shlex.split(re.sub(r"\$\(\(.*?\)\)|\$[a-z_]+", "1", line), comments=True)
+    return words[1 : words.index("||") if "||" in words else None]
 
 
 @pytest.mark.parametrize(
