@@ -79,6 +79,10 @@ class StalePlan(KVError):
     default_outcome = "not applied"
 
 
+MAY_HAVE_APPLIED = "the write may have been applied: "
+"""Precedes the cause in the message of a conditional write's `Uncertain`."""
+
+
 class Uncertain(KVError):
     """A write was not acknowledged in time. It may have been applied, or may be applied later.
 

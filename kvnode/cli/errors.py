@@ -17,6 +17,7 @@ from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
 FAILED = 1
 WRONG_USAGE = 2
 CONDITION_FAILED = 3
+"""The status of a failed condition, and of `get --latest` for a missing key."""
 UNCERTAIN = 4
 """The status of a conditional write whose outcome is unknown. A plain write exits with 1 then."""
 

@@ -4,8 +4,8 @@ In a frame, a conditional operation is a write with the flag PUT_CONDITIONAL. Th
 holds the encoded request, and the result's `number` column holds the encoded result. Nodes without
 conditional operations reject the flag, so they never mistake such a request for a plain put.
 
-    request  u8 action | u8 condition | u8 flags (1: first attempt, 2: exclusive) | u64 version |
-             u64 TTL ms | i64 amount | u32 bytes of `expected` | expected | value
+    request  u8 action | u8 condition | u8 flags (1: first attempt, 2: exclusive, 4: keep TTL) |
+             u64 version | u64 TTL ms | i64 amount | u32 bytes of `expected` | expected | value
     result   u8 verdict | u8 flags (1: has a value) | u64 version | u64 expires ms | value
 
 Integers are little-endian. See docs/internals/conditional-writes.md.
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 _REQUEST = struct.Struct("<BBBQQqI")
 _RESULT = struct.Struct("<BBQQ")
-_FIRST, _EXCLUSIVE = 1, 2
+_FIRST, _EXCLUSIVE, _KEEP_TTL = 1, 2, 4
 
 NUMBER_MIN, NUMBER_MAX = -(1 << 63), (1 << 63) - 1
 """The range of the numbers that `Action.ADD` works with."""
@@ -89,6 +89,10 @@ class ConditionalRequest(NamedTuple):
     """Whether this is the operation's first attempt. Such an attempt must be sent only once."""
     is_exclusive: bool = False
     """Whether the caller promises that the key gets no plain writes, which saves a round trip."""
+    keep_ttl: bool = False
+    """Whether an existing value's expiry, or its lack of one, is kept. `ttl_ms` then applies only
+    if the key is absent.
+    """
 
 
 class ConditionalResult(NamedTuple):
@@ -110,8 +114,8 @@ class ConditionalResult(NamedTuple):
 
 def encode_request(request: ConditionalRequest) -> bytes:
     """Encode a request for the `value` column of a frame."""
-    action, condition, value, version, expected, ttl_ms, amount, is_first, is_exclusive = request
-    flags = is_first * _FIRST | is_exclusive * _EXCLUSIVE
+    action, condition, value, version, expected, ttl_ms, amount, first, exclusive, keep = request
+    flags = first * _FIRST | exclusive * _EXCLUSIVE | keep * _KEEP_TTL
     head = _REQUEST.pack(action, condition, flags, version, ttl_ms, amount, len(expected))
     return b"".join((head, expected, value))
 
@@ -128,11 +132,11 @@ def decode_request(data: bytes) -> ConditionalRequest:
     except (struct.error, ValueError) as exc:
         raise MalformedConditional(f"malformed conditional request: {exc}") from exc
     end = _REQUEST.size + size
-    if end > len(data) or flags & ~(_FIRST | _EXCLUSIVE):
+    if end > len(data) or flags & ~(_FIRST | _EXCLUSIVE | _KEEP_TTL):
         raise MalformedConditional("malformed conditional request: wrong length or unknown flags")
     return ConditionalRequest(
         action, condition, data[end:], version, data[_REQUEST.size : end], ttl_ms, amount,
-        flags & _FIRST != 0, flags & _EXCLUSIVE != 0,
+        flags & _FIRST != 0, flags & _EXCLUSIVE != 0, flags & _KEEP_TTL != 0,
     )  # fmt: skip
 
 

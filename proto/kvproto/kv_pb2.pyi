@@ -94,6 +94,7 @@ class _Condition:
 class _ConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Condition.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONDITION_NONE: _Condition.ValueType  # 0
+    """A write without a condition is allowed. It is linearizable like the others."""
     IF_ABSENT: _Condition.ValueType  # 1
     IF_PRESENT: _Condition.ValueType  # 2
     IF_VERSION: _Condition.ValueType  # 3
@@ -104,6 +105,7 @@ class _ConditionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Condition.V
 class Condition(_Condition, metaclass=_ConditionEnumTypeWrapper): ...
 
 CONDITION_NONE: Condition.ValueType  # 0
+"""A write without a condition is allowed. It is linearizable like the others."""
 IF_ABSENT: Condition.ValueType  # 1
 IF_PRESENT: Condition.ValueType  # 2
 IF_VERSION: Condition.ValueType  # 3
@@ -947,13 +949,14 @@ class ConditionalRequest(_message.Message):
     WRITE_ID_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     IS_FIRST_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """The keyspace. Empty means "default"."""
     key: _builtins.bytes
     action: Global___ConditionalAction.ValueType
     condition: Global___Condition.ValueType
     version: _builtins.int
-    """With IF_VERSION: the version from an earlier ConditionalResponse."""
+    """With IF_VERSION: the version from an earlier ConditionalResponse, which is not 0."""
     expected: _builtins.bytes
     """With IF_EQUALS: the value that the key must have."""
     value: _builtins.bytes
@@ -973,6 +976,10 @@ class ConditionalRequest(_message.Message):
     is_first: _builtins.bool
     """With `write_id`: no attempt was sent before this one. A failed condition then needs no write. A request with this
     field must never be sent twice, not even by a proxy or by a retry policy of gRPC.
+    """
+    keep_ttl: _builtins.bool
+    """With ACTION_PUT and ACTION_ADD: an existing value's expiry, or its lack of one, is kept. `ttl_ms` then applies only
+    if the key is absent.
     """
     @_builtins.property
     def entry(self) -> Global___Entry:
@@ -995,10 +1002,11 @@ class ConditionalRequest(_message.Message):
         write_id: _builtins.bytes = ...,
         timestamp: _builtins.int = ...,
         is_first: _builtins.bool = ...,
+        keep_ttl: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "amount", b"amount", "entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "action", b"action", "amount", b"amount", "condition", b"condition", "entry", b"entry", "exclusive", b"exclusive", "expected", b"expected", "is_first", b"is_first", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "action", b"action", "amount", b"amount", "condition", b"condition", "entry", b"entry", "exclusive", b"exclusive", "expected", b"expected", "is_first", b"is_first", "keep_ttl", b"keep_ttl", "key", b"key", "keyspace", b"keyspace", "timestamp", b"timestamp", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amount: _TypeAlias = _typing.Literal["amount"]  # noqa: Y015
     _WhichOneofArgType__amount: _TypeAlias = _typing.Literal["_amount", b"_amount"]  # noqa: Y015

@@ -58,7 +58,7 @@ def test_the_scripts_of_the_cli_guide(trio):
 @pytest.mark.parametrize("place", [(), ("--in", "room")], ids=["key", "entry"])
 def test_conditions_on_keys_and_entries(run, place):
     key = ("seat", *place, "--timeout", TIMEOUT_S)
-    assert "not found" in run("get", *key, "--latest", status=1)
+    assert "not found" in run("get", *key, "--latest", status=3)
     assert "does not exist" in run("put", "--if-present", *key, "ada", status=3)
     first = int(run("put", "--if-absent", "--ttl", 3_600, *key, "ada"))
     latest = json.loads(run("get", *key, "--latest", "--json"))

@@ -37,6 +37,7 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
         version: int | None = None,
         equals: Value | None = None,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         exclusive: bool = False,
         timeout: float | None = None,
     ) -> int:
@@ -54,6 +55,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
             equals: Require that the key has this value.
             ttl: The value's TTL, as for `put`. An `ExpiresAt` is sent as the time that remains, so
                 the value expires later by as long as the call takes.
+            keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
+                only if the key is absent. Unlike with `put`, this is atomic and needs no read.
             exclusive: Promise that the key never gets plain writes. That saves a round trip between
                 the replicas, but a plain write may then go unnoticed.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
@@ -78,7 +81,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
             equals=equals,
             exclusive=exclusive,
         )
-        operation = conditions.put(self._name, self._full_name(key), request, value, ttl)
+        name = self._full_name(key)
+        operation = conditions.put(self._name, name, request, value, ttl, keep_ttl=keep_ttl)
         return await self._write_conditionally(operation, conditions.version_of, timeout)
 
     async def delete_if(
@@ -146,7 +150,8 @@ class AsyncConditional(KeyspaceView[AsyncConnection]):
 
         No number is returned twice, and each exceeds all that were returned before the call began.
         Failures can leave gaps. The key holds the last number in decimal digits and never expires.
-        Set it with `put_if` to start elsewhere, and never write it with `put`, `delete` or `incr`.
+        To start elsewhere, set it with `put_if` and `ttl=math.inf`. Never write it with `put`,
+        `delete` or `incr`: one `incr` makes it a counter, which refuses conditional calls.
 
         Args:
             key: The key, as str or bytes.

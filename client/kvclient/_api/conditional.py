@@ -38,6 +38,7 @@ class Conditional(KeyspaceView[Connection]):
         version: int | None = None,
         equals: Value | None = None,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         exclusive: bool = False,
         timeout: float | None = None,
     ) -> int:
@@ -55,6 +56,8 @@ class Conditional(KeyspaceView[Connection]):
             equals: Require that the key has this value.
             ttl: The value's TTL, as for `put`. An `ExpiresAt` is sent as the time that remains, so
                 the value expires later by as long as the call takes.
+            keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
+                only if the key is absent. Unlike with `put`, this is atomic and needs no read.
             exclusive: Promise that the key never gets plain writes. That saves a round trip between
                 the replicas, but a plain write may then go unnoticed.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
@@ -79,7 +82,8 @@ class Conditional(KeyspaceView[Connection]):
             equals=equals,
             exclusive=exclusive,
         )
-        operation = conditions.put(self._name, self._full_name(key), request, value, ttl)
+        name = self._full_name(key)
+        operation = conditions.put(self._name, name, request, value, ttl, keep_ttl=keep_ttl)
         return self._write_conditionally(operation, conditions.version_of, timeout)
 
     def delete_if(
@@ -147,7 +151,8 @@ class Conditional(KeyspaceView[Connection]):
 
         No number is returned twice, and each exceeds all that were returned before the call began.
         Failures can leave gaps. The key holds the last number in decimal digits and never expires.
-        Set it with `put_if` to start elsewhere, and never write it with `put`, `delete` or `incr`.
+        To start elsewhere, set it with `put_if` and `ttl=math.inf`. Never write it with `put`,
+        `delete` or `incr`: one `incr` makes it a counter, which refuses conditional calls.
 
         Args:
             key: The key, as str or bytes.

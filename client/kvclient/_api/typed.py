@@ -164,6 +164,7 @@ class TypedKeys(TypedItemAccess[T]):
         version: int | None = None,
         equals: T | EllipsisType = ...,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         exclusive: bool = False,
         timeout: float | None = None,
     ) -> int:
@@ -178,6 +179,8 @@ class TypedKeys(TypedItemAccess[T]):
             equals: Require that the key holds exactly the bytes that this value is encoded to. In a
                 JSON view, None stands for a JSON null.
             ttl: The value's TTL, as for `put`.
+            keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
+                only if the key is absent.
             exclusive: Promise that the key never gets plain writes, which saves a round trip.
             timeout: Seconds for the whole call, including retries.
 
@@ -200,6 +203,7 @@ class TypedKeys(TypedItemAccess[T]):
             version=version,
             equals=None if equals is ... else self._format.encode(equals),
             ttl=ttl,
+            keep_ttl=keep_ttl,
             exclusive=exclusive,
         )
         return self._write_conditionally(key, lambda t: write(timeout=t), timeout)

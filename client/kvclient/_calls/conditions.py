@@ -9,13 +9,13 @@ from __future__ import annotations
 import math
 from datetime import timedelta
 
-from kvclient._base.key_names import Name
+from kvclient._base.key_names import Entry, Name
 from kvclient._base.ttl import TTL, ExpiresAt, ttl_seconds
 from kvclient._calls import validation
 from kvclient._calls.responses import require_answer
 from kvclient._calls.validation import Value
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import ConditionFailed, InvalidRequest
+from kvclient.errors import MAY_HAVE_APPLIED, ConditionFailed, InvalidRequest, Uncertain
 from kvclient.results import Latest
 from kvproto.conditional import (
     NUMBER_MAX,
@@ -30,6 +30,8 @@ from kvproto.parts import BadManifest, is_plain, split, whole
 from kvproto.reserved import MANIFEST_MARK
 
 _VERSION_MAX = (1 << 64) - 1
+_SHOWN_BYTES = 60
+"""The number of bytes of a key or value that an error message shows."""
 
 
 def request_for(
@@ -117,13 +119,21 @@ def _unescaped(stored: bytes) -> bytes:
 
 
 def put(
-    keyspace: str, name: Name, request: ConditionalRequest, value: Value, ttl: TTL
+    keyspace: str,
+    name: Name,
+    request: ConditionalRequest,
+    value: Value,
+    ttl: TTL,
+    *,
+    keep_ttl: bool = False,
 ) -> ConditionalOperation:
     """Build a conditional put from the result of `request_for`."""
     lifetime, expires_at_ms = validation.ttl_milliseconds(ttl), 0
     if isinstance(lifetime, ExpiresAt):
         expires_at_ms, lifetime = lifetime.expires_ms, NEVER
-    request = request._replace(value=_escaped(value), ttl_ms=lifetime)
+    request = request._replace(
+        value=_escaped(value), ttl_ms=lifetime, keep_ttl=flag("keep_ttl", keep_ttl)
+    )
     return ConditionalOperation(keyspace, name, request, expires_at_ms=expires_at_ms)
 
 
@@ -139,7 +149,13 @@ def add_one(keyspace: str, name: Name) -> ConditionalOperation:
 
 
 def _result_of(operation: ConditionalOperation) -> ConditionalResult:
-    require_answer(operation)
+    try:
+        require_answer(operation)
+    except Uncertain as error:
+        # The cause alone, such as too few replicas, would read like that of an Unavailable.
+        if "may have been applied" not in str(error):
+            error.args = (f"{MAY_HAVE_APPLIED}{error}",)
+        raise
     assert operation.result is not None
     return operation.result
 
@@ -171,8 +187,22 @@ def latest_of(operation: ConditionalOperation) -> Latest[bytes] | None:
 def number_of(operation: ConditionalOperation) -> int:
     """Return the number that was taken from a sequence, or raise the operation's error."""
     verdict, _, stored, _ = _result_of(operation)
-    if verdict is not Verdict.WON or stored is None:
-        raise InvalidRequest(
-            f"the key's value is not an integer, or has reached the limit of {NUMBER_MAX:,}"
-        )
-    return int(stored)
+    if verdict is Verdict.WON and stored is not None:
+        return int(stored)
+    name = operation.key
+    if isinstance(name, Entry):
+        key = f"{_shown(name.key)} in collection {_shown(name.collection)}"
+    else:
+        key = _shown(name)
+    # A failure that is answered from its receipt has no value.
+    found = "" if stored is None else f": it is {_shown(_unescaped(stored))}"
+    raise InvalidRequest(
+        f"cannot take a number from {key}, because the key's value is not an integer, or has "
+        f"reached the limit of {NUMBER_MAX:,}{found}"
+    )
+
+
+def _shown(data: bytes) -> str:
+    """Return a key or value for an error message: quoted, escaped and shortened."""
+    text = repr(data[:_SHOWN_BYTES]).removeprefix("b")
+    return text if len(data) <= _SHOWN_BYTES else f"{text}... ({len(data):,} bytes)"

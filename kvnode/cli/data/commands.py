@@ -40,7 +40,8 @@ def _get(parser: Parser) -> None:
     )
     parser.add_argument(
         "--latest", action="store_true",
-        help="do a linearizable read, which also finds the version for --if-version",
+        help="do a linearizable read, which also finds the version for --if-version; a missing key "
+        "exits with status 3, and a failed read with 1",
     )  # fmt: skip
     parser.add_argument(
         "--with-version", action="store_true",

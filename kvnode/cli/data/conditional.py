@@ -1,8 +1,8 @@
 """The conditional forms of `kvnode put`, `delete` and `get`: their option checks and their output.
 
 Scripts rely on these invariants:
-- The exit status is 3 only if the condition did not hold, and 4 only if the write's outcome is
-  unknown. After 1 or 2, nothing was written.
+- The exit status is 3 only if the condition did not hold or `get --latest` found no key, and 4 only
+  if the write's outcome is unknown. After 1 or 2, nothing was written.
 - In a pipe, a successful write prints only the new version.
 - In JSON a version is a string, because many parsers round integers above 2**53.
 """
@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TypedDict
 
 import kvclient
+from kvclient.errors import MAY_HAVE_APPLIED
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import CONDITION_FAILED, UNCERTAIN, CommandError, UsageError
@@ -135,7 +136,8 @@ def next_number(keys: Keys, arguments: Arguments) -> None:
     except kvclient.KVError as error:
         if error.outcome != "uncertain":
             raise
-        text = f"outcome unknown: a number may have been used up, but it is safe to retry ({error})"
+        cause = str(error).removeprefix(MAY_HAVE_APPLIED)
+        text = f"outcome unknown: a number may have been used up, but it is safe to retry ({cause})"
         raise CommandError(text, status=UNCERTAIN) from error
     interrupts.set_outcome(f"the number {number} was taken")
     print(number)
@@ -161,7 +163,7 @@ def _reporting_failure(arguments: Arguments) -> Iterator[None]:
             _print_json({"outcome": "uncertain"})
         raise CommandError(
             "outcome unknown: the write may have been applied, or may be applied later; check with "
-            f"`kvnode get --latest` ({error})",
+            f"`kvnode get --latest` ({str(error).removeprefix(MAY_HAVE_APPLIED)})",
             status=UNCERTAIN,
         ) from error
 

@@ -2,7 +2,8 @@
 
 A value comes from an argument, from @FILE or from standard input. It is written unchanged to a
 pipe, and escaped with a final newline on a terminal. A missing key is reported on standard error
-with exit status 1, so it cannot be confused with an empty value.
+with exit status 1, so it cannot be confused with an empty value. With --latest the status is 3, so
+that it cannot be confused with a failed read either.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data import conditional, notes
 from kvnode.cli.data.resolution import VOTES_NOTE, shown_rule
-from kvnode.cli.errors import FAILED, CommandError, UsageError
+from kvnode.cli.errors import CONDITION_FAILED, FAILED, CommandError, UsageError
 
 _INPUT_MAX = 64 * 1024 * 1024
 """The maximum number of bytes read for a value, so that a source such as @/dev/zero cannot exhaust
@@ -34,7 +35,10 @@ def get(arguments: Arguments) -> int:
     how = {"r": arguments.r, "timeout": arguments.timeout}
     with opened(arguments) as keys:
         if arguments.latest:
-            return 0 if conditional.get_latest(keys, arguments) else _not_found(keys, arguments)
+            if conditional.get_latest(keys, arguments):
+                return 0
+            _not_found(keys, arguments)
+            return CONDITION_FAILED
         if arguments.explain:
             return _explain(keys.get_record(arguments.key, explain=True, **how))
         try:

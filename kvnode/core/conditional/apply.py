@@ -142,7 +142,8 @@ def _sum(value: bytes | None, amount: int) -> int | None:
 
 
 def _expiry(request: ConditionalRequest, state: Register, now_ms: int, default_ttl_ms: int) -> int:
-    if not request.ttl_ms and request.action is Action.ADD and state.value is not None:
+    keeps_expiry = request.keep_ttl or (request.action is Action.ADD and not request.ttl_ms)
+    if keeps_expiry and state.value is not None:
         return state.expires_ms
     ttl_ms = request.ttl_ms or default_ttl_ms
     return 0 if ttl_ms in (0, NEVER) else min(now_ms + ttl_ms, EXPIRES_MS_MAX)

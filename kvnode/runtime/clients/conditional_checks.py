@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from kvnode.core.keys import StorageKey, is_part
 from kvnode.runtime.clients.columns import InvalidOperation
+from kvproto import kv_pb2
 from kvproto.conditional import Action, Condition, ConditionalRequest
 from kvproto.reserved import MANIFEST_MARK
 
@@ -37,21 +38,32 @@ def check_conditional(request: ConditionalRequest, key: StorageKey, *, value_byt
 def _check_fields(request: ConditionalRequest) -> None:
     action, condition = request.action, request.condition
     if action is Action.READ and condition is not Condition.NONE:
-        raise InvalidOperation(f"the action READ takes no condition, got {condition.name}")
+        raise InvalidOperation(f"ACTION_READ takes no condition, got {_wire_name(condition)}")
     if action is Action.DELETE and condition is Condition.ABSENT:
-        raise InvalidOperation("the action DELETE can have no effect with the condition ABSENT")
+        raise InvalidOperation("ACTION_DELETE can have no effect with the condition IF_ABSENT")
     for name, value, is_used in (
         ("value", request.value, action is Action.PUT),
         ("TTL", request.ttl_ms, action in (Action.PUT, Action.ADD)),
+        ("keep_ttl", request.keep_ttl, action in (Action.PUT, Action.ADD)),
         ("amount", request.amount, action is Action.ADD),
     ):
         if value and not is_used:
-            raise InvalidOperation(f"the action {action.name} takes no {name}")
+            raise InvalidOperation(f"ACTION_{action.name} takes no {name}")
     for name, value, needed in (
         ("a version", request.version, Condition.VERSION),
         ("an expected value", request.expected, Condition.EQUALS),
     ):
         if value and condition is not needed:
             raise InvalidOperation(
-                f"{name} requires the condition {needed.name}, got {condition.name}"
+                f"{name} requires the condition {_wire_name(needed)}, got {_wire_name(condition)}"
             )
+    if condition is Condition.VERSION and not request.version:
+        raise InvalidOperation(
+            "the condition IF_VERSION requires a version, and no key has version 0; to require "
+            "that the key does not exist, use IF_ABSENT"
+        )
+
+
+def _wire_name(condition: Condition) -> str:
+    """Return the name that a condition has in kv.proto."""
+    return kv_pb2.Condition.Name(kv_pb2.Condition.ValueType(condition.value))

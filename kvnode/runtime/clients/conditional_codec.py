@@ -32,7 +32,7 @@ def decode_conditional(message: kv_pb2.ConditionalRequest) -> ConditionalRequest
     amount = message.amount if message.HasField("amount") else int(action is Action.ADD)
     return ConditionalRequest(
         action, condition, message.value, message.version, message.expected, message.ttl_ms,
-        amount, message.is_first, message.exclusive,
+        amount, message.is_first, message.exclusive, message.keep_ttl,
     )  # fmt: skip
 
 

@@ -117,7 +117,9 @@ def test_get_latest_prints_the_value_and_on_request_the_version(run, client):
         "expires_ms": 1_800_000_000_000,
     }
     client.result = None
-    assert run("get", "k", "--latest", "--json", *SEEDS) == (1, "", "kvnode: key 'k' not found\n")
+    assert run("get", "k", "--latest", "--json", *SEEDS) == (3, "", "kvnode: key 'k' not found\n")
+    client.result = kvclient.Unavailable("no majority")
+    assert run("get", "k", "--latest", *SEEDS) == (1, "", "kvnode: no majority\n")
 
 
 def test_next_prints_the_number_or_exits_with_4_if_uncertain(run, client):

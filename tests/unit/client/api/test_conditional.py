@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import ConditionFailed, InvalidRequest, Uncertain
-from kvproto.conditional import NUMBER_MAX
+from kvproto.conditional import NUMBER_MAX, decode_request, encode_request
 from kvproto.expiry import NEVER
 from kvproto.parts import MARK, whole
 from kvproto.reserved import MANIFEST_MARK
@@ -51,6 +51,7 @@ def uncertain(call, *arguments, **options):
         ({"version": True}, TypeError),
         ({"equals": "text"}, TypeError),
         ({"absent": True, "exclusive": "yes"}, TypeError),
+        ({"absent": True, "keep_ttl": 1}, TypeError),
         ({"absent": True, "ttl": math.nan}, InvalidRequest),
     ],
 )
@@ -159,3 +160,28 @@ def test_value_in_another_format_does_not_hide_condition_failed(keys):
     with pytest.raises(ConditionFailed) as failed:
         keys.as_text().put_if("k", "text", absent=True)
     assert (failed.value.version, failed.value.value) == (version, None)
+
+
+def test_keep_ttl_is_sent_in_the_request(nodes, keys):
+    keys.put_if("k", b"1", absent=True, ttl=60)
+    keys.put_if("k", b"2", present=True, keep_ttl=True)
+    keys.as_json().put_if("k", 3, present=True, keep_ttl=True)
+    sent = [decode_request(encode_request(each)) for each in nodes.requests]
+    assert [each.keep_ttl for each in sent] == [False, True, True]
+
+
+def test_uncertain_says_once_that_the_write_may_have_been_applied(nodes, keys):
+    nodes.faults += [LOSE_REQUEST, LOSE_RESPONSE]
+    error = uncertain(keys.put_if, "k", b"v", absent=True)
+    for each in (error, uncertain(error.resolve), pickle.loads(pickle.dumps(error))):
+        assert str(each).count("the write may have been applied") == 1
+
+
+def test_sequence_error_names_the_key_and_shows_the_value_shortened_and_escaped(keys):
+    keys.put_if("orders", b"\x1b\n" + b"x" * 5000, absent=True)
+    with pytest.raises(InvalidRequest, match=r"'orders'.*'\\x1b\\nx{58}'\.\.\. \(5,002 bytes\)$"):
+        keys.next_number("orders")
+    entries = keys.collection("shop")
+    entries.put_if("n", b"text", absent=True)
+    with pytest.raises(InvalidRequest, match=r"'n' in collection 'shop'.*it is 'text'$"):
+        entries.next_number("n")

@@ -120,3 +120,19 @@ def test_add_fails_if_the_sum_is_no_integer_within_the_limits(value):
     applied = run(PRESENT._replace(value=value), attempt(1, ADD, amount=1, is_first=True))
     assert applied.results[0][::2] == (Verdict.UNRECORDED, value)
     assert not applied.is_changed
+
+
+@pytest.mark.parametrize(
+    ("state", "ttl_ms", "expires_ms"),
+    [
+        (PRESENT._replace(expires_ms=WALL_MS + 5), 70, WALL_MS + 5),
+        (PRESENT, 70, 0),
+        (PRESENT._replace(expires_ms=WALL_MS), 70, WALL_MS + 70),
+        (ABSENT, 70, WALL_MS + 70),
+        (ABSENT, 0, WALL_MS + 900),
+    ],
+)
+def test_keep_ttl_applies_the_ttl_only_to_an_absent_or_expired_key(state, ttl_ms, expires_ms):
+    put = attempt(1, PUT, value=b"new", ttl_ms=ttl_ms, keep_ttl=True)
+    after = run(state, put, default_ttl_ms=900).state
+    assert (after.value, after.expires_ms) == (b"new", expires_ms)

@@ -164,6 +164,7 @@ def test_every_action_and_condition_works_as_a_unary_call(name):
     [
         ({"action": 9}, "9 is not a valid Action"),
         ({"action": pb.ACTION_PUT, "condition": 9}, "9 is not a valid Condition"),
+        ({"action": pb.ACTION_PUT, "condition": pb.IF_VERSION}, "IF_VERSION requires a version"),
         ({"value": b"the action was forgotten"}, "READ takes no value"),
         ({"action": pb.ACTION_PUT, "write_id": bytes(16)}, "both write_id and timestamp"),
         ({"action": pb.ACTION_PUT, "is_first": True}, "is_first requires a write_id"),
@@ -176,6 +177,21 @@ def test_an_invalid_unary_call_is_rejected_with_the_reason(fields, message):
             status, failure = await Unary(site).refused("Conditional", request)
             assert status is grpc.StatusCode.INVALID_ARGUMENT
             assert message in failure.message
+
+    run(test)
+
+
+def test_a_unary_put_without_a_condition_keeps_the_expiry_on_request():
+    async def test():
+        async with Site(ENABLED) as site:
+            auto_sync(site)
+            call, put = caller_of(site), {"key": b"k", "action": pb.ACTION_PUT}
+            await call(**put, value=b"old", ttl_ms=3_600_000)
+            before = await call(key=b"k")
+            await call(**put, value=b"new", keep_ttl=True)
+            after = await call(key=b"k")
+            assert after.value == b"new"
+            assert after.expires_ms == before.expires_ms > 0
 
     run(test)
 
