@@ -100,3 +100,37 @@ def test_workers_claim_each_job_once(trio: Nodes) -> None:
         return await asyncio.gather(*(work() for _ in range(4)))
 
     assert sorted(job for taken in asyncio.run(drain()) for job in taken) == sorted(jobs.items())
+
+
+def test_close_waits_for_the_release_of_a_repeatedly_cancelled_holder(trio: Nodes, db) -> None:
+    async def cancel_and_close() -> None:
+        is_held = asyncio.Event()
+        async with kvclient.AsyncClient(trio.seeds, timeout=TIMEOUT_S) as client:
+
+            async def hold() -> None:
+                async with client.lock("cancelled", ttl=600):
+                    is_held.set()
+                    await asyncio.Event().wait()
+
+            holder = asyncio.create_task(hold())
+            await asyncio.wait_for(is_held.wait(), TIMEOUT_S)
+            while holder.cancel():  # noqa: ASYNC110
+                await asyncio.sleep(0)
+
+    asyncio.run(cancel_and_close())
+    assert db.get_latest("cancelled") is None
+
+
+def test_closing_the_client_leaves_a_held_lock_to_expire(trio: Nodes, db) -> None:
+    with kvclient.Client(trio.seeds, timeout=TIMEOUT_S) as client:
+        lease = client.lock("left behind", ttl=600).acquire()
+    assert lease.remaining > 0
+    with pytest.raises(RuntimeError, match="expires within 600 s: this client is closed"):
+        lease.release()
+    assert db.get_latest("left behind").expires_ms > 0
+
+
+def test_lock_on_an_ordinary_key_reports_that_its_value_never_expires(db) -> None:
+    db.put("not a lock", b"data", w=3)
+    with pytest.raises(kvclient.LockTimeout, match="has a value that never expires"):
+        db.lock("not a lock", wait=0).acquire()

@@ -101,6 +101,9 @@ class AsyncClient(
     async def close(self) -> None:
         """Disconnect. Calls in flight fail as if they had timed out. Closing twice is harmless.
 
+        It first waits, for at most the client's timeout, for locks that are being freed after a
+        cancellation. A lock that is still held is no longer renewed, and expires with its TTL.
+
         Raises:
             RuntimeError: The running event loop is not the one in which the client connected.
         """

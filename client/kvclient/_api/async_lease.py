@@ -9,6 +9,8 @@ Invariants:
   side.
 - A renewal whose outcome is unknown needs no bookkeeping. If it was applied, the next write fails,
   finds the holder's own value under a newer version, and is repeated with that version.
+- After a cancellation the lock is freed by the connection's `cleanups`, not by the cancelled task.
+- Background renewal holds only a weak reference to the lease between renewals.
 """
 
 from __future__ import annotations
@@ -19,9 +21,11 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from random import SystemRandom
 from types import TracebackType
 from typing import Self
@@ -59,6 +63,14 @@ _random = SystemRandom()  # It has no state, so forked workers do not back off i
 def _now() -> float:
     """Return a monotonic time in seconds that keeps running while the machine is suspended."""
     return time.monotonic() + slept_s()
+
+
+async def _call_if_alive(
+    reference: weakref.WeakMethod[Callable[[], Awaitable[float | None]]],
+) -> float | None:
+    """Run one step of a lease's renewal, or end the renewal if the lease was garbage-collected."""
+    step = reference()
+    return None if step is None else await step()
 
 
 class AsyncLease:
@@ -112,9 +124,14 @@ class AsyncLease:
     def remaining(self) -> float:
         """The seconds for which the lock is still held without a further renewal.
 
-        It is 0 if the lock is not held, was lost, or could not be renewed in time.
+        It is 0 if the lock is not held, was lost, or could not be renewed in time, and in a process
+        that was forked from the holder.
         """
-        return max(0.0, self._ends_at - _now()) if self._is_held and not self._is_lost else 0.0
+        return max(0.0, self._ends_at - _now()) if self._is_holder() and not self._is_lost else 0.0
+
+    def _is_holder(self) -> bool:
+        """Return whether this process has acquired the lease and has not released it."""
+        return self._is_held and self._pid == os.getpid()
 
     async def __aenter__(self) -> Self:
         return await self.acquire()
@@ -132,7 +149,10 @@ class AsyncLease:
                 raise
         except KVError as failure:
             # The block ran under the lock, so an error would make the caller repeat finished work.
-            log.warning("lock_not_released", extra={"lock": self._name, "reason": str(failure)})
+            self._warn_not_released(str(failure))
+
+    def _warn_not_released(self, reason: str) -> None:
+        log.warning("lock_not_released", extra={"lock": self._name, "reason": reason})
 
     # ---- taking the lock ----
 
@@ -143,10 +163,11 @@ class AsyncLease:
             This lease.
 
         Raises:
-            LockTimeout: Another holder still had the lock when the wait ran out.
+            LockTimeout: Another holder still had the lock when the wait ran out, or the key has a
+                value that never expires.
             Uncertain: The cluster stopped responding. The lock may stay taken for its TTL.
             KVError: Any other failure. Temporary ones are retried until the wait runs out.
-            RuntimeError: This lease was used before.
+            RuntimeError: This lease was used before, or the client is closed.
         """
         if self._is_used:
             raise RuntimeError("a lease can be acquired only once: call lock() again")
@@ -155,11 +176,12 @@ class AsyncLease:
             await self._wait_for_lock()
         except _INTERRUPTIONS:
             if self._taking is not None:
-                await self._abandon(self._taking)
+                await self._connection.cleanups.run(partial(self._abandon, self._taking))
             raise
         self._is_held = True
         if self._renews:
-            self._renewer = AsyncRepeater(self._renew_in_background, self._until_renewal_s())
+            step = partial(_call_if_alive, weakref.WeakMethod(self._renew_in_background))
+            self._renewer = AsyncRepeater(step, self._until_renewal_s())
         return self
 
     async def _wait_for_lock(self) -> None:
@@ -168,10 +190,9 @@ class AsyncLease:
             try:
                 await self._try_to_acquire()
             except (ConditionFailed, LockLost):
-                self._taking = None
+                failed, self._taking = self._taking, None
                 if _now() >= until:
-                    message = f"{self._label} is held by another client (waited {self._wait_s:g} s)"
-                    raise LockTimeout(message) from None
+                    raise LockTimeout(self._explain_timeout(failed)) from None
             except KVError as error:
                 if not error.retry_safe or _now() >= until:
                     if self._taking is None or error.outcome != "uncertain":
@@ -182,6 +203,17 @@ class AsyncLease:
                 return
             await async_sleep(max(0.0, min(_random.uniform(0, backoff_s), until - _now())))
             backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
+
+    def _explain_timeout(self, put: ConditionalOperation | None) -> str:
+        """Return the message for a wait that ran out, given the put of the last attempt."""
+        waited = f"(waited {self._wait_s:g} s)"
+        found = None if put is None else put.result
+        if found is not None and found.value is not None and not found.expires_ms:
+            return (
+                f"{self._label} cannot be taken because its key has a value that never expires "
+                f"{waited}: use a key that holds no other data"
+            )
+        return f"{self._label} is held by another client {waited}"
 
     async def _try_to_acquire(self) -> None:
         """Make one attempt to take the lock, or find out how an uncertain one has ended."""
@@ -217,10 +249,16 @@ class AsyncLease:
 
         An unfinished `put` is decided first, because it could otherwise arrive after the delete.
         """
-        with suppress(KVError, RuntimeError):
+        try:
             if put is not None and put.write_id:
                 await self._send(put.resumed())
-            await self._send(self._delete(equals=self._owner))
+            with suppress(ConditionFailed):
+                conditions.version_of(await self._send(self._delete(equals=self._owner)))
+        except (KVError, RuntimeError) as error:
+            self._warn_not_released(str(error))
+        except _INTERRUPTIONS:
+            self._warn_not_released("the cleanup was interrupted")
+            raise
 
     # ---- renewing ----
 
@@ -230,9 +268,10 @@ class AsyncLease:
         Raises:
             LockLost: The lock has expired, or its key was changed by another client.
             KVError: Any other failure. The lease lasts for `remaining`, and can be renewed again.
-            RuntimeError: The lock has not been acquired, or has been released.
+            RuntimeError: The lock has not been acquired by this process, or has been released, or
+                the client is closed.
         """
-        if not self._is_held:
+        if not self._is_holder():
             raise RuntimeError(f"{self._label} is not held, so it cannot be renewed")
         await self._extend()
 
@@ -264,8 +303,9 @@ class AsyncLease:
         Raises:
             LockLost: The lease ended early, so another client may have held the lock meanwhile.
             KVError: Any other failure. The lock was held until now, and expires with its TTL.
+            RuntimeError: The client is closed. The lock expires with its TTL.
         """
-        if not self._is_held or self._pid != os.getpid():
+        if not self._is_holder():
             return
         was_valid, self._is_held = self.remaining > 0, False
         try:
@@ -278,8 +318,11 @@ class AsyncLease:
             if was_valid:
                 raise
             raise LockLost(f"{self._label} could not be renewed in time: {error}") from error
+        except RuntimeError as error:
+            message = f"{self._label} was not released, and expires within {self._ttl_s:g} s"
+            raise RuntimeError(f"{message}: {error}") from error
         except _INTERRUPTIONS:
-            await self._abandon()
+            await self._connection.cleanups.run(self._abandon)
             raise
 
     async def _delete_key(self, *, was_valid: bool) -> None:

@@ -96,6 +96,7 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
     def close(self) -> None:
         """Close the connection. Calls in flight in other threads fail as if they had timed out.
 
-        Closing twice is harmless.
+        Closing twice is harmless. A lock that is still held is no longer renewed, and expires with
+        its TTL.
         """
         self._connection.close()

@@ -190,8 +190,9 @@ class Conditional(KeyspaceView[Connection]):
             ttl: Seconds or a timedelta after which the lock expires unless it is renewed. This is
                 how long the lock stays taken after its holder has crashed.
             wait: Seconds or a timedelta to wait for the lock. With 0 there is one attempt, and with
-                `math.inf` there is no limit.
+                `math.inf` there is no limit. It does not cut a request short; `timeout` does.
             renew: Renew the lease in the background, each time a third of its TTL has passed.
+                Renewal stops if the lease is garbage-collected or the client is closed.
             timeout: Seconds for each request. Defaults to the client's timeout.
 
         Returns:

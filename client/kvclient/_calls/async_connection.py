@@ -20,6 +20,7 @@ from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
+from kvclient._calls.cleanups import AsyncCleanups
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
@@ -65,6 +66,7 @@ class AsyncConnection(AsyncConnectionBase):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
+        self.cleanups = AsyncCleanups()
         self._finalizer = weakref.finalize(self, self._connecting.lose)
         self._finalizer.atexit = False
 
@@ -73,7 +75,7 @@ class AsyncConnection(AsyncConnectionBase):
         event loop.
         """
         was_closed = self._connecting.is_closed
-        leave(self._connecting)
+        leave(self._connecting, self.cleanups)
         self._finalizer.detach()
         self._reset()
         self._connecting.is_closed = was_closed
@@ -117,7 +119,7 @@ class AsyncConnection(AsyncConnectionBase):
 
     async def close(self) -> None:
         """Disconnect, if connected. Raises RuntimeError if called from another event loop."""
-        await self._connecting.close()
+        await self.cleanups.close(self._connecting.close, self.timeout_s)
 
     @property
     def names(self) -> responses.AckNames:

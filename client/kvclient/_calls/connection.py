@@ -22,6 +22,7 @@ from kvclient._base.forks import leave, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
+from kvclient._calls.cleanups import Cleanups
 from kvclient._calls.connection_base import LEAST_S, ConnectionBase, Work
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
@@ -63,6 +64,7 @@ class Connection(ConnectionBase):
         self._names: responses.AckNames | None = None
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
+        self.cleanups = Cleanups()
         self._is_inherited = False
         """Whether this process inherited the connection through a fork, and so must reconnect."""
         self._connecting = threading.Lock()

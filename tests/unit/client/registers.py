@@ -13,6 +13,7 @@ from itertools import count
 from kvclient import Bounds, Unavailable, Uncertain
 from kvclient._base.key_names import Entry
 from kvclient._calls.claim_cursors import ClaimCursors
+from kvclient._calls.cleanups import AsyncCleanups, Cleanups
 from kvclient._routing.conditional import NextStep
 from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.register import Register
@@ -40,6 +41,7 @@ class Registers:
         self.scanned = 0
         """The number of entries and tombstones that listings have read."""
         self.claim_cursors = ClaimCursors()
+        self.cleanups = Cleanups()
         self._stamps = count(1)
 
     def sleep(self, seconds):
@@ -91,6 +93,10 @@ class Registers:
 
 class AsyncRegisters(Registers):
     """The same for the async API."""
+
+    def __init__(self):
+        super().__init__()
+        self.cleanups = AsyncCleanups()
 
     async def finish(self, *arguments, **options):
         await asyncio.sleep(0)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import threading
+import weakref
 from datetime import timedelta
 
 import pytest
@@ -190,9 +192,12 @@ def test_interrupted_acquisition_frees_the_lock(nodes, lock):
     assert nodes.value(b"door") is None
 
 
-def test_forked_child_does_not_release_the_lock_of_its_parent(nodes, lock, monkeypatch):
-    with lock():
+def test_forked_child_does_not_hold_or_release_the_lock_of_its_parent(nodes, lock, monkeypatch):
+    with lock() as held:
         monkeypatch.setattr(lease.os, "getpid", lambda: -1)
+        assert held.remaining == 0
+        with pytest.raises(RuntimeError, match="not held"):
+            held.renew()
     assert nodes.value(b"door") is not None
 
 
@@ -241,3 +246,86 @@ def test_task_renews_the_lease(monkeypatch):
         assert nodes.value(b"door") is None
 
     asyncio.run(asyncio.wait_for(hold(), 60))
+
+
+@pytest.mark.parametrize("is_close_cancelled", [False, True])
+@pytest.mark.parametrize("steps", range(1, 8))
+def test_repeated_cancellation_frees_the_lock_before_the_client_disconnects(
+    steps, is_close_cancelled, caplog
+):
+    class SlowResponses(AsyncRegisters):
+        async def finish(self, *arguments, **options):
+            await super().finish(*arguments, **options)
+            await asyncio.sleep(0)
+
+    async def cancel_at_every_step(task):
+        while task.cancel():  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+    async def run():
+        nodes, at_disconnect = SlowResponses(), asyncio.Queue()
+
+        async def hold():
+            async with kvclient.AsyncKeyspace(nodes, "default", None).lock("door", ttl=600):
+                await asyncio.sleep(0)
+
+        async def disconnect():
+            at_disconnect.put_nowait(nodes.value(b"door"))
+
+        holder = asyncio.create_task(hold())
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        await cancel_at_every_step(holder)
+        assert holder.cancelled()
+        closer = asyncio.create_task(nodes.cleanups.close(disconnect, 600))
+        await asyncio.sleep(0)
+        await (cancel_at_every_step(closer) if is_close_cancelled else closer)
+        assert await at_disconnect.get() is None
+
+    asyncio.run(asyncio.wait_for(run(), 60))
+    assert "lock_not_released" not in caplog.messages
+
+
+def test_close_disconnects_when_a_cleanup_outlasts_the_limit():
+    async def run():
+        cleanups, disconnected = AsyncRegisters().cleanups, asyncio.Event()
+
+        async def disconnect():
+            disconnected.set()
+
+        caller = asyncio.create_task(cleanups.run(disconnected.wait))
+        await asyncio.sleep(0)
+        await cleanups.close(disconnect, 0)
+        await caller
+        assert disconnected.is_set()
+
+    asyncio.run(asyncio.wait_for(run(), 60))
+
+
+def test_failed_cleanup_after_an_interruption_is_logged(nodes, lock, caplog):
+    nodes.faults += [KeyboardInterrupt(), REFUSE, REFUSE]
+    with pytest.raises(KeyboardInterrupt):
+        lock().acquire()
+    assert caplog.messages == ["lock_not_released"]
+
+
+def test_renewal_ends_when_the_lease_is_garbage_collected():
+    async def abandon():
+        nodes = AsyncRegisters()
+        held = await kvclient.AsyncKeyspace(nodes, "default", None).lock("door", 0.01).acquire()
+        (renewer,) = asyncio.all_tasks() - {asyncio.current_task()}
+        reference = weakref.ref(held)
+        del held
+        gc.collect()
+        assert reference() is None
+        await asyncio.wait_for(renewer, 60)
+        assert len(nodes.requests) == 1
+
+    asyncio.run(abandon())
+
+
+def test_timeout_on_a_key_without_a_ttl_says_that_the_value_never_expires(nodes, lock):
+    kvclient.Keyspace(nodes, "default", None).put_if("door", b"data", absent=True)
+    with pytest.raises(LockTimeout, match="has a value that never expires"):
+        lock(wait=0).acquire()
+    assert nodes.value(b"door") == b"data"
