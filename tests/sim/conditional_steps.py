@@ -2,7 +2,7 @@
 
 - 12-proposals-descend: every proposal descends from every version that was chosen before it, that
   is, under a lower ballot or earlier under the same one.
-- 12-wins-once: a write takes effect at most once, and never if its caller was told that it failed.
+- 12-wins-once: a write takes effect at most once, and never if it was reported as failed.
 - 12-promises-kept: a replica grants a ballot only after that is durable, and never grants one below
   a ballot that the same store has granted. Its promise covers every proposal that it stores.
 - 12-chosen-stays: a chosen version leaves a store only for a higher one, a plain write or reaping.
@@ -205,7 +205,7 @@ class ConditionalSteps:
             self.on_ended(call)
 
     def on_ended(self, call: ConditionalCall) -> None:
-        """Check that a write has not taken effect if its caller was told so."""
+        """Check that a write has not taken effect if it was reported as failed."""
         if call in self._won and call.outcome in (REJECTED, NOT_APPLIED):
             text = f"{call.describe()} takes effect in {brief_version(self._won[call].version)}"
             self.report("12-wins-once", call.key, text)

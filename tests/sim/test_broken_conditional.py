@@ -208,7 +208,7 @@ def retry_arrives_after_the_key_was_reaped():
 
 
 def delay_a_first_attempt(disturb):
-    """Hold back a first attempt that c forwards, until its caller has been told that it failed."""
+    """Hold back a first attempt that c forwards, until the call has been reported as failed."""
     stage = Stage()
     a, b, c = stage.nodes
     assert stage.call(a, create(b"x")).outcome == OK

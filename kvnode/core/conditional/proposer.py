@@ -75,7 +75,7 @@ _DOUBLINGS_MAX = 6
 _NOTHING = Encoded(b"")
 _DAMAGED = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
 _NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
-_RECEIPT_LOST = "later writes have replaced the receipt that would show whether it has"
+_RECEIPT_LOST = "the key no longer records its outcome, because other writes followed it"
 
 
 @dataclass(slots=True)

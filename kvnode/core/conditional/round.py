@@ -98,8 +98,9 @@ class Round:
         return all(quorum.count(nodes) >= quorum.size for quorum in self.needed)
 
     def drop_answered(self) -> None:
-        """Remove the operations that have timed out. Their clients may have been told that they
-        were not applied, so no proposal may include them.
+        """Remove the operations that have timed out.
+
+        They may have been reported as not applied, so no proposal may include them.
         """
         self.size -= sum([call.is_answered for call in self.calls[: self.size]])
         self.calls = [call for call in self.calls if not call.is_answered]
