@@ -372,6 +372,8 @@ class Outbox:
     """The partitions in which this node has just caught up with all acknowledged writes."""
     scrubbed: tuple[tuple[StorageKey, bytes], ...] = ()
     """The records that the scrub has just read and found valid, with their keys."""
+    touched: list[tuple[StorageKey, bytes]] = field(default_factory=list)
+    """Each key and value that an operation, such as a touch, has read and will store again."""
 
     @property
     def is_holding(self) -> bool:

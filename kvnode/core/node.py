@@ -132,7 +132,6 @@ class Node:
         self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.proposer = proposer or Proposer(number, actor, topology, self.peer_levels)
         proofs = proofs or UnprovenPartitions(number, topology, self.proposer.voter.store_id)
-        self.proposer.on_new_store_id = proofs.fences.on_new_store_id
         self.replica = Replica(
             number, actor, topology, self.clock, node_clock,
             trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
@@ -198,6 +197,14 @@ class Node:
         If a client adopted a time in the future, other nodes would refuse its writes.
         """
         return 0 if self._skews.is_off else self.clock.read(wall_ms)
+
+    def reset_store_id(self, store_id: int, batch: WriteBatch) -> None:
+        """Adopt a new store id, because the store may have lost Paxos promises.
+
+        This affects the promises for topology changes and those for conditional writes.
+        """
+        self.proposer.reset(store_id, batch)
+        self.replica.proofs.fences.on_new_store_id(store_id)
 
     def propose(self, proposal: Proposal) -> None:
         """Queue a topology change. The next call of `apply` starts a Paxos round for it."""

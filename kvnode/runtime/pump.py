@@ -53,8 +53,8 @@ from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.events import as_events, split_for_turn
-from kvnode.runtime.tracing import Tracing
-from kvnode.runtime.turns.scheduler import Scheduler
+from kvnode.runtime.tracing import Span, Tracing
+from kvnode.runtime.turns.scheduler import Scheduler, no_gap
 from kvnode.storage.port import (
     Engine,
     Position,
@@ -64,6 +64,7 @@ from kvnode.storage.port import (
     StorageFull,
     StorageStalled,
 )
+from kvproto.traces import Trace
 
 Key = TypeVar("Key", bound=bytes)
 
@@ -72,6 +73,10 @@ _LATE_US = 5_000_000
 _STALL_RETRY_S = 0.002
 _FULL_RETRY_S = 0.05
 BLOCKED = "this node cannot store writes at the moment"
+
+
+def _ignore(*_: object) -> None:
+    """Do nothing. This is the default for the pump's callbacks."""
 
 
 class MessageSender(Protocol):
@@ -100,6 +105,15 @@ class Pump:
         on_alarm: Called with the text of each problem that needs an operator's attention.
         on_proven: Called after a turn in which the node has caught up in some partitions.
         on_scrubbed: Called after a turn with the valid records that the scrub has read in it.
+        on_touched: Called after a turn for each key and value that a touch has read in it.
+        on_wanted: Called before a turn with the keys of the records that it needs.
+        on_decided: Called with each encoded topology that the members have agreed on.
+        on_restored: Called with the id of a `ConflictsRestored` once it is durable, and whether its
+            entries fit into the conflict log.
+        on_blocked: Called when `is_blocked` becomes true.
+        gap_us: Returns the minimum time between a turn that starts now and the next one.
+        begin_span: Starts a span for a traced request, if spans are exported.
+        precompute: Precomputes results in the reader threads, for a replica's deferred events.
         clock: The source of time and timers. Defaults to the running asyncio loop.
         reader_threads: Runs disk reads outside the main loop. Defaults to a new thread pool.
     """
@@ -113,8 +127,16 @@ class Pump:
         request_sync: Callable[[Position], None],
         request_later: Callable[[Position], None],
         on_alarm: Callable[[str], None],
-        on_proven: Callable[[], None] | None = None,
-        on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] | None = None,
+        on_proven: Callable[[], None] = _ignore,
+        on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]]], None] = _ignore,
+        on_touched: Callable[[StorageKey, bytes], None] = _ignore,
+        on_wanted: Callable[[list[StorageKey]], None] = _ignore,
+        on_decided: Callable[[bytes], None] = _ignore,
+        on_restored: Callable[[int, bool], None] = _ignore,
+        on_blocked: Callable[[], None] = _ignore,
+        gap_us: Callable[[Instant], int] = no_gap,
+        begin_span: Callable[[str, Trace], Span] | None = None,
+        precompute: Callable[..., None] = precompute,
         clock: Clock | None = None,
         reader_threads: Executor | None = None,
     ) -> None:
@@ -125,10 +147,15 @@ class Pump:
         self._request_sync = request_sync
         self._request_later = request_later
         self._on_alarm = on_alarm
-        self._on_proven = on_proven or _ignore
-        self._on_scrubbed = on_scrubbed or _ignore
+        self._on_proven = on_proven
+        self._on_scrubbed = on_scrubbed
+        self._on_touched = on_touched
+        self._on_wanted = on_wanted
+        self._on_decided = on_decided
+        self._on_restored = on_restored
+        self._on_blocked = on_blocked
         self.clock: Clock = clock or LoopClock()
-        self.scheduler = Scheduler(self.clock, self._run, node.next_wake)
+        self.scheduler = Scheduler(self.clock, self._run, node.next_wake, gap_us)
         self._inbox: list[Event] = []
         self._next_turn: asyncio.Event | None = None
         """Set by the next turn. It exists only while a caller of `has_room` is waiting."""
@@ -138,12 +165,15 @@ class Pump:
         self._stalled_since: Instant | None = None
         self.is_blocked = False
         """Whether the store has rejected writes for `failover_ms`. Requests must go elsewhere."""
-        self.on_blocked: Callable[[], None] = _ignore
-        """Called when `is_blocked` becomes true."""
         self.cold_reads = ColdReads(
-            engine, node.plan, self.clock, reader_threads, submit=self._resubmit, on_crash=self.fail
+            engine,
+            node.plan,
+            self.clock,
+            reader_threads,
+            submit=self._resubmit,
+            on_crash=self.fail,
+            precompute=partial(precompute, node.replica),
         )
-        self.cold_reads.precompute = partial(precompute, node.replica)
         self._backlog = Backlog(node.plan, self._fetch)
         self._backlog_since: Instant | None = None
         """When the oldest event in the backlog was queued, as of the last turn."""
@@ -156,15 +186,9 @@ class Pump:
         self._unsynced: deque[tuple[Position, int]] = deque()
         """The log position and turn number of each batch that is not durable yet."""
         self.tracing = Tracing(
-            node.coordinator.origin_of, node.coordinator.conditional.queues.origins_of
+            node.coordinator.origin_of, node.coordinator.conditional.queues.origins_of, begin_span
         )
         self._synced_turn = self.turns = self.events = 0
-        self.on_wanted: Callable[[list[StorageKey]], None] = _ignore
-        """Called with the keys of the records that a turn needs."""
-        self.on_decided: Callable[[bytes], None] = _ignore
-        """Called to apply a topology that the members have agreed on."""
-        self.on_restored: Callable[[int, bool], None] = _ignore
-        """Called with the id of a `ConflictsRestored` once it is durable, and whether it fit."""
 
     @cached_property
     def failed(self) -> asyncio.Future[None]:
@@ -281,7 +305,7 @@ class Pump:
             node.replica.note_disk_space(is_full=is_full, is_exhausted=self._engine.is_exhausted)
         needs = node.plan(events)
         if needs.records or needs.hints:
-            self.on_wanted(needs.records)
+            self._on_wanted(needs.records)
             if (ready := self.cold_reads.without_cold(events, needs.records)) is not events:
                 events, needs = ready, node.plan(ready)
         self._unreadable.clear()
@@ -335,11 +359,13 @@ class Pump:
         for alarm in self._node.take_alarms():
             self._on_alarm(alarm)
         if (decided := self._node.proposer.take_decided()) is not None:
-            self.on_decided(decided)
+            self._on_decided(decided)
         if out.proven:
             self._on_proven()
         if out.scrubbed:
             self._node.jobs.run(JobName.SCRUBBING, self._on_scrubbed, out.scrubbed)
+        for key, value in out.touched:
+            self._on_touched(key, value)
         if out.scans or self._scans:
             self._scans.extend(out.scans)
             self._run_scans()
@@ -381,7 +407,7 @@ class Pump:
         if is_long and not self.is_blocked:
             self.is_blocked = True
             self._on_alarm(f"{BLOCKED}, so requests go to other nodes: {why}")
-            self.on_blocked()
+            self._on_blocked()
         retry_s = _FULL_RETRY_S if isinstance(why, StorageFull) else _STALL_RETRY_S
         self.clock.call_later(retry_s, self._retry)
 
@@ -426,7 +452,7 @@ class Pump:
             self._sender.to_client(session, results)
         self._deliver(out.held_peers)
         for restored in out.held_restored:
-            self.on_restored(*restored)
+            self._on_restored(*restored)
 
     def _deliver(self, boxes: dict[NodeNumber, list[PeerMessage]]) -> None:
         for node, messages in boxes.items():
@@ -435,7 +461,3 @@ class Pump:
             else:
                 for event in as_events(node, messages):
                     self.submit(event)
-
-
-def _ignore(*_: object) -> None:
-    """Do nothing. This is the default for the pump's callbacks."""

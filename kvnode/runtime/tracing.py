@@ -60,20 +60,21 @@ class Tracing:
 
     Given the id of a request sent to a peer, `origin_of` returns the client session or peer
     and the id of the operation that caused the request. A Paxos request serves a whole batch of
-    conditional operations, for which `origins_of_round` returns the same.
+    conditional operations, for which `origins_of_round` returns the same. `begin_span` starts a
+    named span, and is None if spans are not exported.
     """
 
     def __init__(
         self,
         origin_of: Callable[[int], tuple[int, int] | None],
         origins_of_round: Callable[[int], Iterable[tuple[int, int]]] = lambda _: (),
+        begin_span: Callable[[str, Trace], Span] | None = None,
     ) -> None:
         self.open: dict[tuple[int, int], Open] = {}
         """The traced operations by origin and id. Callers skip tracing while this is empty."""
         self._origin_of = origin_of
         self._origins_of_round = origins_of_round
-        self.begin_span: Callable[[str, Trace], Span] | None = None
-        """Starts a named span. None if spans are not exported."""
+        self.begin_span = begin_span
 
     def on_client_frame(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
         """Start tracking the traced operations in a client's frame."""

@@ -208,7 +208,7 @@ class Host:
             return
         self.incarnation, self.identity = begun.node, begun.identity
         self.disk.incarnations += (begun.identity.incarnation,)
-        self.pump = CheckedPump(self, world, begun.node)
+        self.pump = CheckedPump(self, world, begun.node, begun.identity)
         self.is_on_copy = False
         begun.identity.attach(self.pump)
         begun.identity.follow = self._on_followed

@@ -30,6 +30,8 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ListResult
+from kvnode.core.turns.precompute import precompute
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.settings.toml import ServeError
@@ -209,7 +211,7 @@ class CheckedPump(Pump):
 
     clock: VirtualClock
 
-    def __init__(self, host: Host, world: Cluster, node: Node) -> None:
+    def __init__(self, host: Host, world: Cluster, node: Node, identity: NodeIdentity) -> None:
         syncs, threads = SyncThread(host, world, self.on_synced), ReaderThreads(host, world)
         super().__init__(
             node,
@@ -218,16 +220,17 @@ class CheckedPump(Pump):
             request_sync=syncs.request,
             request_later=syncs.request_later,
             on_alarm=lambda _: None,
+            on_decided=identity.on_decided,
+            on_restored=lambda *response: host.restored.append(response),
+            on_blocked=host.turn_away,
+            # Simulated values are small, so precompute for records of every size.
+            precompute=partial(precompute, least=0),
             clock=VirtualClock(host, world),
             reader_threads=threads,
         )
         self._host = host
         self._world = world
         host.disk.is_cold = threads.is_cold
-        # Simulated values are small, so precompute for records of every size.
-        self.cold_reads.precompute = partial(self.cold_reads.precompute, least=0)
-        self.on_blocked = host.turn_away
-        self.on_restored = lambda *response: host.restored.append(response)
         node.apply = self._checked_apply  # type: ignore[method-assign]
         world.watch.conditional.steps.observe(host, node)
         self.known_before: Topology | None = None

@@ -100,7 +100,7 @@ class RepairingCluster(ConditionalCluster):
         self.disconnect(number)
         node = self.start(number)
         node.replica.mark_unproven(node.replica.proofs.owned())
-        node.proposer.reset(node.replica.actor, WriteBatch())
+        node.reset_store_id(node.replica.actor, WriteBatch())
 
     def naming(self):
         """Return the next topology, which names every node's current store."""

@@ -99,7 +99,6 @@ class Proposer:
         "_round",
         "_store_ids",
         "_topology",
-        "on_new_store_id",
         "recovery",
         "voter",
     )  # fmt: skip
@@ -147,8 +146,6 @@ class Proposer:
         """The reachable members."""
         self._met = {number}
         """The members with which this process has completed a handshake."""
-        self.on_new_store_id: Callable[[int], None] = lambda _: None
-        """Called with the new id when `reset` changes the store id."""
         self._store_ids: dict[NodeNumber, int] = {}
         """The store id (data directory identity) that each member last reported."""
         self._naming_at: Instant | None = None
@@ -200,7 +197,6 @@ class Proposer:
         Also schedule a proposal that registers the new id, so that this member can vote again.
         """
         self.voter.reset(store_id, batch)
-        self.on_new_store_id(store_id)
         self._plan_naming()
 
     def awaits_peers(self) -> bool:

@@ -140,13 +140,6 @@ class Coordinator:
             return op.origin, op.writes[op_id - op.id].id
         return None if op is None else (op.origin, op.request.id)
 
-    def watch_touches(self, watcher: Callable[[StorageKey, bytes], None]) -> None:
-        """Register a callback for the touches (TTL updates) that this node coordinates.
-
-        `watcher` receives the key and each value that a touch has read and is about to store again.
-        """
-        self._writes.on_required_read = watcher
-
     # ---- which records a turn needs ------------------------------------------------------
 
     def owns(self, key: StorageKey, n: int) -> bool:

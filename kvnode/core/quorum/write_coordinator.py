@@ -20,13 +20,12 @@ See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from functools import partial
 
 from kvnode.core.conditional.proposer import KeyProposer
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import HintsFull
-from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
 from kvnode.core.quorum.follow_ups import FollowUps, Read
 from kvnode.core.quorum.forwards import Forwards
@@ -63,7 +62,7 @@ class WriteCoordinator:
 
     __slots__ = (
         "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica", "follow_ups", "forwards",
-        "on_required_read", "replication",
+        "replication",
     )  # fmt: skip
 
     def __init__(
@@ -86,10 +85,6 @@ class WriteCoordinator:
         self.forwards = Forwards(ops, start=self.start)
         self.follow_ups = FollowUps(ops, replica, read=read, start=self.start)
         self.replication = Replication(ops, replica, self.follow_ups, limits, cluster_key)
-        self.on_required_read: Callable[[StorageKey, bytes], None] = lambda _key, _value: None
-        """A callback that receives the key and each value that an operation, such as a TTL update,
-        has read and is about to store again.
-        """
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start writes in their order. The results go to `origin` (see `Operations.answer`)."""
@@ -192,7 +187,7 @@ class WriteCoordinator:
             return
         elif operation.requires_read:
             for version in record.versions:
-                self.on_required_read(write.key, version.value)
+                self._ops.out.touched.append((write.key, version.value))
         self.start(origin, (write._replace(remote=RemoteRecord(record, is_complete)),))
 
     def _find_proposer(self, origin: int, write: ClientWrite, operation: Conditional) -> None:

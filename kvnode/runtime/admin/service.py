@@ -49,8 +49,7 @@ class ClusterService:
         self._identity = identity
         self._engine = engine
         self._readiness = readiness
-        self._conflicts = Conflicts(node, validator, engine, pump.submit)
-        pump.on_restored = self._conflicts.on_restored
+        self.conflicts = Conflicts(node, validator, engine, pump.submit)
         self._hints = ConvergenceCalls(node, validator, node_id=identity.id)
         self._repairs = RepairCalls(
             node, validator, engine, self._hints, node_id=identity.id, wake=pump.wake
@@ -67,8 +66,8 @@ class ClusterService:
             unary={
                 "GetTopology": self._get_topology,
                 "GetStatus": self._get_status,
-                "ListConflicts": self._conflicts.answer,
-                "RestoreConflicts": self._conflicts.restore,
+                "ListConflicts": self.conflicts.answer,
+                "RestoreConflicts": self.conflicts.restore,
                 **self._hints.unary(),
                 **self._repairs.unary(),
                 **self._changes.unary(),
@@ -79,7 +78,7 @@ class ClusterService:
         """Yield the metrics of background work. This runs outside the node's thread."""
         yield from self._hints.metrics()
         yield from self._repairs.metrics()
-        yield from self._conflicts.metrics()
+        yield from self.conflicts.metrics()
 
     def hints(self) -> kv_pb2.Hints:
         """Return the statistics of the hints that this node stores for other nodes."""

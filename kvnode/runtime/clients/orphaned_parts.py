@@ -156,16 +156,14 @@ class OrphanCollector:
 
     @classmethod
     def of(cls, node: Node, executor: Executor) -> OrphanCollector:
-        """Create a node's orphan collector, and subscribe it to TTL updates (touches)."""
-        made = cls(
+        """Create a node's orphan collector."""
+        return cls(
             LocalClient(executor),
             owners=lambda name: _replica_count(node, name),
             is_mine=lambda key: _is_responsible(node, key),
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
-        node.coordinator.watch_touches(made.note_touch)
-        return made
 
     async def run(self) -> None:
         """Process the queue until cancelled.

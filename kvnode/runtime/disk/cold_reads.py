@@ -41,6 +41,8 @@ class ColdReads:
         threads: Runs the disk reads. Defaults to a new thread pool.
         submit: Receives the events whose records have been loaded.
         on_crash: Called with any exception that is not a storage error.
+        precompute: Called in the reader thread with the deferred events and each record that was
+            loaded for them.
     """
 
     def __init__(
@@ -52,17 +54,14 @@ class ColdReads:
         *,
         submit: Callable[[list[Event]], None],
         on_crash: Callable[[BaseException], None],
+        precompute: Precompute = lambda *_: None,
     ) -> None:
         self.readers = DiskReaders(engine, clock, threads, on_crash=on_crash)
         self._staging = Staging(engine, clock, on_crash=on_crash)
         self._engine = engine
         self._plan = plan
         self._submit = submit
-        self.precompute: Precompute = lambda *_: None
-        """A hook for precomputing results in the reader thread.
-
-        It is called with the deferred events and each record that was loaded for them.
-        """
+        self._precompute = precompute
 
     def without_cold(self, events: list[Event], keys: list[StorageKey]) -> list[Event]:
         """Return the events that can run now, and defer those with cold records or large values.
@@ -79,7 +78,7 @@ class ColdReads:
         cold = frozenset(keys_on_disk)
         now, later = split(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
         self.readers.warm(
-            sorted(cold), partial(self._submit, later), partial(self.precompute, later)
+            sorted(cold), partial(self._submit, later), partial(self._precompute, later)
         )
         return now
 
@@ -107,7 +106,7 @@ class ColdReads:
             # Read even cached records in a reader thread, because a large one would stall the main
             # loop.
             self.readers.warm(
-                keys, partial(self._submit, [event]), partial(self.precompute, [event])
+                keys, partial(self._submit, [event]), partial(self._precompute, [event])
             )
 
         self._staging.begin(ends_of(event, needs), read)

@@ -203,6 +203,8 @@ class Server:
         self._committer = Committer(
             self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
+        self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
+        self._exporter = exporter_for(self.identity.id)
         self._pump = pump = Pump(
             self.node,
             self._engine,
@@ -212,18 +214,21 @@ class Server:
             on_alarm=self._on_alarm,
             on_proven=self._on_proven,
             on_scrubbed=self._on_scrubbed,
+            on_touched=self._on_touched,
+            on_wanted=self._warm_start.note,
+            on_decided=self.identity.on_decided,
+            on_restored=self._on_restored,
+            on_blocked=self._turn_away,
+            gap_us=GapController(waited_seconds, self._limits).gap_us,
+            begin_span=None if self._exporter is None else self._exporter.begin_span,
         )
-        pump.scheduler.gap_us = GapController(waited_seconds, self._limits).gap_us
-        self._exporter = exporter_for(self.identity.id)
-        if self._exporter is not None:
-            pump.tracing.begin_span = self._exporter.begin_span
         self._clients = ClientService(
             self.node,
             self._validator,
             pump,
             self._limits,
             why_isolated=lambda: self.identity.why_isolated,
-            request_topology=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
+            request_topology=lambda: self._links.beat(),  # noqa: PLW0108
             check_pause=self._watchdog.check,
         )
         self._orphans = OrphanCollector.of(self.node, self._clients.executor)
@@ -236,9 +241,6 @@ class Server:
             tls=self._tls,
             check_pause=self._watchdog.check,
         )
-        self._warm_start = WarmStart(self._folder.path, self._engine, on_crash=on_failure)
-        pump.on_wanted = self._warm_start.note
-        pump.on_blocked = self._turn_away
         self.identity.attach(pump)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
@@ -429,6 +431,12 @@ class Server:
     def _on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]]) -> None:
         for key, record in records:
             self._orphans.note(key, record)
+
+    def _on_touched(self, key: StorageKey, value: bytes) -> None:
+        self._orphans.note_touch(key, value)
+
+    def _on_restored(self, number: int, has_room: bool) -> None:
+        self._cluster.conflicts.on_restored(number, has_room)
 
     def _on_proven(self) -> None:
         if self.node.replica.is_proven:

@@ -108,8 +108,6 @@ def level_of(hello: peer_pb2.Hello) -> FeatureLevel:
 class Turns(Protocol):
     """The interface to the node's main loop (the pump, kvnode.runtime.pump)."""
 
-    on_decided: Callable[[bytes], None]
-
     def submit(self, event: Event) -> None:
         """Queue an event for the next iteration of the main loop."""
 
@@ -403,7 +401,7 @@ class NodeIdentity:
         # This batch marks the whole store as unproven. The main loop's next write records the
         # individual partitions.
         self._replica.mark_unproven(self._replica.proofs.owned())
-        self._node.proposer.reset(self.incarnation, batch)
+        self._node.reset_store_id(self.incarnation, batch)
         self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
             :_INCARNATIONS_MAX
         ]
@@ -480,11 +478,8 @@ class NodeIdentity:
             self.pump.fail(exc)
 
     def attach(self, pump: Turns) -> None:
-        """Connect to the main loop (pump), in order to submit events and receive Paxos
-        decisions.
-        """
+        """Connect to the main loop (pump), in order to submit events."""
         self.pump = pump
-        pump.on_decided = self.on_decided
 
     def start_bootstrap(self) -> None:
         """Start the bootstrap timeout. Call this when the node starts connecting to its peers."""
@@ -626,12 +621,12 @@ class NodeIdentity:
                 self.id,
             )
             batch = WriteBatch()
-            self._node.proposer.reset(self.incarnation, batch)
+            self._node.reset_store_id(self.incarnation, batch)
             mark_all_unproven(batch)
             self._engine.write(batch)  # synced together with the topology
         elif self._may_have_been_acceptor(topology):
             batch = WriteBatch()
-            self._node.proposer.reset(self.incarnation, batch)
+            self._node.reset_store_id(self.incarnation, batch)
             self._engine.write(batch)  # synced together with the topology
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())

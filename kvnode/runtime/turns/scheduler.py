@@ -21,6 +21,11 @@ _TICK_US = 1_000
 """The resolution of the event loop's timers."""
 
 
+def no_gap(_now: Instant) -> int:
+    """Return 0, so that turns may follow each other at once."""
+    return 0
+
+
 class Scheduler:
     """Starts the turns of one node.
 
@@ -28,6 +33,7 @@ class Scheduler:
         clock: The source of time and timers.
         turn: Runs one turn, given the time at which it starts.
         next_wake: Returns the time at which the core needs a turn even without events, or None.
+        gap_us: Returns the minimum time between a turn that starts now and the next one.
     """
 
     def __init__(
@@ -35,12 +41,12 @@ class Scheduler:
         clock: Clock,
         turn: Callable[[Instant], None],
         next_wake: Callable[[], Instant | None],
+        gap_us: Callable[[Instant], int] = no_gap,
     ) -> None:
         self._clock = clock
         self._turn = turn
         self._next_wake = next_wake
-        self.gap_us: Callable[[Instant], int] = lambda _: 0
-        """Returns the minimum time between a turn that starts now and the next one."""
+        self.gap_us = gap_us
         self.is_scheduled = False
         self._gap_ends_at = 0
         """The earliest start of the next turn, or 0 if there is no gap."""

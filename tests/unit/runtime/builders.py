@@ -89,6 +89,9 @@ class Driven:
         self.syncs: list[Position] = []
         self.later: list[Position] = []
         self.alarms: list[str] = []
+        self.blocked: list[bool] = []
+        """The value of `Pump.is_blocked` at each call of `on_blocked`."""
+        self.touched: list[tuple[bytes, bytes]] = []
         self.pump = Pump(
             self.node,
             self.engine,
@@ -96,6 +99,8 @@ class Driven:
             request_sync=self.syncs.append,
             request_later=self.later.append,
             on_alarm=self.alarms.append,
+            on_blocked=lambda: self.blocked.append(self.pump.is_blocked),
+            on_touched=lambda key, value: self.touched.append((key, value)),
         )
 
     def sync(self) -> None:

@@ -26,6 +26,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import Durability, Keyspace, Topology
 from kvnode.core.versions.record import Encoded
+from kvnode.core.writes.touch import Touch
 from kvnode.runtime.pump import now_us, wall_ms
 from tests.unit.core.builders import get, put, record, replica_write, topology, version
 from tests.unit.runtime.builders import Driven, run, turns
@@ -69,6 +70,22 @@ def test_a_write_is_answered_only_once_it_is_durable() -> None:
         assert session == SESSION
         assert isinstance(result, PutResult)
         assert result.acked == (1,)
+
+    run(test)
+
+
+def test_the_value_that_a_touch_has_read_is_reported_after_its_turn() -> None:
+    async def test() -> None:
+        driven, first = Driven(alone()), write(b"manifest")
+        (request,) = first.puts
+        touch = write(number=9).puts[0]._replace(operation=Touch(wall_ms() + 3_600_000))
+        for ops in (first, ClientOps(SESSION, (), (touch,))):
+            assert driven.touched == []
+            driven.pump.submit(ops)
+            await turns()
+            driven.sync()
+            await turns()
+        assert driven.touched == [(request.key, b"manifest")]
 
     run(test)
 

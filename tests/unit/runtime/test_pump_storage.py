@@ -37,8 +37,8 @@ def test_long_write_stall_blocks_the_node_once_until_writes_succeed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
-        driven, blocked = Driven(alone()), []
-        driven.pump.on_blocked = lambda: blocked.append(driven.pump.is_blocked)
+        driven = Driven(alone())
+        blocked = driven.blocked
         driven.engine.faults.is_stalled = True
         driven.pump.submit(write())
         await turns()

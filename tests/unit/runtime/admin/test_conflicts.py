@@ -263,8 +263,8 @@ def restore(store: Store, *conflicts: kv_pb2.Conflict) -> None:
             request_sync=syncs.append,
             request_later=syncs.append,
             on_alarm=print,
+            on_restored=store.conflicts.on_restored,
         )
-        pump.on_restored = store.conflicts.on_restored
         answer = asyncio.create_task(store.conflicts.restore(request.SerializeToString(), ended))
         await turns()
         if syncs:
