@@ -18,7 +18,7 @@ from collections.abc import Callable
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Instant, Outcome, PutResult
 from kvnode.core.writes.conditional import Conditional
-from kvnode.runtime.clients.increments import Submit
+from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller, ConditionalCall, Decision, UnresolvedWrite
 from kvnode.runtime.clients.validation import rejection
 from kvproto.conditional import Action, MalformedConditional, Verdict, decode_result
@@ -34,7 +34,7 @@ class ConditionalRunner:
     """Sends the attempts of conditional calls.
 
     Args:
-        submit: Passes an attempt to the core.
+        submitter: Passes an attempt to the core.
         new_timestamp: Returns a timestamp from the node's hybrid clock.
         now_us: The monotonic clock.
         why_closed: Returns why the node rejects new operations, or "".
@@ -42,13 +42,13 @@ class ConditionalRunner:
 
     def __init__(
         self,
-        submit: Submit,
+        submitter: Submitter,
         *,
         new_timestamp: Callable[[], int],
         now_us: Callable[[], Instant],
         why_closed: Callable[[], str],
     ) -> None:
-        self._submit = submit
+        self._submitter = submitter
         self._new_timestamp = new_timestamp
         self._now_us = now_us
         self._why_closed = why_closed
@@ -116,8 +116,7 @@ class ConditionalRunner:
         return result
 
     async def _attempt(self, write: ClientWrite, caller: Caller) -> Decision | Failure:
-        traces = () if caller.trace is None else (caller.trace,)
-        (result,) = await self._submit([write], caller.share, traces)
+        result = await self._submitter.run(write, caller)
         if isinstance(result, Failure):
             return result
         assert isinstance(result, PutResult)

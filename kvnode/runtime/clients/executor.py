@@ -17,28 +17,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
-from typing import Any, Protocol
+from functools import partial
+from typing import Any
 
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.messages import (
-    ClientGet,
-    ClientOps,
-    ClientWrite,
-    ErrorCode,
-    Failure,
-    GetResult,
-    Outcome,
-    PutResult,
-    Result,
-    SessionId,
-)
+from kvnode.core.messages import ClientWrite, ErrorCode, Failure, GetResult, Outcome, PutResult
 from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
 from kvnode.runtime.clients.conditional_calls import ConditionalRunner
 from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import (
@@ -47,73 +38,23 @@ from kvnode.runtime.clients.requests import (
     Decision,
     Read,
     Request,
+    Response,
     ScanRequest,
-    ScanResult,
     Write,
     WriteResult,
 )
 from kvnode.runtime.clients.rights.permits import scan_for_caller
 from kvnode.runtime.clients.scans import scan_result
-from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry, rejection
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, has_expiry
 from kvnode.runtime.clock import wall_ms
-from kvnode.runtime.tracing import Tracing, conditional_name
+from kvnode.runtime.tracing import Tracing
 from kvproto.conditional import Action
 from kvproto.counter_writers import TOTAL_MAX, is_total
 from kvproto.expiry import NEVER
 from kvproto.timestamps import ms_of_hlc, should_restamp
-from kvproto.traces import Trace
 
-Response = GetResult | WriteResult | Decision | ScanResult | Failure
-_Op = ClientGet | ClientWrite | ClientList
-_Result = Result | ListResult | Decision
-_SPAN_NAMES = {ClientGet: "get", ClientWrite: "put", ClientList: "list"}
-
-
-class PendingBatch:
-    """Collects the results of operations that were submitted together."""
-
-    def __init__(self, ops: Sequence[_Op]) -> None:
-        self.results: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        """The results (a `ListResult` for a scan), in no particular order."""
-        self.scans = [op for op in ops if isinstance(op, ClientList)]
-        self.size = sum(map(_size, ops))
-        """The approximate size of the operations in bytes."""
-        self._unanswered = {op.id: op for op in ops}
-        self._received: list[Result | ListResult] = []
-
-    def push(self, results: Sequence[Result | ListResult]) -> None:
-        """Add results, and complete the batch once all have arrived."""
-        self._received += [each for each in results if self._unanswered.pop(each.id, None)]
-        if not self._unanswered and not self.results.done():
-            self.results.set_result(self._received)
-
-    def abort(self, why: str) -> None:
-        """Fail the unanswered operations without waiting for the core, which may yet apply them."""
-        self.push(
-            [
-                rejection(op, ErrorCode.UNAVAILABLE, why)
-                if not isinstance(op, ClientWrite)
-                else Failure(op.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, why, 0, ())
-                for op in self._unanswered.values()
-            ]
-        )
-
-
-class BatchHost(Protocol):
-    """The service that admits operations and routes their results (ClientService)."""
-
-    @property
-    def why_closed(self) -> str:
-        """The reason why new operations are rejected, or "" if they are accepted."""
-
-    def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
-        """Submit operations and the batch's scans in a new session, and return the session."""
-
-    def forget(self, session: SessionId) -> None:
-        """End a session."""
-
-    def fail(self, exc: BaseException) -> None:
-        """Stop the node because of a bug."""
+OnResponse = Callable[[int, Response], None]
+"""Receives the position of a request in its batch, and the request's result."""
 
 
 class Executor:
@@ -122,13 +63,13 @@ class Executor:
     def __init__(
         self, host: BatchHost, validator: Validator, clock: HybridClock, tracing: Tracing
     ) -> None:
-        self._host = host
-        self._validator = validator
-        self._clock = clock
-        self._tracing = tracing
-        self._increments = IncrementCombiner(self._submit, clock, wall_ms, host.fail)
+        self._fail = host.fail
+        self.validator = validator
+        self.clock = clock
+        self.submitter = Submitter(host, tracing)
+        self._increments = IncrementCombiner(self.submitter, clock, wall_ms)
         self._conditionals = ConditionalRunner(
-            self._submit,
+            self.submitter,
             new_timestamp=lambda: clock.tick(wall_ms()),
             now_us=validator.now_us,
             why_closed=lambda: host.why_closed,
@@ -142,47 +83,95 @@ class Executor:
         timeout_ms: int = 0,
         require_all_valid: bool = False,
     ) -> list[Response]:
-        """Run a batch of requests, and return their results in the same order.
+        """Run a batch as `start` does, and return its results in the order of the requests."""
+        responses: dict[int, Response] = {}
+        is_complete = asyncio.Event()
+
+        def collect(position: int, response: Response) -> None:
+            responses[position] = response
+            if len(responses) == len(requests):
+                is_complete.set()
+
+        execution = self.start(
+            requests, caller, collect, timeout_ms=timeout_ms, require_all_valid=require_all_valid
+        )
+        try:
+            if requests:
+                await is_complete.wait()
+        finally:
+            execution.cancel()
+        return [responses[position] for position in range(len(requests))]
+
+    def start(
+        self,
+        requests: Sequence[Request],
+        caller: Caller,
+        on_response: OnResponse,
+        *,
+        timeout_ms: int = 0,
+        require_all_valid: bool = False,
+    ) -> Execution:
+        """Start a batch of requests, and report each result as soon as it is known.
 
         The requests run concurrently, and each succeeds or fails on its own. A request that must
-        see the effect of another belongs in a later batch. Writes that have already been submitted
-        may still be applied after this call is cancelled.
+        see the effect of another belongs in a later batch.
 
         Args:
             requests: The reads, writes, conditional calls and scans.
             caller: Determines the permissions, the fair-queuing share and the trace.
+            on_response: Called once for each request, possibly before this method returns. It gets
+                a `Failure`, or else a `GetResult` for a read, a `WriteResult` for a write, a
+                `Decision` for a conditional call and a `ScanResult` for a scan. The failure of a
+                conditional write that may have taken effect is an `UnresolvedWrite`.
             timeout_ms: The time for the whole batch. 0 means the node's default.
             require_all_valid: If any request is invalid or not permitted, run none of them, and
-                return that failure for each.
-
-        Returns:
-            For each request a `Failure`, or else a `GetResult` for a read, a `WriteResult` for a
-            write, a `Decision` for a conditional call and a `ScanResult` for a scan. The failure
-            of a conditional write that may have taken effect is an `UnresolvedWrite`.
+                report that failure for each.
         """
         token = CALLER.set(caller.principal)
         try:
             ops = [self._prepare(op_id, each, timeout_ms) for op_id, each in enumerate(requests, 1)]
-            invalid = [op for op in ops if isinstance(op, Failure)]
-            if invalid and require_all_valid:
-                return [invalid[0]] * len(requests)
-            valid = {op.id: op for op in ops if not isinstance(op, Failure)}
-            results = await self._run(requests, list(valid.values()), caller)
-            await self._restamp(requests, valid, results, caller)
         finally:
             CALLER.reset(token)
-        return [
-            op if isinstance(op, Failure) else _response(self._validator, valid[op.id], results)
-            for op in ops
-        ]
+        execution = Execution(self, requests, ops, caller, on_response)
+        if require_all_valid and (invalid := [op for op in ops if type(op) is Failure]):
+            ops = [invalid[0]] * len(ops)
+        plain: list[Op] = []
+        increments: list[ClientWrite] = []
+        for position, op in enumerate(ops):
+            if isinstance(op, Failure):
+                on_response(position, op)
+            elif type(op) is not ClientWrite:
+                plain.append(op)
+            elif type(op.operation) is Increment:
+                increments.append(op)
+            elif type(call := requests[position]) is ConditionalCall:
+                task = asyncio.create_task(self._conditionals.run(call, op, caller))
+                task.add_done_callback(partial(self._on_decided, on_response, position))
+                execution.running.append(task)
+            else:
+                plain.append(op)
+        if increments:
+            self._increments.add(increments, execution)
+        if plain:
+            execution.submit(plain)
+        return execution
 
-    def _prepare(self, op_id: int, request: Request, timeout_ms: int) -> _Op | Failure:
+    def _on_decided(
+        self, on_response: OnResponse, position: int, task: asyncio.Task[Decision | Failure]
+    ) -> None:
+        try:
+            if not task.cancelled():
+                on_response(position, task.result())
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._fail(exc)
+
+    def _prepare(self, op_id: int, request: Request, timeout_ms: int) -> Op | Failure:
         """Return the core's operation for a request, or the reason why it must not run."""
         try:
             if isinstance(request, Read):
-                return self._validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
+                return self.validator.get(request, op_id=op_id, timeout_ms=timeout_ms)
             if isinstance(request, ScanRequest):
-                return scan_for_caller(self._validator, op_id, request, timeout_ms)
+                return scan_for_caller(self.validator, op_id, request, timeout_ms)
             if isinstance(request, ConditionalCall):
                 return self._prepare_write(op_id, _as_write(request), timeout_ms)
             return self._prepare_write(op_id, request, timeout_ms)
@@ -191,7 +180,7 @@ class Executor:
             return Failure(op_id, exc.code, outcome, str(exc), 0, ())
 
     def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
-        validator, operation, now_ms = self._validator, copy(request.operation), wall_ms()
+        validator, operation, now_ms = self.validator, copy(request.operation), wall_ms()
         keyspace = validator.keyspace(request.keyspace)
         if isinstance(operation, Increment) and not is_total(operation.value):
             amount = operation.value[:32].decode(errors="replace")
@@ -205,7 +194,7 @@ class Executor:
             start_ms = ms_of_hlc(request.timestamp or 0) or now_ms
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
-        timestamp = self._clock.tick(now_ms) if request.timestamp is None else request.timestamp
+        timestamp = self.clock.tick(now_ms) if request.timestamp is None else request.timestamp
         write = validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w,
             validator.deadline(timeout_ms), request.context, write_id, timestamp,
@@ -213,101 +202,88 @@ class Executor:
         )  # fmt: skip
         return validator.require_permission(write)
 
-    async def _run(
-        self, requests: Sequence[Request], ops: Sequence[_Op], caller: Caller
-    ) -> dict[int, _Result]:
-        """Run the operations, and return the results by operation id."""
-        separate: dict[int, asyncio.Future[Any]] = {}
-        others: list[_Op] = []
-        for op in ops:
-            request = requests[op.id - 1]
-            if isinstance(op, ClientWrite) and isinstance(request, ConditionalCall):
-                separate[op.id] = asyncio.create_task(self._conditionals.run(request, op, caller))
-            elif isinstance(op, ClientWrite) and isinstance(op.operation, Increment):
-                separate[op.id] = self._increments.add(op, caller)
-            else:
-                others.append(op)
-        traces = () if caller.trace is None else (caller.trace,)
-        try:
-            received = await self._submit(others, caller.share, traces) if others else []
-            results = {result.id: result for result in received}
-            for op_id, future in separate.items():
-                result = await future
-                # A combined increment has the id of only one of its requests.
-                is_combined = isinstance(requests[op_id - 1], Write)
-                results[op_id] = result._replace(id=op_id) if is_combined else result
-            return results
-        finally:
-            for future in separate.values():
-                future.cancel()  # If this call was cancelled, queued increments and retries end.
 
-    async def _restamp(
+class Execution:
+    """A batch of requests that the executor has started."""
+
+    __slots__ = (
+        "_executor", "_on_response", "_ops", "_requests", "_restamped", "caller", "is_cancelled",
+        "running",
+    )  # fmt: skip
+
+    def __init__(
         self,
+        executor: Executor,
         requests: Sequence[Request],
-        ops: dict[int, _Op],
-        results: dict[int, _Result],
+        ops: list[Op | Failure],
         caller: Caller,
+        on_response: OnResponse,
     ) -> None:
-        """Repeat the writes that met a newer version, and update them in `ops` and `results`.
+        self._executor, self._requests, self._ops = executor, requests, ops
+        self._on_response = on_response
+        self._restamped: set[int] = set()
+        self.caller = caller
+        self.is_cancelled = False
+        self.running: list[PendingBatch | asyncio.Task[Any]] = []
 
-        See restamping in docs/internals/write-path.md.
-        """
-        repeats = []
-        for op_id, op in ops.items():
-            request, result = requests[op_id - 1], results[op_id]
-            if not (isinstance(request, Write) and isinstance(result, PutResult)):
-                continue
-            assert isinstance(op, ClientWrite)
-            # A caller that supplies its own timestamp may be retrying.
-            if should_restamp(
-                result.newer,
-                is_explicit=op.operation.is_explicit,
-                is_first_attempt=request.timestamp is None,
-            ):
-                now_ms, write_id = wall_ms(), os.urandom(WRITE_ID_BYTES)
-                self._clock.observe(Timestamp(result.newer), now_ms)
-                ops[op_id] = op._replace(write_id=write_id, timestamp=self._clock.tick(now_ms))
-                repeats.append(ops[op_id])
-        if not repeats:
+    def cancel(self) -> None:
+        """Stop reporting results. Writes that have already been submitted may still be applied."""
+        self.is_cancelled = True
+        for each in self.running:
+            each.cancel()
+
+    def submit(self, ops: Sequence[Op]) -> None:
+        """Pass some of the batch's operations to the core."""
+        caller, submitter = self.caller, self._executor.submitter
+        self.running.append(submitter.submit(ops, caller, caller.traces, self.on_results))
+
+    def on_results(self, results: Sequence[Any]) -> None:
+        """Report the core's results, and repeat the writes that met a newer version."""
+        if self.is_cancelled:
             return
-        for op_id, result in (await self._run(requests, repeats, caller)).items():
+        repeats = []
+        for result in results:
+            position = result.id - 1
+            if type(result) is GetResult:
+                self._on_response(position, result)
+            elif type(result) is PutResult and result.newer and self._restamps(position, result):
+                repeats.append(self._restamp(position, result))
+            else:
+                self._on_response(position, self._response(position, result))
+        if repeats and not self.is_cancelled:
+            self.submit(repeats)
+
+    def _response(self, position: int, result: PutResult | ListResult | Failure) -> Response:
+        op = self._ops[position]
+        if isinstance(result, PutResult):
+            assert isinstance(op, ClientWrite)
+            return WriteResult(result.context, op.timestamp, result.acked, result.number)
+        if isinstance(result, ListResult):
+            assert isinstance(op, ClientList)
+            return scan_result(self._executor.validator, op, result)
+        if position in self._restamped:
             # Even if the repeat was rejected, the first attempt has been applied.
-            results[op_id] = (
-                result._replace(code=ErrorCode.UNCERTAIN, outcome=Outcome.UNCERTAIN)
-                if isinstance(result, Failure)
-                else result
-            )
+            return result._replace(code=ErrorCode.UNCERTAIN, outcome=Outcome.UNCERTAIN)
+        return result
 
-    def _submit(
-        self, ops: Sequence[_Op], share: Hashable, traces: Sequence[Trace]
-    ) -> asyncio.Future[list[Any]]:
-        """Pass operations to the core in a session of their own, which ends with the future."""
-        batch = PendingBatch(ops)
-        if why := self._host.why_closed:
-            batch.push([rejection(op, ErrorCode.UNAVAILABLE, why) for op in ops])
-            return batch.results
-        gets = [op for op in ops if isinstance(op, ClientGet)]
-        writes = [op for op in ops if isinstance(op, ClientWrite)]
-        session = self._host.begin(batch, share, ClientOps(SessionId(0), gets, writes))
-        # Each trace gets a span. Only the first operation passes a trace context on to peers.
-        name = _span_name(ops[0])
-        for number, trace in enumerate(traces, ops[0].id):
-            self._tracing.begin(session, number, name, trace)
+    def _restamps(self, position: int, result: PutResult) -> bool:
+        """Return whether a write is repeated. See restamping in docs/internals/write-path.md."""
+        request = self._requests[position]
+        assert isinstance(request, Write)
+        # A caller that supplies its own timestamp may be retrying.
+        is_first = request.timestamp is None and position not in self._restamped
+        return should_restamp(
+            result.newer, is_explicit=request.operation.is_explicit, is_first_attempt=is_first
+        )
 
-        def end_session(done: asyncio.Future[list[Any]]) -> None:
-            if traces and done.cancelled():
-                self._tracing.forget(session)
-            elif traces:
-                self._tracing.end_call(session, first_failure(done.result()))
-            self._host.forget(session)
-
-        batch.results.add_done_callback(end_session)
-        return batch.results
-
-
-def first_failure(results: Sequence[object]) -> Failure | None:
-    """Return the first failure among the results, if there is one."""
-    return next((result for result in results if isinstance(result, Failure)), None)
+    def _restamp(self, position: int, result: PutResult) -> ClientWrite:
+        write, clock, now_ms = self._ops[position], self._executor.clock, wall_ms()
+        assert isinstance(write, ClientWrite)
+        clock.observe(Timestamp(result.newer), now_ms)
+        write = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=clock.tick(now_ms))
+        self._ops[position] = write
+        self._restamped.add(position)
+        return write
 
 
 def _as_write(call: ConditionalCall) -> Write:
@@ -330,27 +306,3 @@ def _is_write(request: Request) -> bool:
     if isinstance(request, ConditionalCall):
         return request.request.action is not Action.READ
     return isinstance(request, Write)
-
-
-def _span_name(op: _Op) -> str:
-    if isinstance(op, ClientWrite) and isinstance(op.operation, Conditional):
-        return conditional_name(op.operation.request.action)
-    return _SPAN_NAMES[type(op)]
-
-
-def _response(validator: Validator, op: _Op, results: dict[int, _Result]) -> Response:
-    result = results[op.id]
-    if isinstance(result, GetResult | Decision | Failure):
-        return result
-    if isinstance(result, ListResult):
-        assert isinstance(op, ClientList)
-        return scan_result(validator, op, result)
-    assert isinstance(op, ClientWrite)
-    assert isinstance(result, PutResult)
-    return WriteResult(result.context, op.timestamp, result.acked, result.number)
-
-
-def _size(op: _Op) -> int:
-    if isinstance(op, ClientList):
-        return 0
-    return len(op.key) + (len(op.operation.value) if isinstance(op, ClientWrite) else 0)

@@ -7,104 +7,138 @@ counter, and combines the increments that arrive in the meantime into the next w
 Invariants:
 - An increment is counted exactly once, or its caller learns that it may have been counted.
 - An increment that is cancelled before it is sent adds nothing.
+- Combined increments get the numbers that they would have got one after the other.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvnode.core.messages import ClientWrite, Failure, Outcome, PutResult, Result
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
+from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
-from kvproto.traces import Trace
 
 _COUNTERS = 65_536
 """The most counters whose total a node remembers. For any other, it starts as a new writer."""
 
-Submit = Callable[[Sequence[ClientWrite], Hashable, Sequence[Trace]], asyncio.Future[list[Result]]]
-"""Passes writes to the core, for a fair-queuing share and as a part of these traces."""
+
+class Requester(Protocol):
+    """The batch of requests to which an increment belongs."""
+
+    caller: Caller
+    is_cancelled: bool
+
+    def on_results(self, results: Sequence[Result]) -> None:
+        """Receive results, each with the id of its own increment."""
 
 
 class _Waiter(NamedTuple):
     """One caller's increment."""
 
     write: ClientWrite
-    caller: Caller
-    result: asyncio.Future[Result]
+    amount: int
+    requester: Requester
+
+
+_Writer = CounterWriter[_Waiter]
 
 
 class IncrementCombiner:
     """Combines the increments of one node's callers.
 
     Args:
-        submit: Passes a combined write to the core.
+        submitter: Passes the combined writes to the core.
         clock: Issues the timestamps of the combined writes.
         wall_ms: The wall clock.
-        fail: Stops the node because of a bug.
     """
 
     def __init__(
-        self,
-        submit: Submit,
-        clock: HybridClock,
-        wall_ms: Callable[[], int],
-        fail: Callable[[BaseException], None],
+        self, submitter: Submitter, clock: HybridClock, wall_ms: Callable[[], int]
     ) -> None:
-        self._submit = submit
+        self._submitter = submitter
         self._clock = clock
         self._wall_ms = wall_ms
-        self._fail = fail
         self._writers: CounterWriters[_Waiter] = CounterWriters(most=_COUNTERS)
 
-    def add(self, write: ClientWrite, caller: Caller) -> asyncio.Future[Result]:
-        """Queue a validated increment, whose value is the amount to add.
+    def add(self, writes: Sequence[ClientWrite], requester: Requester) -> None:
+        """Queue validated increments, whose values are the amounts to add."""
+        writers = []
+        for write in writes:
+            writer, amount = self._writers.of(write.key), int(write.operation.value)
+            writer.waiting.append((amount, _Waiter(write, amount, requester)))
+            writers.append(writer)
+        self._send(self._next_writes(writers))
 
-        Returns:
-            The future result of the write that includes the increment. It may be cancelled.
-        """
-        waiter = _Waiter(write, caller, asyncio.get_running_loop().create_future())
-        writer = self._writers.of(write.key)
-        writer.waiting.append((int(write.operation.value), waiter))
-        self._send_next(writer)
-        return waiter.result
+    def _next_writes(self, writers: Iterable[_Writer]) -> list[_Writer]:
+        """Begin the next write of each writer that has increments waiting. Return those writers."""
+        now_ms, ready = self._wall_ms(), []
+        for writer in writers:
+            if writer.in_flight is None and writer.waiting:
+                writer.waiting = [
+                    one for one in writer.waiting if not one[1].requester.is_cancelled
+                ]
+                if writer.next_write(now_ms, os.urandom) is not None:
+                    ready.append(writer)
+        return ready
 
-    def _send_next(self, writer: CounterWriter[_Waiter]) -> None:
-        writer.waiting = [(by, waiter) for by, waiter in writer.waiting if not waiter.result.done()]
-        if (combined := writer.next_write(self._wall_ms(), os.urandom)) is not None:
-            self._send(writer, combined)
+    def _send(self, writers: Sequence[_Writer]) -> None:
+        """Submit the writers' current writes, in one batch for each caller."""
+        batches: dict[int, tuple[Caller, list[ClientWrite], list[Caller]]] = {}
+        for op_id, writer in enumerate(writers, 1):
+            assert writer.in_flight is not None
+            write, caller = self._combined(op_id, writer.in_flight)
+            _, writes, callers = batches.setdefault(id(caller), (caller, [], []))
+            writes.append(write)
+            callers += [waiter.requester.caller for waiter in writer.in_flight.riders]
+        for caller, writes, callers in batches.values():
+            traces = [each.trace for each in callers if each.trace is not None]
+            self._submitter.submit(writes, caller, traces, partial(self._on_results, writers))
 
-    def _send(self, writer: CounterWriter[_Waiter], combined: PendingIncrement[_Waiter]) -> None:
-        waiters = combined.riders
-        last = max(waiters, key=lambda waiter: waiter.write.deadline_us)
-        expires_ms = max(waiter.write.operation.expires_ms for waiter in waiters)
+    def _combined(
+        self, op_id: int, pending: PendingIncrement[_Waiter]
+    ) -> tuple[ClientWrite, Caller]:
+        """Return the write for some increments, and the caller that can wait longest for it."""
+        last, expires_ms = pending.riders[0], 0
+        for waiter in pending.riders:
+            if waiter.write.deadline_us > last.write.deadline_us:
+                last = waiter
+            expires_ms = max(expires_ms, waiter.write.operation.expires_ms)
         write = last.write._replace(
-            write_id=combined.write_id,
+            id=op_id,
+            write_id=pending.write_id,
             timestamp=self._clock.tick(self._wall_ms()),
-            operation=Increment(combined.value, expires_ms),
+            operation=Increment(pending.value, expires_ms),
         )
-        traces = [waiter.caller.trace for waiter in waiters if waiter.caller.trace is not None]
-        results = self._submit([write], last.caller.share, traces)
-        results.add_done_callback(partial(self._on_done, writer))
+        return write, last.requester.caller
 
-    def _on_done(self, writer: CounterWriter[_Waiter], done: asyncio.Future[list[Result]]) -> None:
-        try:
-            self._on_result(writer, done.result()[0])
-        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
-            self._fail(exc)
+    def _on_results(self, writers: Sequence[_Writer], results: Sequence[Result]) -> None:
+        reissued, finished = [], []
+        for result in results:
+            writer = writers[result.id - 1]
+            if isinstance(result, PutResult) and result.latest:
+                # The replicas have a later write under this writer id, so the total here is wrong.
+                writer.reissue(self._wall_ms(), os.urandom)
+                reissued.append(writer)
+                continue
+            may_count = not isinstance(result, Failure) or result.outcome is Outcome.UNCERTAIN
+            _answer(writer.end(may_count=may_count), result)
+            finished.append(writer)
+        self._send(reissued + self._next_writes(finished))
 
-    def _on_result(self, writer: CounterWriter[_Waiter], result: Result) -> None:
-        if isinstance(result, PutResult) and result.latest:
-            # The replicas have a later write under this writer id, so the total here is wrong.
-            self._send(writer, writer.reissue(self._wall_ms(), os.urandom))
-            return
-        may_count = not isinstance(result, Failure) or result.outcome is Outcome.UNCERTAIN
-        for waiter in writer.end(may_count=may_count):
-            if not waiter.result.done():
-                waiter.result.set_result(result)
-        self._send_next(writer)
+
+def _answer(waiters: Sequence[_Waiter], result: Result) -> None:
+    """Give each of the increments that were written together its own result."""
+    if not isinstance(result, PutResult):
+        for waiter in waiters:
+            waiter.requester.on_results((result._replace(id=waiter.write.id),))
+        return
+    number = int(result.number) - sum([waiter.amount for waiter in waiters])
+    for waiter in waiters:
+        number += waiter.amount
+        waiter.requester.on_results((result._replace(id=waiter.write.id, number=b"%d" % number),))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.messages import Failure, NodeNumber
+from kvnode.core.messages import Failure, GetResult, NodeNumber
 from kvnode.core.scan_messages import ListedKey, ScanDetail
 from kvnode.core.writes.operation import Operation
 from kvnode.runtime.access.principals import Principal
@@ -138,6 +138,7 @@ class ScanResult(NamedTuple):
 
 
 Request = Read | Write | ConditionalCall | ScanRequest
+Response = GetResult | WriteResult | Decision | ScanResult | Failure
 
 
 class Caller(NamedTuple):
@@ -148,3 +149,8 @@ class Caller(NamedTuple):
     share: Hashable
     """Under overload, all requests with the same share are queued as one client."""
     trace: Trace | None = None
+
+    @property
+    def traces(self) -> tuple[Trace, ...]:
+        """The caller's trace, if it has one."""
+        return () if self.trace is None else (self.trace,)

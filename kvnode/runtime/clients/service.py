@@ -33,8 +33,9 @@ from kvnode.core.node import Node
 from kvnode.core.scan_messages import ClientLists, ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
+from kvnode.runtime.clients.batches import PendingBatch
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all
-from kvnode.runtime.clients.executor import Executor, PendingBatch
+from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStream
@@ -203,7 +204,7 @@ class ClientService:
     def turn_away(self) -> None:
         """Fail all pending requests, so that clients try other nodes while this one is blocked."""
         self.end_streams()
-        for session in self._sessions.values():
+        for session in list(self._sessions.values()):
             if isinstance(session, PendingBatch):
                 session.abort(BLOCKED)
 
@@ -458,10 +459,15 @@ class ClientService:
 
     # ---- unary ---------------------------------------------------------------------------
 
-    def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> SessionId:
-        """Submit the executor's operations through admission control, and return their session."""
-        ops.session, size = self._open_session(), batch.size
-        self._sessions[ops.session] = batch
+    def open_batch(self, batch: PendingBatch) -> SessionId:
+        """Return a new session for a batch of the executor."""
+        session = self._open_session()
+        self._sessions[session] = batch
+        return session
+
+    def begin(self, batch: PendingBatch, share: Hashable, ops: ClientOps) -> None:
+        """Submit the executor's operations through admission control."""
+        size = batch.held_bytes = batch.size
         if batch.scans:
             self._pump.submit(ClientLists(ops.session, batch.scans))
         has_room = self._requests.has_room(size)
@@ -476,7 +482,6 @@ class ClientService:
             )
         elif ops.gets or ops.puts:
             self._parts.admit(ops, partial(self._enter_unary, share, size))
-        return ops.session
 
     def _enter_unary(self, share: object, size: int, ops: ClientOps) -> None:
         self.gate.enter(share, ops, size=size)
@@ -487,7 +492,7 @@ class ClientService:
         """Release the resources of an executor's batch that has ended."""
         batch = self._sessions.pop(session)
         assert isinstance(batch, PendingBatch)
-        self._requests.give_back(batch.size)
+        self._requests.give_back(batch.held_bytes)
         self._parts.forget(session)
 
     def kept(self, result: Result, context: Context) -> Result:

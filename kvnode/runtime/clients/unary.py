@@ -27,13 +27,14 @@ from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.access.principals import CALLER
+from kvnode.runtime.clients.batches import first_failure
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
 from kvnode.runtime.clients.conditional_codec import (
     decode_conditional,
     encode_decision,
     is_conditional_read,
 )
-from kvnode.runtime.clients.executor import Executor, Response, first_failure
+from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.lists import decode_scan, encode_page
 from kvnode.runtime.clients.request_codec import encode_failure
@@ -43,6 +44,7 @@ from kvnode.runtime.clients.requests import (
     Decision,
     Read,
     Request,
+    Response,
     ScanResult,
     UnresolvedWrite,
     Write,

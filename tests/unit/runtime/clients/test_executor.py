@@ -29,7 +29,7 @@ from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 
 ME = Caller(ANYBODY, share="me")
 WITH_TTL = topology(keyspaces=[Keyspace(name="default"), Keyspace(name="cache", ttl_s=60)])
-STORED = PutResult(0, b"", (1,), 0)
+STORED = PutResult(0, b"", (1,), 0, number=b"1")
 NEWER = hlc_of_ms(WALL_MS + 5_000)
 
 
@@ -47,13 +47,15 @@ class ScriptedHost:
             self, checks or validator(WITH_TTL), clock, Tracing(lambda _: None)
         )
 
-    def begin(self, batch, _share, ops):
+    def open_batch(self, _batch):
         self.open_sessions += 1
+        return 1
+
+    def begin(self, batch, _share, ops):
         for write in ops.puts:
             self.writes.append(write)
             if (result := self.script.pop(0) if self.script else STORED) is not None:
                 batch.push([result._replace(id=write.id)])
-        return 1
 
     def forget(self, _session) -> None:
         self.open_sessions -= 1
@@ -200,10 +202,19 @@ def test_cancelled_batch_ends_its_session_and_drops_its_queued_increment() -> No
         await turns()
         assert host.open_sessions == 1
         writer = host.executor._increments._writers.of(host.writes[0].key)
-        assert [waiter.result.cancelled() for _, waiter in writer.waiting] == [True]
+        assert [waiter.requester.is_cancelled for _, waiter in writer.waiting] == [True]
         first.cancel()
 
     run(test)
+
+
+def test_result_is_reported_while_another_request_of_its_batch_is_unanswered() -> None:
+    host, reported = ScriptedHost(None, STORED), []
+    writes = Write("", b"slow", Put(b"v")), Write("", b"fast", Put(b"v"))
+    execution = host.executor.start(writes, ME, lambda position, _: reported.append(position))
+    assert (reported, host.open_sessions) == ([1], 1)
+    execution.cancel()
+    assert host.open_sessions == 0
 
 
 def test_scans_return_pages_with_cursors_in_a_batch_with_other_requests(monkeypatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import grpc
@@ -17,47 +16,58 @@ from kvnode.runtime.clients.increments import IncrementCombiner
 from kvnode.runtime.clients.requests import Caller
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, put, topology
-from tests.unit.runtime.builders import Site, run, turns
+from tests.unit.runtime.builders import Site, run
 
 ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
 
 class FakeCore:
-    """Records the writes that are submitted."""
+    """Records the batches that are submitted, and the results that the increments get."""
+
+    caller = Caller(ANYBODY, "me")
+    is_cancelled = False
 
     def __init__(self) -> None:
-        self.sent: list[tuple[ClientWrite, asyncio.Future[list[Result]]]] = []
-        self.failed: list[BaseException] = []
-        clock = HybridClock(max_skew_ms=60_000)
-        self.combiner = IncrementCombiner(self.submit, clock, lambda: WALL_MS, self.failed.append)
+        self.sent: list[tuple[list[ClientWrite], Any]] = []
+        self.results: list[Any] = []
+        submitter: Any = self
+        self.combiner = IncrementCombiner(
+            submitter, HybridClock(max_skew_ms=60_000), lambda: WALL_MS
+        )
 
-    def submit(self, writes: Any, *_: object) -> asyncio.Future[list[Result]]:
-        results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
-        self.sent.append((writes[0], results))
-        return results
+    def submit(self, writes, _caller, _traces, on_results) -> None:
+        self.sent.append((writes, on_results))
 
-    def add(self, by: int) -> asyncio.Future[Result]:
-        write = put()._replace(operation=Increment(b"%d" % by))
-        return self.combiner.add(write, Caller(ANYBODY, "me"))
+    def on_results(self, results) -> None:
+        self.results += results
+
+    def add(self, *amounts: int) -> None:
+        writes = [put()._replace(id=by, operation=Increment(b"%d" % by)) for by in amounts]
+        self.combiner.add(writes, self)
+
+    def totals(self) -> list[list[bytes]]:
+        return [[write.operation.value for write in writes] for writes, _ in self.sent]
+
+    def answer(self, *results: Result) -> None:
+        self.sent[-1][1](list(results))
 
 
-def test_increments_that_arrive_during_a_write_are_combined() -> None:
-    async def test() -> None:
-        core = FakeCore()
-        calls = [core.add(5)]
-        await turns()
-        calls += [core.add(1), core.add(2)]
-        await turns()
-        assert [request.operation.value for request, _ in core.sent] == [b"5"]
-        core.sent[0][1].set_result([PutResult(1, b"", (1,), 0, 0, b"5")])
-        await turns()
-        assert [request.operation.value for request, _ in core.sent] == [b"5", b"8"]
-        core.sent[1][1].set_result([PutResult(1, b"", (1,), 0, 0, b"8")])
-        results: Any = await asyncio.gather(*calls)
-        assert [each.number for each in results] == [b"5", b"8", b"8"]
-        assert core.failed == []
+def test_increments_that_arrive_during_a_write_are_combined_and_numbered_in_order() -> None:
+    core = FakeCore()
+    core.add(5)
+    core.add(1, 2)
+    assert core.totals() == [[b"5"]]
+    core.answer(PutResult(1, b"", (1,), 0, 0, b"5"))
+    assert core.totals() == [[b"5"], [b"8"]]
+    core.answer(PutResult(1, b"", (1,), 0, 0, b"8"))
+    assert [(each.id, each.number) for each in core.results] == [(5, b"5"), (1, b"6"), (2, b"8")]
 
-    run(test)
+
+def test_increments_of_different_counters_share_a_batch() -> None:
+    core = FakeCore()
+    writes = [put()._replace(key=key, operation=Increment(b"1")) for key in (b"a", b"b")]
+    core.combiner.add(writes, core)
+    assert core.totals() == [[b"1", b"1"]]
 
 
 @pytest.mark.parametrize(
@@ -66,19 +76,13 @@ def test_increments_that_arrive_during_a_write_are_combined() -> None:
 def test_uncertain_increment_stays_in_the_total_and_a_rejected_one_does_not(
     outcome: Outcome, next_total: bytes
 ) -> None:
-    async def test() -> None:
-        core = FakeCore()
-        first = core.add(5)
-        await turns()
-        failure = Failure(1, ErrorCode.UNAVAILABLE, outcome, "no", 0, ())
-        core.sent[0][1].set_result([failure])
-        assert await first == failure
-        last = core.add(2)
-        await turns()
-        assert core.sent[1][0].operation.value == next_total
-        last.cancel()
-
-    run(test)
+    core = FakeCore()
+    core.add(5)
+    failure = Failure(1, ErrorCode.UNAVAILABLE, outcome, "no", 0, ())
+    core.answer(failure)
+    assert core.results == [failure._replace(id=5)]
+    core.add(2)
+    assert core.totals()[1] == [next_total]
 
 
 def test_increment_rpc_returns_the_new_value() -> None:
