@@ -74,6 +74,13 @@ _BACKOFF_US = 2_000
 _DOUBLINGS_MAX = 6
 _NOTHING = Encoded(b"")
 _DAMAGED = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
+_ONLY_COPY_DAMAGED = (
+    ErrorCode.CORRUPT_DATA,
+    (
+        "the key's record is damaged or unreadable on its only replica: check that node's disk; "
+        "only a plain put can replace a damaged record"
+    ),
+)
 _NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
 _RECEIPT_LOST = "the key no longer records its outcome, because other writes followed it"
 
@@ -264,6 +271,8 @@ class KeyProposer:
         if replica.marks.of(round_.partition).promise != round_.ballot:
             round_.refused[node] = Status.REFUSED_BALLOT
             self._retry(round_)
+        elif reply.status is Status.ABSTAINED and len(round_.quorums[0].nodes) == 1:
+            self._hand_back(round_, _ONLY_COPY_DAMAGED)  # No other replica can repair the record.
         elif reply.status is not Status.DONE or not reply.marks:
             round_.refused[node] = reply.status
             self._on_replica_failed(round_)

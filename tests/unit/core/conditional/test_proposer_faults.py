@@ -9,6 +9,7 @@ from kvnode.core.messages import ErrorCode, Outcome, ReplicaRead, ReplicaWrite, 
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.versions.paxos_note import ballot_of
 from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.put import Put
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from tests.support.conditional_cluster import ConditionalCluster
 
@@ -80,14 +81,19 @@ def test_a_replica_with_a_damaged_record_leaves_the_call_to_the_next(cluster, en
     assert result.value == b"2"
 
 
-def test_a_call_fails_if_the_only_replica_has_a_damaged_record():
+@pytest.mark.parametrize(("action", "is_exclusive"), [(READ, False), (PUT, False), (PUT, True)])
+def test_calls_fail_at_once_until_a_put_replaces_the_only_replicas_damaged_record(
+    action, is_exclusive
+):
     cluster = ConditionalCluster(1)
     cluster.call(PUT, value=b"v")
     damage(cluster, cluster.replicas[0])
-    call = cluster.attempt(READ)
-    cluster.send(call)
-    cluster.advance(6_000)
-    assert cluster.result(call).code is ErrorCode.UNAVAILABLE
+    failure = cluster.call(action, is_exclusive=is_exclusive)
+    assert (failure.code, failure.outcome) == (ErrorCode.CORRUPT_DATA, Outcome.NOT_APPLIED)
+    assert "damaged or unreadable on its only replica" in failure.message
+    assert cluster.nodes[1].coordinator.in_flight == 0
+    cluster.run(cluster.write(Put(b"new"))._replace(w=1))
+    assert cluster.call(READ).value == b"new"
 
 
 def test_a_purged_value_that_returns_to_the_proposer_does_not_revive_the_key(cluster):
