@@ -12,6 +12,7 @@ The rules for single steps of the protocol are in tests/sim/conditional_steps.py
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,7 @@ from kvnode.core.versions.hlc import wall_ms
 from kvproto.conditional import Action
 from tests.sim.conditional_steps import ConditionalSteps
 from tests.sim.excuses import ALL, Excuse, Finding, Granted
-from tests.sim.history import NOT_APPLIED, OK, Read, Write
+from tests.sim.history import NOT_APPLIED, OK, UNCERTAIN, Read, Write
 from tests.sim.keys import is_mixed
 from tests.sim.linearizability import ConditionalCall, find_misfit
 from tests.sim.story import brief_key, brief_record, brief_value
@@ -66,14 +67,16 @@ class ConditionalChecks:
 
     def check_histories(self) -> None:
         """Check that each key without plain writes has a linearizable history so far."""
-        for key, calls in self._calls.items():
+        for key in self._calls:
             if not is_mixed(key):
-                self._cluster.watch.require(key, partial(self._check_history, calls))
+                self._cluster.watch.require(key, partial(self._check_history, key))
 
-    def _check_history(self, calls: list[ConditionalCall], granted: Granted) -> Finding | None:
-        if self.steps.may_go_back(granted):
+    def _check_history(self, key: StorageKey, granted: Granted) -> Finding | None:
+        if self.steps.may_have_lost_all(granted):
             return None
-        watch = self._cluster.watch
+        watch, calls = self._cluster.watch, self._calls[key]
+        if Excuse.UNDETECTED_ROLLBACK in granted and key in self.steps.outdated_vote_us:
+            calls = _as_of(calls, self.steps.outdated_vote_us[key])
         skew_ms = watch.ahead_ms + watch.lag_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0
         misfit = find_misfit(calls, skew_us=1_000 * skew_ms)
         if misfit is None:
@@ -102,22 +105,27 @@ class ConditionalChecks:
             if write.outcome == OK and written_us < write.began_us and write.ended_us < began_us
         ]
         if later and not value.isdigit():  # A sequence that was deleted repeats its numbers.
-            watch.require(key, partial(self._find_missed, key, value, later, is_plain))
+            since_us = min(source.began_us for source in sources)
+            watch.require(key, partial(self._find_missed, key, value, since_us, later, is_plain))
 
     def _find_missed(
         self,
         key: StorageKey,
         value: bytes,
+        since_us: int,
         later: list[Write | ConditionalCall],
         is_plain: bool,
         granted: Granted,
     ) -> Finding | None:
         cluster = self._cluster
         is_small = any(r + w <= n or 2 * w <= n for n, r, w in cluster.numbers_of(key))
+        # A plain get takes part in no round, so an outdated replica can answer it without a vote.
+        is_outdated = is_plain and self.steps.has_outdated_replica(key)
         if (
-            self.steps.may_go_back(granted)
+            self.steps.may_go_back(key, granted)
+            or (Excuse.UNDETECTED_ROLLBACK in granted and is_outdated)
             or (Excuse.SMALL_QUORUMS in granted and is_small and (is_plain or is_mixed(key)))
-            or (Excuse.MIXED_WRITES in granted and is_mixed(key) and self.has_faults)
+            or (Excuse.MIXED_WRITES in granted and self._has_disturbing_write(key, since_us))
         ):
             return None
         for write in later:
@@ -125,6 +133,44 @@ class ConditionalChecks:
                 text = f"{brief_value(value)} is read after it was replaced at {write.ended_us} us"
                 return Finding("12-sees-acknowledged", text)
         return None
+
+    def _has_disturbing_write(self, key: StorageKey, since_us: int) -> bool:
+        """Return whether a plain write can explain that a replaced value of a key is read.
+
+        Only a plain write that met a failure or overlapped a conditional call can, and only after a
+        fault. It must also have been able to take effect after `since_us`, when the write of the
+        replaced value began.
+        """
+        return self.has_faults and any(
+            self._may_arrive_late(write)
+            or (since_us <= write.ended_us and (self._may_be_lost(write) or self._overlaps(write)))
+            for write in self._cluster.watch.of(key).writes
+            if write.outcome != NOT_APPLIED
+        )
+
+    def _may_arrive_late(self, write: Write) -> bool:
+        """Return whether a copy of a plain write can reach the replicas at any later time."""
+        is_hinted = not self.steps.hinted_ids.isdisjoint(write.write_ids)
+        # An attempt under a new id is the client's correction of its timestamp, and not a retry.
+        return write.outcome != OK or write.attempts > len(write.write_ids) or is_hinted
+
+    def _may_be_lost(self, write: Write) -> bool:
+        """Return whether a replica that acknowledged a plain write may have lacked or lost data."""
+        cluster = self._cluster
+        unproven_us = cluster.watch.unproven_us.get(cluster.partition_of(write.key), -1)
+        is_unproven = write.began_us <= unproven_us
+        return is_unproven or cluster.watch.may_be_lost_since(write.key, write.began_us, ALL)
+
+    def _overlaps(self, write: Write) -> bool:
+        """Return whether a conditional call on its key ran during an acknowledged plain write.
+
+        A call that ended without a result may have left a proposal, so it never stops running.
+        """
+        return any(
+            call.began_us <= write.ended_us
+            and (call.result is None or write.began_us <= call.ended_us)
+            for call in self._calls.get(write.key, ())
+        )
 
     def has_siblings(self, key: StorageKey) -> bool:
         """Return whether conditional calls must refuse a key, because it has siblings to merge."""
@@ -177,6 +223,17 @@ class ConditionalChecks:
     def _record(self, node: int, key: StorageKey) -> Record:
         (data,) = self._cluster.hosts[node].engine.multi_get(Family.RECORDS, (key,))
         return self.steps.decoded(key, data)
+
+
+def _as_of(calls: list[ConditionalCall], instant_us: int) -> list[ConditionalCall]:
+    """Return a history as it was just before an instant. The calls in flight are uncertain."""
+    return [
+        call
+        if call.ended_us is None or call.ended_us < instant_us
+        else replace(call, outcome=UNCERTAIN)
+        for call in calls
+        if call.began_us < instant_us
+    ]
 
 
 def _may_have_written(call: ConditionalCall, value: bytes) -> bool:

@@ -109,6 +109,10 @@ class ConditionalSteps:
     def __init__(self, cluster: Cluster) -> None:
         self.calls_by_id: dict[bytes, ConditionalCall] = {}
         """The conditional calls, by each write id that they have used."""
+        self.outdated_vote_us: dict[StorageKey, int] = {}
+        """When a replica with an undetected rollback first took part in a round for each key."""
+        self.hinted_ids: set[bytes] = set()
+        """The ids of the writes that have been in a hint of a key with both kinds of write."""
         self._cluster = cluster
         self._keys: dict[StorageKey, _KeyProposals] = {}
         self._accepts: dict[tuple[NodeNumber, int], Proposal] = {}
@@ -121,8 +125,8 @@ class ConditionalSteps:
         self._won: dict[ConditionalCall, Proposal] = {}
         self._outdated: dict[Host, int] = {}
         """For each machine that runs from a copy of a data directory, the store id of the copy."""
-        self._has_outdated_vote = False
-        """Whether such a machine has taken part in a round before its store got a new id."""
+        self._outdated_voters: set[NodeNumber] = set()
+        """The nodes that have taken part in a round from such a copy before it got a new id."""
 
     # ---- proposers -------------------------------------------------------------------------
 
@@ -146,7 +150,7 @@ class ConditionalSteps:
             self._outdated[host] = node.proposer.voter.store_id
 
     def _on_proposed(self, host: Host, round_: Round, before: Record, version: Version) -> None:
-        self._note_vote(host)
+        self._note_vote(host, round_.key)
         known = self._keys.setdefault(round_.key, _KeyProposals())
         lineage = bit = 1 << len(known.by_dot)
         parents = [known.by_dot[one.dot] for one in before.versions if one.dot in known.by_dot]
@@ -238,7 +242,7 @@ class ConditionalSteps:
             return
         for number in range(message.id, message.id + 1 + (message.more if is_write else 0)):
             if (request := self._requests.get((source, target, number))) is not None:
-                self._note_vote(host)
+                self._note_vote(host, request.key)
                 if not host.is_member:
                     continue  # The checker does not follow this machine's disk.
                 self._on_granted(source, request)
@@ -248,9 +252,10 @@ class ConditionalSteps:
                     self._cluster.fail(proposal.key, text, name="12-promises-kept")
                 self._on_accepted(source, proposal)
 
-    def _note_vote(self, host: Host) -> None:
+    def _note_vote(self, host: Host, key: StorageKey) -> None:
         if self._outdated.get(host) == host.incarnation.proposer.voter.store_id:
-            self._has_outdated_vote = True
+            self._outdated_voters.add(host.number)
+            self.outdated_vote_us.setdefault(key, self._cluster.now_us)
 
     def _on_granted(self, node: NodeNumber, request: _Request) -> None:
         text = f"node {node} grants {brief_ballot(request.ballot)}"
@@ -275,12 +280,12 @@ class ConditionalSteps:
         for (family, name), data in changes.items():
             if family is Family.META and name.startswith(_MARKS) and data is not None:
                 self._on_marks(node, engine, name, Marks.decode(data).promise)
+            elif family is Family.HINTS and data and is_conditional(key := split_hint_key(name)[1]):
+                self._on_hint(node, key, decode_hint(data).record)
             elif not self.calls_by_id:
                 continue
             elif family is Family.RECORDS and is_conditional(key := StorageKey(name)):
                 self._on_record(node, engine, key, data)
-            elif family is Family.HINTS and data and is_conditional(key := split_hint_key(name)[1]):
-                self._on_hint(node, key, decode_hint(data).record)
 
     def _on_marks(self, node: NodeNumber, engine: Engine, name: bytes, promise: Ballot) -> None:
         is_enabled = self._cluster.topology.has_conditional_writes
@@ -327,9 +332,11 @@ class ConditionalSteps:
 
     def _on_hint(self, node: NodeNumber, key: StorageKey, data: bytes) -> None:
         # The hint of a plain write has the coordinator's whole record, with any proposal in it.
+        record = self.decoded(key, data)
         if not is_mixed(key):
-            text = f"node {node} stores a hint with {brief_record(self.decoded(key, data))}"
+            text = f"node {node} stores a hint with {brief_record(record)}"
             self._cluster.fail(key, text, name="12-proposals-stand-alone")
+        self.hinted_ids.update(version.write_id for version in record.versions)
 
     def decoded(self, key: StorageKey, data: object) -> Record:
         """Decode a stored record. A missing or unreadable one counts as empty."""
@@ -354,15 +361,22 @@ class ConditionalSteps:
         """Report a violation, unless a loss of data that the guarantees exclude explains it."""
 
         def rule(granted: Granted) -> Finding | None:
-            return None if self.may_go_back(granted) else Finding(invariant, message)
+            return None if self.may_go_back(key, granted) else Finding(invariant, message)
 
         self._cluster.watch.require(key, rule)
 
-    def may_go_back(self, granted: Granted) -> bool:
+    def may_go_back(self, key: StorageKey, granted: Granted) -> bool:
         """Return whether a granted excuse allows that a key has gone back to an earlier state."""
+        is_rolled_back = Excuse.UNDETECTED_ROLLBACK in granted and key in self.outdated_vote_us
+        return is_rolled_back or self.may_have_lost_all(granted)
+
+    def has_outdated_replica(self, key: StorageKey) -> bool:
+        """Return whether a replica of a key has served with an undetected rollback."""
+        return any(node in self._cluster.holders(key, node) for node in self._outdated_voters)
+
+    def may_have_lost_all(self, granted: Granted) -> bool:
+        """Return whether a granted excuse allows that faults have destroyed all copies of a key."""
         watch = self._cluster.watch
-        if Excuse.UNDETECTED_ROLLBACK in granted and self._has_outdated_vote:
-            return True
         return Excuse.ALL_COPIES_LOST in granted and watch.is_unsafe and watch.damaged_us >= 0
 
 

@@ -9,13 +9,16 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.batch import Family
 from kvnode.core.conditional import proposer
 from kvnode.core.reaping.reap_proof import ReapProof
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.paxos_note import make_ballot
 from kvproto.conditional import Action, Condition, ConditionalRequest
 from tests.sim import healing
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
+from tests.sim.conditional_calls import start_call
 from tests.sim.conditional_stage import (
     KEY,
     NAME,
@@ -29,6 +32,7 @@ from tests.sim.conditional_stage import (
 from tests.sim.conditional_workloads import KINDS, READ, ConditionalWorkloads
 from tests.sim.excuses import Excuse
 from tests.sim.history import OK, UNCERTAIN, Read
+from tests.sim.keys import storage_key
 from tests.sim.plan import Operation
 from tests.sim.story import Broken
 
@@ -108,27 +112,94 @@ def test_plain_get_of_a_deleted_or_unwritten_value_is_a_violation(value):
         stage.world.watch.conditional.on_plain_read(Read(NAME, stage.world.now_us, OK, value))
 
 
-@pytest.mark.parametrize("has_faults", [False, True])
-def test_conditional_call_that_misses_a_plain_put_is_excused_only_after_a_fault(
-    has_faults, monkeypatch
-):
-    stage, key = Stage(), b"~mixed"
-    stage.world.watch.conditional.has_faults = has_faults
-    version = stage.call(stage.nodes[0], CREATE, key=key).result.version
-    stage.world.run(1_000)
-    assert stage.client(*stage.nodes).put(key, b"plain").outcome == OK
-    stage.world.run(1_000)
+def read_replaced_value(stage, key, version, monkeypatch):
+    """Make a conditional read return the value of CREATE, whatever the key holds."""
     register_of = proposer.register_of
-    monkeypatch.setattr(
-        proposer, "register_of", lambda *of: register_of(*of)._replace(value=b"x", version=version)
-    )
-
-    if has_faults:
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            proposer,
+            "register_of",
+            lambda *of: register_of(*of)._replace(value=b"x", version=version),
+        )
         stage.call(stage.nodes[0], READ, key=key)
+
+
+@pytest.mark.parametrize(
+    ("put", "has_faults", "is_excused"),
+    [
+        ("undisturbed", True, False),
+        ("overlaps a call", False, False),
+        ("overlaps a call", True, True),
+        ("overlaps a call on another key", True, False),
+        ("overlaps a call before the value was written", True, False),
+        ("is stored as a hint", True, True),
+    ],
+)
+def test_missed_plain_put_is_excused_only_if_it_met_a_failure_or_overlapped_a_call(
+    put, has_faults, is_excused, monkeypatch
+):
+    stage, key = Stage(nodes=4, keyspace=Keyspace(name="default")), b"room/~mixed"
+    stage.world.watch.conditional.has_faults = has_faults
+    first, client = stage.nodes[0], stage.client(stage.nodes[0])
+
+    def put_plain(value, *, beside=None):
+        call = beside and start_call(stage.client(first), beside, READ)
+        assert client.put(key, value).outcome == OK
+        stage.until(lambda: call is None or call.outcome == OK)
+        stage.world.run(SECOND_US // 10)
+
+    put_plain(b"first", beside=key if put.endswith("was written") else None)
+    version = stage.call(first, CREATE._replace(condition=Condition.NONE), key=key).result.version
+    stage.world.run(1_000)
+    if put == "is stored as a hint":
+        stage.separate((stage.nodes[2],), (*stage.nodes[:2], stage.nodes[3]))
+    rivals = {"overlaps a call": key, "overlaps a call on another key": b"room/~other"}
+    put_plain(b"second", beside=rivals.get(put))
+
+    if is_excused:
+        read_replaced_value(stage, key, version, monkeypatch)
         assert stage.world.watch.excuses.used == {Excuse.MIXED_WRITES: 1}
     else:
         with pytest.raises(Broken, match="12-sees-acknowledged"):
-            stage.call(stage.nodes[0], READ, key=key)
+            read_replaced_value(stage, key, version, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("key", "is_before_rollback", "is_excused"),
+    [(KEY, False, True), (KEY, True, False), (NEIGHBOUR, False, False)],
+)
+def test_undetected_rollback_excuses_only_later_calls_on_the_keys_that_the_node_voted_on(
+    key, is_before_rollback, is_excused
+):
+    stage = Stage()
+    world, (a, b, c) = stage.world, stage.nodes
+
+    def read_unwritten_value():
+        read = stage.call(a, READ, key=key, timeout_ms=4_000)
+        read.result = read.result._replace(value=b"never written", version=1)
+        world.run(1_000)
+
+    if is_before_rollback:
+        read_unwritten_value()
+    world.hosts[c].kill()
+    world.hosts[c].restore(world.hosts[c].disk.image())
+    stage.separate((b,), (a, c))
+    world.hosts[c].start()
+    assert stage.call(a, READ, timeout_ms=4_000).outcome == OK
+    assert world.watch.conditional.steps.outdated_vote_us.keys() == {NAME}
+    if not is_before_rollback:
+        if key != KEY:  # The other two replicas decide this call.
+            world.hosts[c].kill()
+            stage.heal()
+        read_unwritten_value()
+
+    if is_excused:
+        stage.check()
+        assert world.watch.excuses.used == {Excuse.UNDETECTED_ROLLBACK: 1}
+    else:
+        with pytest.raises(Broken, match="12-linearizable"):
+            stage.check()
 
 
 @pytest.mark.slow
@@ -169,7 +240,15 @@ def test_tombstone_may_stay_if_an_earlier_proposal_was_lost_with_its_proposer():
     stage.allow(is_exchange)
     stage.allow(is_repair)
     stage.world.run(8 * SECOND_US)
+    # A key that only the node's new process writes is reaped. The affected key never is.
+    for key in (b"room/?later", NEIGHBOUR):
+        for request in (CREATE, DELETE):
+            assert stage.call(a, request, key=key, timeout_ms=4_000).outcome == OK
+    stage.world.run(8 * SECOND_US)
 
     workloads_on(stage).check_healed(stage.client(*stage.nodes))
 
     assert stage.world.watch.excuses.used == {Excuse.LOST_DOT: 1}
+    names = [storage_key("default", key) for key in (b"room/?later", NEIGHBOUR)]
+    for host in stage.world.hosts.values():
+        assert [*map(bool, host.engine.multi_get(Family.RECORDS, names))] == [False, True]
