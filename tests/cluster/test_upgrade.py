@@ -126,6 +126,17 @@ def assert_no_node_crashed(nodes: Nodes, names: Sequence[str] = ()) -> None:
         assert "Traceback" not in nodes.log(name)
 
 
+def assert_conditional_calls_are_refused(nodes: Nodes) -> None:
+    """Check the error that today's client raises if all nodes run an earlier release."""
+    with kvclient.Client(nodes.seeds, timeout=20, bounds=PATIENT_CLIENT) as db:
+        assert db.get("conditional") is None
+        # The call retries until its timeout, and is uncertain if that interrupts a retry.
+        errors = (kvclient.Unavailable, kvclient.Uncertain)
+        with pytest.raises(errors, match="does not support conditional calls: upgrade all nodes"):
+            db.put_if("conditional", b"v", absent=True, timeout=3.0)
+        assert db.get("conditional", r=3) is None
+
+
 def make_files(directory: Path) -> Path:
     """Create files for `kvnode load`, one of which is large enough to be stored in parts."""
     directory.mkdir()
@@ -142,6 +153,7 @@ def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     files = make_files(tmp_path / "files")
     run(old.client(nodes.seeds, "write", *release.kinds))
     run(old.kvnode("load", files, "--seeds", nodes.seeds))
+    assert_conditional_calls_are_refused(nodes)
     expected = dict.fromkeys(nodes.ids, release.reports)
     with working_client(nodes, old, "old"), working_client(nodes, TODAY, "new"):
         for node in nodes.ids:
