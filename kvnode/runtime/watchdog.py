@@ -1,12 +1,13 @@
 """Detects a stalled event loop, and a pause of the whole process.
 
-A process that was paused (by SIGSTOP, or on a starved or suspended machine) finds its sockets full
+A process that was paused (by SIGSTOP, or on a suspended machine) finds its sockets full
 of old frames. Deadlines are sent as the time remaining, so those frames would look fresh.
 
 Invariants:
 - A pause longer than `away_s` is reported before any request that arrived during it is read,
   provided that code which reads requests outside a task calls `check` first.
-- A loop that was only busy is not reported as paused.
+- A loop that was only busy is not reported as paused, even if it had to share its CPU. The reaction
+  to a pause discards work in flight, so a slow node would repeat that work and never finish it.
 """
 
 from __future__ import annotations
@@ -16,8 +17,12 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from kvnode.runtime.load import waited_seconds
+
 PERIOD_S = 0.2
 _LIVE_S = 5.0
+_LEAST_CPU_SHARE = 0.02
+"""A process that gets less of a CPU than this counts as paused, even if it was ready to run."""
 
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -35,6 +40,7 @@ class Watchdog:
         away_s: float,
         now: Callable[[], float] = _now_s,
         busy: Callable[[], float] = time.process_time,
+        waited: Callable[[], float] = waited_seconds,
     ) -> None:
         """Create the watchdog. It does not tick until `start` is called.
 
@@ -43,13 +49,14 @@ class Watchdog:
             away_s: Pauses up to this long are ignored.
             now: Returns the elapsed time.
             busy: Returns the CPU time of this process.
+            waited: Returns how long the loop's thread has been ready to run, but without a CPU.
         """
         self._on_away = on_away
         self._away_s = away_s
         self._now = now
         self._busy = busy
-        self._last = now()
-        self._last_busy = busy()
+        self._waited = waited
+        self._last, self._last_busy, self._last_waited = now(), busy(), waited()
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -59,7 +66,7 @@ class Watchdog:
 
     def start(self) -> None:
         """Start ticking."""
-        self._last, self._last_busy = self._now(), self._busy()
+        self._last, self._last_busy, self._last_waited = self._now(), self._busy(), self._waited()
         self._arm()
 
     def stop(self) -> None:
@@ -74,10 +81,11 @@ class Watchdog:
 
     def beat(self) -> None:
         """Check the time since the last tick, and report a pause."""
-        now, busy = self._now(), self._busy()
+        now, busy, waited = self._now(), self._busy(), self._waited()
         gone, ran = now - self._last, busy - self._last_busy
-        self._last, self._last_busy = now, busy
-        if gone > self._away_s + PERIOD_S and 2 * ran < gone:
+        ready = ran + waited - self._last_waited
+        self._last, self._last_busy, self._last_waited = now, busy, waited
+        if gone > self._away_s + PERIOD_S and (2 * ready < gone or ran < _LEAST_CPU_SHARE * gone):
             self._on_away(gone)
 
     def _arm(self) -> None:

@@ -15,18 +15,24 @@ class Times:
     def __init__(self) -> None:
         self.now = 100.0
         self.busy = 5.0
+        self.waited = 3.0
         self.away: list[float] = []
         self.was_away = asyncio.Event()
         self.watchdog = Watchdog(
-            self._on_away, away_s=1.0, now=lambda: self.now, busy=lambda: self.busy
+            self._on_away,
+            away_s=1.0,
+            now=lambda: self.now,
+            busy=lambda: self.busy,
+            waited=lambda: self.waited,
         )
 
     def _on_away(self, seconds: float) -> None:
         self.away.append(seconds)
         self.was_away.set()
 
-    def beat_after(self, seconds: float, *, busy: float) -> None:
+    def beat_after(self, seconds: float, *, busy: float, waited: float = 0.0) -> None:
         self.now += seconds
+        self.waited += waited
         self.busy += busy
         self.watchdog.beat()
 
@@ -41,6 +47,18 @@ def test_busy_loop_is_not_reported_as_paused() -> None:
     times = Times()
     times.beat_after(5.0, busy=4.9)
     assert times.away == []
+
+
+def test_busy_loop_that_shares_its_cpu_is_not_reported_as_paused() -> None:
+    times = Times()
+    times.beat_after(2.0, busy=0.3, waited=1.6)
+    assert times.away == []
+
+
+def test_process_that_gets_almost_no_cpu_is_reported_as_paused() -> None:
+    times = Times()
+    times.beat_after(5.0, busy=0.01, waited=4.9)
+    assert times.away == [pytest.approx(5.0)]
 
 
 def test_pause_below_the_threshold_is_not_reported() -> None:
