@@ -1,9 +1,10 @@
 """A node's main port. It serves single-stream connections itself and relays the rest to grpcio.
 
 The Python client and other nodes announce in their first bytes that their HTTP/2 connection carries
-a single stream (kvproto.http2). All other connections are relayed (proxied) to the grpcio server,
-which listens on an unadvertised loopback port. With authentication enabled, every connection starts
-with a TLS handshake, and only authorized callers are served.
+a single stream (kvproto.http2). All other HTTP/2 connections are relayed (proxied) to the grpcio
+server, which listens on an unadvertised loopback port. A connection that does not begin with the
+HTTP/2 preface speaks the Redis protocol (kvnode.runtime.redis). With authentication enabled, every
+connection starts with a TLS handshake, and only authorized callers are served.
 
 Invariants:
 - The limits of kvnode.runtime.access.unauthenticated apply to every connection from the moment it
@@ -66,12 +67,18 @@ _RELAY_FILES = 3
 _LOG_REPEAT_S = 60.0
 _CLOSED = "the connection was closed before its caller was admitted"
 
+AcceptRedis = Callable[[asyncio.Transport, bytes, Ticket, Callable[[], None]], None]
+"""Takes over a connection with its first bytes and its ticket. It calls the last argument once the
+connection has ended.
+"""
+
 
 class Listener:
     """Listens on a node's port.
 
     Args:
         streams: The streaming methods that are served directly, by path.
+        accept_redis: Serves the Redis protocol.
         behind: The loopback port of the grpcio server.
         quiet_s: An idle client is pinged after this long without a byte.
         on_crash: Called with an unexpected exception from a method, which is always a bug.
@@ -84,6 +91,7 @@ class Listener:
         self,
         streams: Mapping[str, StreamMethod],
         *,
+        accept_redis: AcceptRedis,
         behind: int,
         quiet_s: float,
         on_crash: Callable[[BaseException], None],
@@ -95,6 +103,7 @@ class Listener:
         self.unauthenticated = unauthenticated or Unauthenticated()
         self.partial_messages = PartialMessages((limits or Limits()).clients_bytes)
         self._streams = streams
+        self._accept_redis = accept_redis
         self._behind = behind
         self.quiet_s = quiet_s
         self._on_crash = on_crash
@@ -246,6 +255,11 @@ class Listener:
         waiting.data_received(first[len(frames.PREFACE) :])
         self._spawn(self._run(stream, transport, ticket, waiting))
 
+    def serve_redis(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
+        """Serve a connection that speaks the Redis protocol."""
+        if not self.turn_away(transport, ticket, spare=_SPARE_FILES + _OWN_FILES):
+            self._accept_redis(transport, first, ticket, partial(self.leave, transport))
+
     def relay_to_grpc(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Relay a connection to the grpcio server."""
         self._open[transport] = _RELAY_FILES
@@ -373,11 +387,14 @@ class _NewConnection(asyncio.Protocol):
         self._ticket.hold(0)
         if not self._is_secured and first[0] == HANDSHAKE:
             self._begin_tls(transport, first)
-        elif listener.gate is None or self._is_secured:
-            take = listener.serve if is_single else listener.relay_to_grpc
-            take(transport, first, self._ticket)
-        else:
+        elif listener.gate is not None and not self._is_secured:
             self._refuse_plain(transport, first)
+        elif is_single:
+            listener.serve(transport, first, self._ticket)
+        elif first.startswith(frames.PREFACE):
+            listener.relay_to_grpc(transport, first, self._ticket)
+        else:
+            listener.serve_redis(transport, first, self._ticket)
 
     def connection_lost(self, exc: Exception | None) -> None:
         assert self._transport is not None

@@ -59,6 +59,7 @@ from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import Pump, now_us
+from kvnode.runtime.redis.service import RedisService
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.span_export import exporter_for
@@ -231,6 +232,14 @@ class Server:
             request_topology=lambda: self._links.beat(),  # noqa: PLW0108
             check_pause=self._watchdog.check,
         )
+        self._redis = RedisService(
+            self.node,
+            self._clients.executor,
+            self._limits,
+            gate=self._gate,
+            on_alarm=self._on_alarm,
+            fail=pump.fail,
+        )
         self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._peers = PeerService(
             self.identity,
@@ -316,6 +325,7 @@ class Server:
         services = {CLIENTS: self._clients.streams, PEERS: self._peers.streams}
         self._listener = Listener(
             {f"/{name}/{each}": one for name, its in services.items() for each, one in its.items()},
+            accept_redis=self._redis.accept,
             behind=server.add_insecure_port("127.0.0.1:0"),
             quiet_s=QUIET_MS / 1_000,
             on_crash=self._pump.fail,
@@ -337,6 +347,7 @@ class Server:
         await asyncio.sleep(_FLUSH_S)
         self._clients.end_streams()
         self._peers.end_streams()
+        self._redis.close()
         self._links.stop()
         await self._listener.close(grace_s=_GRACE_S)
         await server.stop(None)
@@ -380,12 +391,14 @@ class Server:
         self.readiness.stop()
         log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
         await health.poll()
+        self._redis.end_connections()
         self._clients.drain()
         self._peers.drain()
         deadline = time.monotonic() + self._limits.drain_ms / 1_000
         while time.monotonic() < deadline:
             coordinator = self.node.coordinator
-            if not coordinator.in_flight and self._pump.is_idle and self._clients.is_idle:
+            are_clients_idle = self._clients.is_idle and self._redis.is_idle
+            if not coordinator.in_flight and self._pump.is_idle and are_clients_idle:
                 break
             await asyncio.sleep(_DRAIN_POLL_S)
 
@@ -397,10 +410,12 @@ class Server:
             1_000 * seconds,
         )
         self._clients.end_streams()
+        self._redis.end_connections()
         self._peers.end_streams()
 
     def _turn_away(self) -> None:
         """Fail all pending requests, so that clients and peers try other nodes."""
+        self._redis.end_connections()
         self._clients.turn_away()
         self._peers.end_streams()
 

@@ -50,6 +50,7 @@ class House:
         self._server.add_generic_rpc_handlers((method,))
         self.listener = Listener(
             {TALK: self._talk},
+            accept_redis=lambda transport, *_: transport.close(),
             behind=self._server.add_insecure_port("127.0.0.1:0"),
             quiet_s=60.0,
             on_crash=self.crashes.append,
@@ -289,10 +290,22 @@ def test_closing_the_listener_ends_its_streams_and_frees_the_port() -> None:
             await stream.write(b"one")
             await stream.read()
             with pytest.raises(OSError, match="in use"):
-                await Listener({}, behind=1, quiet_s=1.0, on_crash=print).open(house.address)
+                await Listener(
+                    {},
+                    accept_redis=lambda transport, *_: transport.close(),
+                    behind=1,
+                    quiet_s=1.0,
+                    on_crash=print,
+                ).open(house.address)
             await house.listener.close()
             assert (await end_of(stream)).code == 14
-            again = Listener({}, behind=1, quiet_s=1.0, on_crash=print)
+            again = Listener(
+                {},
+                accept_redis=lambda transport, *_: transport.close(),
+                behind=1,
+                quiet_s=1.0,
+                on_crash=print,
+            )
             await again.open(house.address)
             await again.close()
 

@@ -78,6 +78,7 @@ class House:
         self.behind = self._server.add_insecure_port("127.0.0.1:0")
         self.listener = Listener(
             {"/test.T/Talk": _talk},
+            accept_redis=lambda transport, *_: transport.close(),
             behind=self.behind,
             quiet_s=60.0,
             on_crash=self.crashes.append,
@@ -274,7 +275,13 @@ def test_new_certificate_applies_to_new_connections_only(tmp_path: Path):
 def test_tls_client_of_a_plaintext_node_gets_a_clear_error(authority, caplog):
     async def scenario() -> None:
         address = f"127.0.0.1:{free_base(1)}"
-        listener = Listener({}, behind=1, quiet_s=60.0, on_crash=pytest.fail)
+        listener = Listener(
+            {},
+            accept_redis=lambda transport, *_: transport.close(),
+            behind=1,
+            quiet_s=60.0,
+            on_crash=pytest.fail,
+        )
         await listener.open(address)
         tls = TLS(authority.ca)
         status = await refused(

@@ -1,0 +1,30 @@
+"""Parses the arguments of commands by Redis's rules, and with its error messages."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvnode.runtime.redis.replies import CommandError
+
+INT64_MIN: Final = -(1 << 63)
+INT64_MAX: Final = (1 << 63) - 1
+NOT_AN_INTEGER: Final = "value is not an integer or out of range"
+
+_INTEGER = re.compile(rb"0|-?[1-9]\d{0,18}")
+
+
+def integer(argument: bytes, error: str = NOT_AN_INTEGER) -> int:
+    """Parse a 64-bit integer, which has no plus sign, spaces or leading zeros.
+
+    Raises:
+        CommandError: The argument is not such an integer. `error` is the message.
+    """
+    if _INTEGER.fullmatch(argument) and INT64_MIN <= (number := int(argument)) <= INT64_MAX:
+        return number
+    raise CommandError(error)
+
+
+def syntax_error() -> CommandError:
+    """Return Redis's error for an unknown option, or for options that exclude each other."""
+    return CommandError("syntax error")

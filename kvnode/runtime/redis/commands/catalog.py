@@ -1,0 +1,12 @@
+"""Imports every module of commands, which fills the command table."""
+
+from __future__ import annotations
+
+from kvnode.runtime.redis.commands import connection, strings, transactions
+
+GROUPS = {
+    "Strings": strings,
+    "Transactions": transactions,
+    "Connections": connection,
+}
+"""The modules, by their heading on the compatibility page."""

@@ -1,0 +1,176 @@
+"""Finds a command in the table, checks it, and runs it together with its neighbours in a pipeline.
+
+Consecutive commands of a connection run concurrently as one *wave*, as long as none of them writes
+a key that another one uses. A wave begins when the previous one has ended.
+
+Invariants:
+- A connection gets the replies that it would get if its commands ran one after the other.
+- A command that is unknown, malformed or not permitted has no effect.
+- A bug in one command fails that command. If it stopped the node, the client would repeat the
+  command on the next node, and stop that one too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import GeneratorType
+from typing import Any, NamedTuple
+
+from kvnode.runtime.access.principals import denial
+from kvnode.runtime.redis.parser import ARGUMENT_COST
+from kvnode.runtime.redis.refusals import reason_for
+from kvnode.runtime.redis.replies import CommandError, Reply, Status, shown
+from kvnode.runtime.redis.session import Session, Transaction
+from kvnode.runtime.redis.steps import Steps, together
+from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Command, Order
+
+WAVE_COMMANDS_MAX = 256
+"""The most commands of one connection that run concurrently."""
+_NAME_BYTES_MAX = 32
+_QUEUED = Status("QUEUED")
+
+
+class Call(NamedTuple):
+    """A command with its arguments, or the reply that it gets without running."""
+
+    command: Command | None
+    arguments: list[bytes]
+    order: Order = Order.READ
+    keys: Sequence[bytes] = ()
+    reply: Reply = None
+
+
+class Wave:
+    """Consecutive commands of one connection that can run concurrently."""
+
+    __slots__ = ("_orders", "calls", "is_full")
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.is_full = False
+        self._orders: dict[bytes, Order] = {}
+
+    def add(self, call: Call) -> bool:
+        """Add a call, unless it must wait for the next wave. Return whether it was added."""
+        order, orders = call.order, self._orders
+        if self.calls:
+            if order is Order.ALONE:
+                return False
+            for key in call.keys:
+                if key in orders and (order is Order.WRITE or orders[key] is not order):
+                    return False
+        for key in call.keys:
+            orders[key] = order
+        self.calls.append(call)
+        self.is_full = order is Order.ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
+        return True
+
+    def run(self, session: Session) -> Steps[list[Reply]]:
+        """Run the calls, and return their replies."""
+        if len(self.calls) == 1:
+            return [(yield from _run_call(session, self.calls[0]))]
+        return (yield from together([_run_call(session, call) for call in self.calls]))
+
+
+def prepare(session: Session, arguments: list[bytes]) -> Call:
+    """Return the call for a command, after all commands of `Order.ALONE` before it have ended.
+
+    After MULTI, this queues the command.
+    """
+    transaction = session.transaction
+    try:
+        command = _find(arguments)
+        if not session.is_authenticated and Allowed.BEFORE_AUTH not in command.allowed:
+            raise CommandError("Authentication required.", "NOAUTH")
+        keys = command.keys.of(arguments)
+        if session.host.gate is not None:
+            _require_rights(session, command, keys)
+        if transaction is not None and Allowed.IN_MULTI not in command.allowed:
+            _queue(transaction, arguments, session.host.limits.client_bytes)
+            return Call(None, arguments, reply=_QUEUED)
+    except CommandError as error:
+        if transaction is not None:
+            transaction.has_error = True
+        return Call(None, arguments, reply=error.with_traceback(None))
+    order = command.order
+    return Call(command, arguments, order if isinstance(order, Order) else order(arguments), keys)
+
+
+def run_in_order(session: Session, commands: Sequence[list[bytes]]) -> Steps[list[Reply]]:
+    """Run commands as a pipeline, and return their replies."""
+    replies: list[Reply] = []
+    wave = Wave()
+    for arguments in commands:
+        call = prepare(session, arguments)
+        if not wave.add(call):
+            replies += yield from wave.run(session)
+            wave = Wave()
+            wave.add(call)
+        if wave.is_full:
+            replies += yield from wave.run(session)
+            wave = Wave()
+    return replies + (yield from wave.run(session))
+
+
+def _run_call(session: Session, call: Call) -> Steps[Reply]:
+    command = call.command
+    if command is None:
+        return call.reply
+    try:
+        reply: Any = command.handler(session, call.arguments)
+        if type(reply) is GeneratorType:
+            reply = yield from reply
+    except CommandError as error:
+        return error.with_traceback(None)
+    except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+        session.host.on_bug(command.name, bug)
+        return CommandError("internal error in the node; see its log", "UNCERTAIN")
+    result: Reply = reply
+    return result
+
+
+def _find(arguments: list[bytes]) -> Command:
+    """Return the command that the arguments name, and check their number."""
+    name = arguments[0][:_NAME_BYTES_MAX].upper()
+    command = COMMANDS.get(name)
+    if len(arguments) > 1 and name in SUBCOMMANDS:
+        second = arguments[1][:_NAME_BYTES_MAX].upper()
+        if (command := SUBCOMMANDS[name].get(second)) is None:
+            why = (
+                reason_for(name + b"|" + second) or f"kvnode has no such {name.decode()} subcommand"
+            )
+            raise CommandError(f"unknown subcommand '{shown(arguments[1])}': {why}")
+    if command is None:
+        if name in SUBCOMMANDS:
+            raise wrong_arity(name.decode())
+        why = reason_for(name) or "kvnode has no such command"
+        raise CommandError(f"unknown command '{shown(arguments[0])}': {why}")
+    if len(arguments) != command.arity and not len(arguments) >= -command.arity > 0:
+        raise wrong_arity(command.name)
+    return command
+
+
+def wrong_arity(name: str) -> CommandError:
+    """Return Redis's error for a wrong number of arguments."""
+    return CommandError(f"wrong number of arguments for '{name.lower().replace(' ', '|')}' command")
+
+
+def _require_rights(session: Session, command: Command, keys: Sequence[bytes]) -> None:
+    """Check the rights for all keys first, so that a command is never denied halfway."""
+    if not command.roles:
+        return
+    if (user := session.caller.principal.find()) is None:
+        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
+    for role in command.roles:
+        for key in keys:
+            if not user.may(role, session.keyspace, key):
+                action = f"{role} this data in keyspace {session.keyspace}"
+                raise CommandError(denial(user, action), "NOPERM")
+
+
+def _queue(transaction: Transaction, arguments: list[bytes], max_bytes: int) -> None:
+    size = sum(map(len, arguments)) + ARGUMENT_COST * len(arguments)
+    if transaction.size + size > max_bytes:
+        raise CommandError(f"the commands of a transaction must be at most {max_bytes:,} bytes")
+    transaction.size += size
+    transaction.commands.append(arguments)

@@ -1,0 +1,142 @@
+"""Performs the steps of running commands (kvnode.runtime.redis.steps).
+
+The requests that all connections of one caller make in one pass of the event loop form one batch of
+the executor. They therefore share replication messages and syncs, as the operations of a frame do.
+Each connection continues as soon as its own requests are answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
+from kvnode.runtime.access.principals import ANYBODY, CALLER
+from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.requests import Caller, Request, Response
+from kvnode.runtime.redis.steps import AsNode, Steps
+
+_THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
+
+
+class _Run:
+    """A generator that has been started and has not returned."""
+
+    __slots__ = ("caller", "missing", "on_done", "responses", "steps")
+
+    def __init__(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
+        self.steps, self.caller, self.on_done = steps, caller, on_done
+        self.responses: list[Response | None] = []
+        self.missing = 0
+
+
+class _Batch:
+    """The requests of one caller, and for each the run and the position that it belongs to."""
+
+    __slots__ = ("caller", "owners", "requests")
+
+    def __init__(self, caller: Caller) -> None:
+        self.caller = caller
+        self.requests: list[Request] = []
+        self.owners: list[tuple[_Run, int]] = []
+
+
+class Driver:
+    """Runs the commands of all Redis connections of a node.
+
+    Args:
+        executor: Runs the requests.
+        fail: Stops the node because of a bug.
+    """
+
+    def __init__(self, executor: Executor, fail: Callable[[BaseException], None]) -> None:
+        self._executor = executor
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self._batches: dict[int, _Batch] = {}
+        """The batches that have not been started, by the identity of their `Caller`."""
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self.running = 0
+        """The number of generators that have not returned."""
+
+    def run(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
+        """Run a generator to its end. `on_done` gets its result, possibly before this returns."""
+        self.running += 1
+        self._resume(_Run(steps, caller, on_done), steps.send, None)
+
+    def close(self) -> None:
+        """Abandon the commands that wait for a coroutine, because the node stops."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _resume(self, run: _Run, resume: Callable[[Any], Any], value: Any) -> None:
+        try:
+            step = resume(value)
+            while step == []:
+                step = run.steps.send([])
+        except StopIteration as done:
+            result = done.value
+        else:
+            if type(step) is list:
+                self._enqueue(run, step, run.caller)
+            elif type(step) is AsNode:
+                self._enqueue(run, step.requests, _THIS_NODE)
+            else:
+                self._await(run, step)
+            return
+        self.running -= 1
+        run.on_done(result)
+
+    def _enqueue(self, run: _Run, requests: list[Request], caller: Caller) -> None:
+        assert requests, "a step needs at least one request"
+        if not self._batches:
+            self._loop.call_soon(self._start_batches)
+        if (batch := self._batches.get(id(caller))) is None:
+            batch = self._batches[id(caller)] = _Batch(caller)
+        run.missing = len(requests)
+        run.responses = [None] * run.missing
+        batch.requests += requests
+        batch.owners += [(run, place) for place in range(run.missing)]
+
+    def _start_batches(self) -> None:
+        batches, self._batches = self._batches, {}
+        try:
+            for batch in batches.values():
+                for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
+                    end = start + FRAME_OPERATIONS_MAX
+                    on_response = partial(self._on_response, batch.owners[start:end])
+                    self._executor.start(batch.requests[start:end], batch.caller, on_response)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._fail(exc)
+
+    def _on_response(
+        self, owners: list[tuple[_Run, int]], position: int, response: Response
+    ) -> None:
+        run, place = owners[position]
+        run.responses[place] = response
+        run.missing -= 1
+        if not run.missing:
+            self._resume(run, run.steps.send, run.responses)
+
+    def _await(self, run: _Run, work: Coroutine[Any, Any, Any]) -> None:
+        context = Context()
+        context.run(CALLER.set, run.caller.principal)
+        task = self._loop.create_task(work, context=context)
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._on_awaited, run))
+
+    def _on_awaited(self, run: _Run, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        try:
+            if task.cancelled():
+                self.running -= 1
+                run.steps.close()
+            elif (error := task.exception()) is not None:
+                self._resume(run, run.steps.throw, error)
+            else:
+                self._resume(run, run.steps.send, task.result())
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
+            self._fail(exc)

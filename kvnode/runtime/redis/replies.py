@@ -1,0 +1,120 @@
+"""The replies of Redis commands, and their encoding in RESP 2 and RESP 3.
+
+A command returns ordinary Python values, and does not know which version its client speaks.
+
+| value | RESP 3 | RESP 2 |
+|---|---|---|
+| `bytes`, `str` | bulk string | bulk string |
+| `int`, `bool` | integer | integer |
+| `float` | double | bulk string |
+| `None` | null | null bulk string |
+| `list`, `tuple` | array | array |
+| `dict` | map | array of keys and values |
+
+The classes of this module cover the other types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+_SHOWN_CHARS = 128
+
+
+class Status(str):
+    """A simple string, such as OK. It must not contain text from a client."""
+
+    __slots__ = ()
+
+
+class Text(str):
+    """Text for people to read, such as that of INFO. RESP 3 sends it as a verbatim string."""
+
+    __slots__ = ()
+
+
+class Members(list[Any]):
+    """An unordered collection. RESP 3 sends it as a set."""
+
+
+class Push(list[Any]):
+    """A message that is not the reply to a command. RESP 2 sends it as an array."""
+
+
+class Several(list[Any]):
+    """Any number of replies to one command, which are sent one after the other."""
+
+
+class NullArray:
+    """The absence of an array. RESP 2 distinguishes it from the absence of a string."""
+
+
+class CommandError(Exception):
+    """An error reply. A command raises it, and the connection stays open.
+
+    Args:
+        message: What failed. Quote a client's input with `shown`.
+        code: The first word of the reply, by which clients choose an exception class.
+    """
+
+    def __init__(self, message: str, code: str = "ERR") -> None:
+        super().__init__(f"{code} {message}")
+        self.code = code
+
+
+Reply: TypeAlias = (
+    bytes | str | int | float | Sequence[Any] | Mapping[Any, Any] | NullArray | CommandError | None
+)
+
+OK: Final = Status("OK")
+NULL_ARRAY: Final = NullArray()
+
+
+def shown(argument: bytes) -> str:
+    """Return the beginning of a client's argument, for an error message."""
+    return argument[:_SHOWN_CHARS].decode(errors="replace")
+
+
+def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
+    """Append the encoding of a reply to `out`, in RESP version `protocol`."""
+    kind = type(reply)
+    if kind is bytes:
+        out += (b"$%d\r\n" % len(reply), reply, b"\r\n")
+    elif kind is Status:
+        out.append(b"+%b\r\n" % reply.encode())
+    elif kind is int or kind is bool:
+        out.append(b":%d\r\n" % reply)
+    elif reply is None or kind is NullArray:
+        out.append(b"_\r\n" if protocol == 3 else b"$-1\r\n" if reply is None else b"*-1\r\n")
+    elif isinstance(reply, CommandError):
+        # A line break would end the error early, and the rest would be read as another reply.
+        line = str(reply).replace("\r", " ").replace("\n", " ")
+        out.append(b"-%b\r\n" % line.encode(errors="replace"))
+    elif kind is Text and protocol == 3:
+        text = reply.encode()
+        out += (b"=%d\r\ntxt:" % (len(text) + 4), text, b"\r\n")
+    elif isinstance(reply, str):
+        encode(reply.encode(), protocol, out)
+    elif kind is float:
+        digits = repr(reply).removesuffix(".0").encode()
+        out.append(
+            b",%b\r\n" % digits if protocol == 3 else b"$%d\r\n%b\r\n" % (len(digits), digits)
+        )
+    elif kind is dict:
+        out.append(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
+        for pair in reply.items():
+            _encode_all(pair, protocol, out)
+    else:
+        if kind is not Several:
+            mark = _RESP3_MARKS.get(kind, b"*") if protocol == 3 else b"*"
+            out.append(b"%b%d\r\n" % (mark, len(reply)))
+        _encode_all(reply, protocol, out)
+
+
+def _encode_all(replies: Iterable[Reply], protocol: int, out: list[bytes]) -> None:
+    for reply in replies:
+        encode(reply, protocol, out)
+
+
+_RESP3_MARKS: Final[dict[type, bytes]] = {Members: b"~", Push: b">"}

@@ -1,0 +1,66 @@
+"""The state that Redis commands work with: that of their connection, and that of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from kvnode.core.node import Node
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.settings import Limits
+from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.clients.requests import Caller
+from kvnode.runtime.redis.replies import Reply
+
+
+@dataclass(slots=True, kw_only=True)
+class Host:
+    """The parts of a node that its Redis commands use, apart from reads and writes."""
+
+    node: Node
+    limits: Limits
+    gate: Gate | None
+    """Authenticates users. It is None in a cluster without certificates."""
+    wall_ms: Callable[[], int]
+    on_bug: Callable[[str, Exception], None]
+    """Reports an unexpected exception in the command with this name."""
+    sessions: dict[int, Session] = field(default_factory=dict)
+    """The sessions of all open connections, by id."""
+
+
+class Client(Protocol):
+    """The connection of a session."""
+
+    def push(self, message: Reply) -> None:
+        """Send a message that is not the reply to a command."""
+
+    def close(self) -> None:
+        """Close the connection once the commands that are running have been answered."""
+
+
+@dataclass(slots=True)
+class Transaction:
+    """The commands that a connection has queued since MULTI."""
+
+    commands: list[list[bytes]] = field(default_factory=list)
+    size: int = 0
+    """The memory that the commands hold, in bytes."""
+    has_error: bool = False
+    """Whether a command was refused, so that EXEC must run none."""
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class Session:
+    """The state of one Redis connection."""
+
+    id: int
+    host: Host
+    client: Client
+    caller: Caller
+    """Connections that share this object also share batches of requests."""
+    is_authenticated: bool
+    keyspace: str = DEFAULT_KEYSPACE
+    protocol: int = 2
+    """The RESP version of the replies."""
+    transaction: Transaction | None = None

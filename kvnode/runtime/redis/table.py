@@ -1,0 +1,140 @@
+"""The table of Redis commands. Dispatch, COMMAND and the compatibility page all read it.
+
+A command is one function with the `command` decorator, in kvnode.runtime.redis.commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, Flag, auto
+from typing import Final, NamedTuple, TypeVar
+
+from kvnode.core.users.rights import Role
+from kvnode.runtime.redis.replies import Reply
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps
+
+Handler = Callable[[Session, list[bytes]], Reply | Steps[Reply]]
+"""Gets all arguments, beginning with the command's name. It may be a generator function."""
+HandlerT = TypeVar("HandlerT", bound=Handler)
+
+
+class Order(Enum):
+    """Which neighbours in a pipeline a command may run concurrently with."""
+
+    READ = auto()
+    """All commands that do not write its keys."""
+    ADD = auto()
+    """Those on other keys, and other commands of this kind, which the executor keeps in order."""
+    WRITE = auto()
+    """Only those on other keys."""
+    ALONE = auto()
+    """None. The command begins after all earlier ones have ended, and ends before later ones."""
+
+
+class Availability(Enum):
+    """What a command needs during a network partition. The values appear in the manual."""
+
+    LOCAL = "Always answered."
+    READ = "Needs r replicas, as a get does."
+    WRITE = "Works on both sides, as a put does. The later write wins."
+    READ_AND_WRITE = "Needs r replicas. The later write wins."
+    COUNTER = "Works on both sides, and the increments add up."
+    MAJORITY = "Needs a majority of the key's replicas."
+    ALL_PARTITIONS = "Needs r replicas of every partition."
+    MEMBERS = "Needs a majority of the cluster's nodes."
+    REACHABLE = "Reaches only the nodes on its own side."
+    AS_QUEUED = "As each of the queued commands."
+
+
+class Allowed(Flag):
+    """The special states of a connection in which a command runs."""
+
+    NORMALLY = 0
+    BEFORE_AUTH = auto()
+    IN_MULTI = auto()
+    """The command runs at once after MULTI, and is not queued."""
+    WHILE_SUBSCRIBED = auto()
+
+
+class Keys(NamedTuple):
+    """The positions of a command's keys among its arguments, as COMMAND reports them."""
+
+    first: int = 0
+    last: int = 0
+    """The position of the last key, or -1 for the last argument."""
+    step: int = 0
+
+    def of(self, arguments: list[bytes]) -> list[bytes]:
+        """Return the keys among a command's arguments."""
+        return arguments[self.first : self.last + 1 or None : self.step] if self.first else []
+
+
+NO_KEYS: Final = Keys()
+ONE_KEY: Final = Keys(1, 1, 1)
+TWO_KEYS: Final = Keys(1, 2, 1)
+ALL_KEYS: Final = Keys(1, -1, 1)
+KEYS_AND_VALUES: Final = Keys(1, -1, 2)
+
+READS: Final = (Role.READ,)
+WRITES: Final = (Role.WRITE,)
+READS_AND_WRITES: Final = (Role.WRITE, Role.READ)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """A row of the table."""
+
+    name: str
+    """The name in capitals. That of a subcommand has two words, such as "CLIENT ID"."""
+    handler: Handler
+    arity: int
+    """The number of arguments, including the name. A negative number is a minimum."""
+    keys: Keys
+    roles: tuple[Role, ...]
+    """The roles that the caller needs for each of the keys."""
+    order: Order | Callable[[list[bytes]], Order]
+    """A function of the arguments, if options change the order."""
+    allowed: Allowed
+    availability: Availability
+    differences: str
+    """How the command differs from Redis in a healthy cluster, in full sentences for the manual."""
+
+
+COMMANDS: Final[dict[bytes, Command]] = {}
+"""The commands without subcommands, by name."""
+SUBCOMMANDS: Final[dict[bytes, dict[bytes, Command]]] = {}
+"""The subcommands, by the name of their command and their own."""
+
+
+def command(
+    name: str,
+    arity: int,
+    *,
+    keys: Keys = NO_KEYS,
+    roles: tuple[Role, ...] = (),
+    order: Order | Callable[[list[bytes]], Order] = Order.ALONE,
+    allowed: Allowed = Allowed.NORMALLY,
+    availability: Availability = Availability.LOCAL,
+    differences: str = "",
+) -> Callable[[HandlerT], HandlerT]:
+    """Return a decorator that adds a function to the table. `Command` describes the arguments."""
+
+    def add(handler: HandlerT) -> HandlerT:
+        first, _, second = name.encode().partition(b" ")
+        table = SUBCOMMANDS.setdefault(first, {}) if second else COMMANDS
+        assert (second or first) not in table, f"{name} is defined twice"
+        table[second or first] = Command(
+            name=name, handler=handler, arity=arity, keys=keys, roles=roles, order=order,
+            allowed=allowed, availability=availability, differences=differences,
+        )  # fmt: skip
+        return handler
+
+    return add
+
+
+def all_commands() -> list[Command]:
+    """Return all commands and subcommands, sorted by name."""
+    nested = [each for table in SUBCOMMANDS.values() for each in table.values()]
+    return sorted([*COMMANDS.values(), *nested], key=lambda each: each.name)

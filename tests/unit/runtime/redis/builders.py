@@ -1,0 +1,106 @@
+"""A node with the Redis front end in the test's own process, and connections without sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from kvnode.core.ring.topology import Topology
+from kvnode.runtime.access.unauthenticated import Unauthenticated
+from kvnode.runtime.redis.service import RedisService
+from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
+from tests.unit.runtime.builders import Site, run
+from tests.unit.runtime.clients.test_service import ALONE, auto_sync
+
+
+class FakeConnection(asyncio.Transport):
+    """The client's view of a connection, and the transport that the node writes to."""
+
+    def __init__(self, site: RedisSite) -> None:
+        super().__init__({"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7_001)})
+        self.written = b""
+        self.is_closed = self.is_read_paused = False
+        self.protocol: Any = None
+        self._reader = reply_reader()
+        self._has_news = asyncio.Event()
+        site.redis.accept(self, b"", site.unauthenticated.admit(lambda _: None), lambda: None)
+
+    async def __call__(self, *arguments: Any) -> Any:
+        """Send a command, and return its reply."""
+        self.send(packed(*arguments))
+        return await self.receive()
+
+    async def pipeline(self, *commands: Any) -> list[Any]:
+        self.send(b"".join(packed(*as_arguments(each)) for each in commands))
+        return [await self.receive() for _ in commands]
+
+    def send(self, data: bytes) -> None:
+        self.protocol.data_received(data)
+
+    async def receive(self) -> Any:
+        while (reply := self._reader.gets()) is INCOMPLETE:
+            if self.is_closed:
+                raise ConnectionError("the node closed the connection")
+            self._has_news.clear()
+            await self._has_news.wait()
+        return reply
+
+    def set_protocol(self, protocol) -> None:
+        self.protocol = protocol
+
+    def write(self, data) -> None:
+        self.written += data
+        self._reader.feed(data)
+        self._has_news.set()
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            self._has_news.set()
+            asyncio.get_running_loop().call_soon(self.protocol.connection_lost, None)
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return self.is_closed
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self.is_read_paused = True
+
+    def resume_reading(self) -> None:
+        self.is_read_paused = False
+
+
+class RedisSite(Site):
+    """A node that is its cluster's only member."""
+
+    def __init__(self, cluster: Topology = ALONE, **limits: Any) -> None:
+        super().__init__(cluster, **limits)
+        auto_sync(self)
+        self.unauthenticated = Unauthenticated()
+        self.redis = RedisService(
+            self.node,
+            self.clients.executor,
+            self.limits,
+            gate=None,
+            on_alarm=self.alarms.append,
+            fail=self.pump.fail,
+        )
+
+    def connect(self) -> FakeConnection:
+        return FakeConnection(self)
+
+
+def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:
+    """Run an async test with a new node, which must raise no alarm."""
+
+    async def main() -> None:
+        async with RedisSite(*arguments, **limits) as site:
+            await test(site)
+            assert site.alarms == []
+
+    run(main)
