@@ -15,10 +15,11 @@ from contextlib import suppress
 import pytest
 
 import kvclient
+from kvnode.cli.cluster.local import SERVE
+from tests.support import measured_node
 from tests.support.conditional_load import STUCK_S, TIMEOUT_S, busiest_proposer, calling
 from tests.support.measurements import report_measurements
 from tests.support.nodes import Nodes, until, wait_for_topology
-from tests.support.pressure import resident_mib
 from tests.support.scale import is_soak, lasting, scaled, soak_bound
 
 pytestmark = pytest.mark.slow
@@ -29,11 +30,14 @@ max_skew_ms = 1000
 exchange_interval_ms = 1000
 exchange_grace_ms = 300
 """
-MIB = 1 << 20
-DISK_SLACK_MIB = 4
-"""RocksDB's own log grows, and a node does not compact in order to free a mebibyte or so."""
-MEMORY_SLACK_MIB = 64
-"""The block cache stays filled, and the allocator keeps some of the memory that is freed."""
+GROWTH_MAX = {"python_blocks": 5_000, "heap_mib": 2, "disk_mib": 2}
+"""How much a node may grow in a soak's 100,000 locks: one object per 20 locks, or 21 bytes a lock.
+
+The state of the anti-entropy exchanges in progress varies by a few thousand objects, and a node
+does not compact in order to free a mebibyte or so.
+"""
+COMPACTION_S = 40
+"""How long idle nodes get to flush and compact."""
 _names = (f"space{number}" for number in itertools.count())
 
 
@@ -53,9 +57,15 @@ def settings():
 
 
 @pytest.fixture
-def nodes(_shared, cluster, settings):
+def program():
+    """The command that runs a soak's nodes."""
+    return SERVE
+
+
+@pytest.fixture
+def nodes(_shared, cluster, settings, program):
     if is_soak():
-        return cluster(3, settings=settings)
+        return cluster(3, settings=settings, program=program)
     _shared.start()
     _shared.wait_linked()
     return _shared
@@ -211,25 +221,9 @@ def test_eight_workers_claim_every_job_once(nodes, db, space, fault):
 # ---- purging ----
 
 
-def disk_mib(nodes, name):
-    """Return the size of a node's store, including its write-ahead logs."""
-    size = 0
-    for path in nodes.store(name).rglob("*"):
-        with suppress(FileNotFoundError):  # A compaction has removed the file.
-            size += path.stat().st_size
-    return size / MIB
-
-
-def footprint(nodes):
-    """Return the highest disk usage and the highest resident memory among the nodes, in MiB."""
-    disk = max(disk_mib(nodes, name) for name in nodes.ids)
-    return round(disk, 1), round(max(resident_mib(nodes.pid(name)) for name in nodes.ids))
-
-
-@pytest.mark.parametrize("settings", [QUICK_PURGING], ids=["quick"])
-def test_released_locks_leave_nothing_behind(nodes, space):
-    count = lasting(200, soak_s=100_000)
-    keys = (f"lock{number}" for number in range(count))
+def take_and_release(nodes, space, prefix, count):
+    """Take and release `count` different locks, and wait until their tombstones are purged."""
+    keys = (f"{prefix}{number}" for number in range(count))
 
     async def lock(db):
         if (key := next(keys, None)) is not None:
@@ -237,32 +231,66 @@ def test_released_locks_leave_nothing_behind(nodes, space):
                 pass
         return key is not None
 
-    wait_for_records(nodes, at_most=0)
-    before, began = footprint(nodes), time.monotonic()
+    began = time.monotonic()
     with calling(nodes, [lock] * scaled(16, soak=256), clients=1) as callers:
         callers.join()
-    peak, released = footprint(nodes), time.monotonic()
+    released = time.monotonic()
     wait_for_records(nodes, at_most=0)
     until(
         lambda: not any(nodes.metric(name, "reaped_remembered") for name in nodes.ids),
         within_s=STUCK_S,
         what="forgetting the purged keys",
     )
-    purged_s = time.monotonic() - released
-    # An idle node flushes and compacts by itself, unless that would free too little.
-    deadline = time.monotonic() + scaled(0, soak=40)
-    until(lambda: footprint(nodes)[0] <= before[0] + DISK_SLACK_MIB or time.monotonic() > deadline)
-    after = footprint(nodes)
     report(
         f"{count:,} locks",
         callers,
         locks_per_s=round(count / (released - began)),
-        purged_after_s=round(purged_s),
-        disk_MiB=f"{before[0]} -> {peak[0]} -> {after[0]}",
-        memory_MiB=f"{before[1]} -> {peak[1]} -> {after[1]}",
+        purged_after_s=round(time.monotonic() - released),
     )
-    soak_bound("growth of the disk usage, MiB", after[0] - before[0], at_most=DISK_SLACK_MIB)
-    soak_bound("growth of the memory, MiB", after[1] - before[1], at_most=MEMORY_SLACK_MIB)
+
+
+def usage_when_idle(nodes, name, *, disk_mib):
+    """Measure a node once its store has shrunk to `disk_mib`, or has had the time to."""
+    deadline = time.monotonic() + COMPACTION_S
+
+    def measure():
+        usage = measured_node.usage_of(nodes, name)
+        return usage if usage.disk_mib <= disk_mib or time.monotonic() > deadline else None
+
+    return until(measure, within_s=STUCK_S, what="a compaction")
+
+
+@pytest.mark.parametrize(
+    ("settings", "program"), [(QUICK_PURGING, measured_node.PROGRAM)], ids=["quick"]
+)
+def test_released_locks_leave_nothing_behind(nodes, space):
+    count = lasting(200, soak_s=100_000)
+    wait_for_records(nodes, at_most=0)
+    if not is_soak():
+        take_and_release(nodes, space, "lock", count)
+        return
+    if not measured_node.is_supported():
+        pytest.skip("measuring a node's memory needs glibc 2.33 or later")
+    empty_mib = max(measured_node.usage_of(nodes, name).disk_mib for name in nodes.ids)
+    # The first locks create the state that a node keeps in memory for each partition.
+    take_and_release(nodes, space, "first", 2_000)
+    before = {
+        name: measured_node.usage_of(nodes, name)._asdict() | {"disk_mib": empty_mib}
+        for name in nodes.ids
+    }
+    take_and_release(nodes, space, "lock", count)
+    after = {
+        name: usage_when_idle(nodes, name, disk_mib=empty_mib + GROWTH_MAX["disk_mib"])._asdict()
+        for name in nodes.ids
+    }
+    for name in nodes.ids:
+        old, new = before[name], after[name]
+        report_measurements(
+            name, **{what: f"{round(old[what], 1)} -> {round(new[what], 1)}" for what in old}
+        )
+    for name, (what, most) in itertools.product(nodes.ids, GROWTH_MAX.items()):
+        growth = after[name][what] - before[name][what]
+        soak_bound(f"growth of {what} on {name}", growth, at_most=most)
 
 
 @pytest.mark.parametrize("settings", [QUICK_PURGING], ids=["quick"])

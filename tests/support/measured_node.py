@@ -1,0 +1,133 @@
+"""The `kvnode` command with a probe that reports what a node's memory and disk are used for.
+
+Totals cannot show a small leak, because they include buffers that have fixed limits but fill
+slowly, and freed memory that the allocator keeps. The probe reports these separately from the rest.
+It needs glibc 2.33 or later.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import json
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from kvnode.core.batch import Family
+
+PROGRAM = (sys.executable, "-m", "tests.support.measured_node", "serve")
+MIB = 1 << 20
+_REPORT = "usage.json"
+_MALLINFO = (
+    "arena", "ordblks", "smblks", "hblks", "hblkhd", "usmblks", "fsmblks", "uordblks", "fordblks",
+    "keepcost",
+)  # fmt: skip
+
+
+class Usage(NamedTuple):
+    """The memory of one node after a garbage collection, and the size of its store.
+
+    Attributes:
+        python_blocks: The blocks that Python has allocated, about one for each object, without
+            `hot_keys`.
+        heap_mib: The memory in use from malloc, without `buffers_mib`.
+        disk_mib: The store's files, without `trees_mib` and RocksDB's own rotated LOG.
+        hot_keys: The size of the node's sample of recently used keys, which has a fixed limit.
+        buffers_mib: RocksDB's write buffers and block cache, which have fixed limits.
+        trees_mib: The files of the hash trees, whose changes are kept in a ring buffer.
+        freed_mib: The free memory that malloc keeps for reuse.
+        resident_mib: The resident memory of the process.
+    """
+
+    python_blocks: int
+    heap_mib: float
+    disk_mib: float
+    hot_keys: int
+    buffers_mib: float
+    trees_mib: float
+    freed_mib: float
+    resident_mib: float
+
+
+class _Mallinfo(ctypes.Structure):
+    _fields_ = [(name, ctypes.c_size_t) for name in _MALLINFO]
+
+
+def is_supported() -> bool:
+    """Return whether the C library has the functions that the probe calls."""
+    return hasattr(ctypes.CDLL(None), "mallinfo2")
+
+
+def usage_of(nodes, name: str) -> Usage:
+    """Measure a node that runs `PROGRAM`."""
+    from tests.support.nodes import until  # noqa: PLC0415 (a node must not load the test kit)
+
+    report = nodes.node(name).folder / _REPORT
+    os.kill(nodes.pid(name), signal.SIGUSR2)
+    until(report.exists, what=f"{name} reporting its memory")
+    usage = Usage(*json.loads(report.read_text()))
+    report.unlink()
+    return usage
+
+
+def _instance(module: str, name: str):
+    """Return the process's only instance of a class."""
+    kind = getattr(sys.modules[module], name)
+    (found,) = (each for each in gc.get_objects() if isinstance(each, kind))
+    return found
+
+
+def _store_bytes(folder: Path) -> int:
+    size = 0
+    for path in (folder / "store").iterdir():
+        with suppress(FileNotFoundError):  # A compaction has removed the file.
+            size += 0 if path.name.startswith("LOG") else path.stat().st_size
+    return size
+
+
+def _measure(folder: Path) -> Usage:
+    gc.unfreeze()  # `gc.get_objects` omits the objects that the node froze at startup.
+    gc.collect()
+    store = _instance("kvnode.storage.rocks", "RocksStore")
+    sample = _instance("kvnode.runtime.lifecycle.warm_start", "WarmStart")._recent
+    hot_keys = len({id(key) for key in sample})
+    memtables = sum(store.int_property(each, "size-all-mem-tables") for each in store.families)
+    buffers = memtables + store.int_property(Family.RECORDS, "block-cache-usage")
+    trees = store.int_property(Family.TREES, "total-sst-files-size")
+    libc = ctypes.CDLL(None)
+    libc.mallinfo2.restype = _Mallinfo
+    heap = libc.mallinfo2()
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    return Usage(
+        python_blocks=sys.getallocatedblocks() - hot_keys,
+        heap_mib=(heap.uordblks + heap.hblkhd - buffers) / MIB,
+        disk_mib=(_store_bytes(folder) - trees) / MIB,
+        hot_keys=hot_keys,
+        buffers_mib=buffers / MIB,
+        trees_mib=trees / MIB,
+        freed_mib=heap.fordblks / MIB,
+        resident_mib=pages * os.sysconf("SC_PAGE_SIZE") / MIB,
+    )
+
+
+def _write_report(*_: object) -> None:
+    folder = Path(sys.argv[sys.argv.index("--data") + 1])
+    partial = folder / f"{_REPORT}.partial"
+    partial.write_text(json.dumps(_measure(folder)))
+    partial.rename(folder / _REPORT)
+
+
+def main() -> int:
+    """Install the probe, then run the command."""
+    signal.signal(signal.SIGUSR2, _write_report)
+    status: int = importlib.import_module("kvnode.cli.main").main(sys.argv[1:])
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
