@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADING = "## Failure scenarios\n"
-ROWS = (*range(1, 36), *range(37, 41), 42, 43, 44, 45)
+ROWS = (*range(1, 36), *range(37, 41), *range(42, 52))
 SIMULATED_ALONE = {2, 5, 11, 12, 15, 16, 17, 18, 19, 28}
 """The scenarios that need a message order which only the simulator can produce."""
 
