@@ -1,0 +1,102 @@
+"""Redis's glob patterns, as used by SCAN, KEYS, PSUBSCRIBE and CONFIG GET.
+
+| syntax | matches |
+|---|---|
+| `*` | any bytes, or none |
+| `?` | one byte |
+| `[abc]`, `[a-c]`, `[^abc]` | one byte in, or not in, a class. The last `]` is optional |
+| a backslash and a byte | that byte |
+
+Every byte string is a valid pattern. Matching takes time in proportion to at most the length of the
+pattern times that of the text: the stars divide a pattern into segments of fixed length, and the
+leftmost match of each segment is always good enough, so no earlier star is ever tried again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Final
+
+_CACHED_PATTERN_BYTES_MAX = 256
+_STAR, _ANY, _OPEN, _CLOSE, _ESCAPE, _DASH = b"*?[]\\-"
+_ALL_BYTES: Final = bytes(range(256))
+_LITERAL_PREFIX: Final = re.compile(rb"(?:[^*?\[\\]|\\.)*+", re.DOTALL)
+_ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
+
+
+def matches(pattern: bytes, text: bytes) -> bool:
+    """Return whether a pattern matches the whole of a text. Case matters."""
+    if len(pattern) <= _CACHED_PATTERN_BYTES_MAX:
+        return _cached(pattern).matches(text)
+    return Pattern(pattern).matches(text)
+
+
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return bytes with which every text begins that the pattern matches."""
+    found = _LITERAL_PREFIX.match(pattern)
+    return _ESCAPED.sub(rb"\1", found[0]) if found else b""
+
+
+class Pattern:
+    """A pattern that is compiled once, to be matched against many texts."""
+
+    __slots__ = ("_regex",)
+
+    def __init__(self, pattern: bytes) -> None:
+        first, *others = (b"".join(segment) for segment in _segments(pattern))
+        # An atomic group keeps the leftmost match of its segment.
+        middle = b"".join(b"(?>.*?%b)" % segment for segment in others[:-1] if segment)
+        self._regex = re.compile(
+            first + middle + (b".*" + others[-1] if others else b""), re.DOTALL
+        )
+
+    def matches(self, text: bytes) -> bool:
+        """Return whether the pattern matches the whole of a text."""
+        return self._regex.fullmatch(text) is not None
+
+
+_cached = lru_cache(maxsize=1024)(Pattern)
+
+
+def _segments(pattern: bytes) -> Iterator[list[bytes]]:
+    """Yield the stretches between stars, as regular expressions that each match one byte."""
+    segment: list[bytes] = []
+    place = 0
+    while place < len(pattern):
+        byte = pattern[place]
+        place += 1
+        if byte == _STAR:
+            yield segment
+            segment = []
+        elif byte == _ANY:
+            segment.append(b".")
+        elif byte == _OPEN:
+            members, place = _byte_class(pattern, place)
+            segment.append(b"[%b]" % re.escape(members) if members else b"(?!)")
+        else:
+            if byte == _ESCAPE and place < len(pattern):
+                place += 1
+            segment.append(re.escape(pattern[place - 1 : place]))
+    yield segment
+
+
+def _byte_class(pattern: bytes, place: int) -> tuple[bytes, int]:
+    """Parse a class from the position after its `[`. Return its bytes, and the next position."""
+    is_negated = pattern.startswith(b"^", place)
+    place += is_negated
+    listed: set[int] = set()
+    while place < len(pattern) and pattern[place] != _CLOSE:
+        if pattern[place] == _ESCAPE and place + 1 < len(pattern):
+            listed.add(pattern[place + 1])
+            place += 2
+        elif place + 2 < len(pattern) and pattern[place + 1] == _DASH:
+            low, high = sorted((pattern[place], pattern[place + 2]))
+            listed.update(range(low, high + 1))
+            place += 3
+        else:
+            listed.add(pattern[place])
+            place += 1
+    members = bytes(sorted(listed))
+    return (_ALL_BYTES.translate(None, members) if is_negated else members), place + 1
