@@ -151,6 +151,40 @@ class FrameWriter(Protocol):
         """Send a frame."""
 
 
+class ReplyQueue(Protocol[MessageT]):
+    """The part of `Outgoing` that a service needs for an accepted stream. It does no I/O."""
+
+    is_closed: bool
+    has_lost: bool
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the unsent messages exceed the queue's limit."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is queued or being written."""
+
+    def push(self, messages: Sequence[MessageT], size: int | None = None) -> None:
+        """Queue messages, even beyond the limit."""
+
+    def offer(self, messages: Sequence[MessageT], size: int | None = None) -> list[MessageT]:
+        """Queue the messages that fit, and return the others."""
+
+    def force_frame(self) -> None:
+        """Write a frame even if no message is queued."""
+
+    def close(self) -> None:
+        """Drop the queued messages."""
+
+
+class Reader(Protocol):
+    """Reads the frames of an accepted stream. On a real node, this is an asyncio task."""
+
+    def cancel(self) -> object:
+        """Stop reading, and end the stream."""
+
+
 class Outgoing(Generic[MessageT]):
     """Queues messages and writes them as frames.
 

@@ -179,7 +179,8 @@ class Stream:
         self._client.follow(response.epoch)
         is_behind = response.epoch < self._client.epoch
         engine.on_frame(connection, now, hlc=response.hlc, wall_ms=response.wall_ms)
-        connection.supports_digests = response.node == connection.number
+        if self._cluster.supports_digests:
+            connection.supports_digests = response.node == connection.number
         self._client.record_digests(connection.number, response)
         if response.HasField("digests"):
             digests = zip(response.digests.id, response.digests.digest, strict=True)

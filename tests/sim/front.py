@@ -1,45 +1,40 @@
-"""The client service of a simulated node: the real validator, admission gate and codecs, no gRPC.
+"""Carries the real client service of a simulated node over virtual connections, without gRPC.
 
-It mirrors kvnode.runtime.clients.service for one incarnation. Frames are encoded in both
-directions.
+Pipeline streams run in kvnode.runtime.clients.service, and frames are encoded in both directions.
+Scan pages bypass the service, and go straight to the pump.
 
 Invariants:
 - Every accepted operation gets exactly one response, unless its stream ends.
 - After a long pause, a node closes all streams before it reads the frames that arrived meanwhile.
 
-Not simulated: frame coalescing, bulk streams, draining and heartbeats (the simulated client checks
-whether the node could have sent one).
+Not simulated: frame coalescing, bulk streams, unary calls and draining. Heartbeats are not encoded:
+the simulated client checks whether the node could have sent one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING
 
 from kvnode.core.messages import (
-    ClientGet,
     ClientOps,
-    ClientWrite,
     DigestResult,
     Failure,
-    Instant,
     NodeNumber,
     Result,
     SessionId,
 )
-from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
-from kvnode.runtime.clients.codec import FORMAT, encode_results
-from kvnode.runtime.clients.request_codec import (
-    decode_digests,
-    decode_gets,
-    decode_puts,
-)
+from kvnode.runtime.clients.codec import FORMAT
+from kvnode.runtime.clients.pipeline import ClientStream
+from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvproto import kv_pb2
 from tests.sim.host import CLUSTER_KEY, Host
 from tests.sim.listing import check_page
+from tests.sim.queues import Encode, ImmediateQueue
 from tests.sim.story import Broken
 from tests.support.list_pages import encode_page, list_of
 
@@ -47,32 +42,89 @@ if TYPE_CHECKING:
     from tests.sim.client_stream import Stream
     from tests.sim.cluster import Cluster
 
-_HURRY_MS = 20
-"""A frame that was delayed by more than this has its deadlines shortened by the delay."""
-
 _PAGE_MS = 5_000
 _PendingPage = tuple[ClientList, int, Callable[[bytes | None], None]]
 """A pending scan page: its request, its start time and the callback for the response."""
 
-OpT = TypeVar("OpT", ClientGet, ClientWrite)
+
+class CheckedService(ClientService):
+    """The real client service, which shows the checker the operations that it admits."""
+
+    def __init__(self, world: Cluster, host: Host) -> None:
+        identity, links = host.identity, host.links
+        validator = Validator(
+            lambda: identity.topology,
+            world.limits,
+            cluster_key=CLUSTER_KEY,
+            now_us=host.pump.clock.now_us,
+        )
+        super().__init__(
+            host.incarnation,
+            validator,
+            host.pump,
+            world.limits,
+            why_isolated=lambda: identity.why_isolated,
+            request_topology=links.beat,
+        )
+        self._world = world
+        self.is_sending_heartbeats = False
+        self.gate.enter = self._enter
+
+    def _enter(self, session: SessionId, ops: ClientOps, *, size: int) -> None:
+        world, node = self._world, self._node.number
+        for each in (*ops.gets, *ops.puts):
+            world.trace("request", session, node, each)
+            world.watch.on_request(node, session, each)
+        AdmissionGate.enter(self.gate, session, ops, size=size)
+        self._check_gate()
+
+    def _check_gate(self) -> None:
+        """Check 9-within-bounds: running and queued operations stay within their limits."""
+        small, node = self.gate._small, self._node.number
+        limits = self._world.limits
+        running, waiting = limits.operations_running, limits.operations_waiting
+        if small.running > running or small.waiting > waiting:
+            message = f"{small.running:,} operations run and {small.waiting:,} wait at node {node}"
+            text = f"seed {self._world.seed}: {message}, {running:,} and {waiting:,} may"
+            raise Broken("9-within-bounds", text)
+
+    def _send_heartbeats(self) -> None:
+        self.is_sending_heartbeats = True
+        super()._send_heartbeats()
+        self.is_sending_heartbeats = False
+
+
+class _Connection:
+    """The node's end of one client's connection."""
+
+    def __init__(self, front: Front, client: Stream) -> None:
+        self._front = front
+        self._client = client
+        self.stream = front.service.open_stream(partial(ImmediateQueue, self._send))
+        self.stream.reader = self
+
+    def cancel(self) -> None:
+        """Close the connection, because the service has ended its stream."""
+        self._front.close(self.stream.session)
+
+    def _send(self, encode: Encode, results: Sequence[Result]) -> None:
+        front, session = self._front, self.stream.session
+        if not front.service.is_sending_heartbeats or results:
+            for result in results:
+                front.world.trace("answer", front.node, session, result)
+            self._client.send_back(session, encode(results))
 
 
 class Front:
-    """The client service of one incarnation of a node."""
+    """The connections between clients and one incarnation of a node."""
 
     def __init__(self, world: Cluster, host: Host) -> None:
         self.node: NodeNumber = host.number
-        self._world = world
+        self.world = world
+        self.service = CheckedService(world, host)
         self._host = host
         self._incarnation = host.incarnation
-        self._validator = Validator(
-            self._topology, world.limits, cluster_key=CLUSTER_KEY, now_us=self._now
-        )
-        self._gate = AdmissionGate(
-            world.limits, submit=host.submit, refuse=self._push, now_us=self._now
-        )
-        self._streams: dict[SessionId, Stream] = {}
-        self._last_session = 0
+        self._streams: dict[SessionId, ClientStream] = {}
         self._pages: dict[SessionId, _PendingPage] = {}
 
     @property
@@ -90,18 +142,16 @@ class Front:
         """Whether the node refuses clients: its writes have stalled, it belongs to no cluster, or
         it does not know yet whether its peers hold data.
         """
-        identity = self._host.identity
-        return self._host.is_blocked or identity is None or bool(identity.why_isolated)
+        return bool(self.service.why_closed)
 
-    def open(self, stream: Stream) -> SessionId:
-        """A client opens a stream."""
-        self._last_session += 1
-        session = SessionId(self._last_session)
-        self._streams[session] = stream
-        if self._world.supports_digests:
-            # an empty frame that identifies the node
-            self._host.soon(lambda: self._push(session, []))
-        return session
+    def open(self, client: Stream) -> SessionId:
+        """Open a client's stream. The node must not be silent or closed."""
+        stream = _Connection(self, client).stream
+        self._streams[stream.session] = stream
+        if self.world.supports_digests:
+            # The response to an empty frame identifies the node.
+            self.arrive(stream.session, kv_pb2.PipelineRequest(format=FORMAT).SerializeToString())
+        return stream.session
 
     def has(self, session: SessionId) -> bool:
         """Return whether a stream is still open on the node's side."""
@@ -109,78 +159,26 @@ class Front:
 
     def close(self, session: SessionId) -> None:
         """A client has ended its stream."""
-        if self._streams.pop(session, None) is not None:
-            self._gate.leave(session)
+        if (stream := self._streams.pop(session, None)) is not None and not self.is_over:
+            self.service.close_stream(stream)
 
     def arrive(self, session: SessionId, data: bytes) -> None:
         """Deliver a frame to this machine. The process handles it as soon as it runs."""
-        at = self._world.now_us
+        at = self.world.now_us
         self._host.soon(lambda: self._take(session, data, at))
 
     def _take(self, session: SessionId, data: bytes, arrived_us: int) -> None:
-        if self._world.now_us - arrived_us > 1_000 * self._world.limits.silence_ms:
+        if self.world.now_us - arrived_us > 1_000 * self.world.limits.silence_ms:
             self.end_streams()  # the process was paused
-        if not self.has(session):
-            return
-        request = kv_pb2.PipelineRequest.FromString(data)
-        keyspaces = list(request.keyspaces)
-        gets, failures = decode_gets(self._validator, request.gets, keyspaces, epoch=request.epoch)
-        puts, more = decode_puts(self._validator, request.puts, keyspaces)
-        digest_requests, digests = decode_digests(
-            self._validator, request.digests, keyspaces, epoch=request.epoch
-        )
-        if digest_requests:
-            self._host.submit(ClientOps(session, (), (), digest_requests))
-        if digests:
-            self._push(session, [*digests])
-        delay_ms = self._now() // 1_000 - request.sent_ms
-        if delay_ms > _HURRY_MS:
-            gets, puts = _hurried(gets, delay_ms), _hurried(puts, delay_ms)
-        requests: list[ClientGet | ClientWrite] = [*gets, *puts]
-        for each in requests:
-            self._world.trace("request", session, self.node, each)
-            self._world.watch.on_request(self.node, session, each)
-        if gets or puts:
-            self._gate.enter(session, ClientOps(session, gets, puts), size=len(data))
-            self.check_gate()
-        if failures or more:
-            self._push(session, [*failures, *more])
-
-    def check_gate(self) -> None:
-        """Check 9-within-bounds: running and queued operations stay within their limits."""
-        limits, small = self._world.limits, self._gate._small
-        running, waiting = limits.operations_running, limits.operations_waiting
-        if small.running > running or small.waiting > waiting:
-            message = (
-                f"{small.running:,} operations run and {small.waiting:,} wait at node {self.node}"
-            )
-            text = f"seed {self._world.seed}: {message}, {running:,} and {waiting:,} may"
-            raise Broken("9-within-bounds", text)
+        if self.has(session):
+            self.service.take_frame(self._streams[session], data)
 
     def answer(self, session: SessionId, results: list[Result]) -> None:
         """Send the core's results to a client; if it is gone they are dropped."""
         for result in results:
             if not isinstance(result, DigestResult):
-                self._world.watch.on_answer(self.node, session, result)
-        self._push(session, results)
-        self._gate.on_answered(session, results)
-
-    def _push(self, session: SessionId, results: list[Result]) -> None:
-        stream = self._streams.get(session)
-        if stream is None or self._incarnation is None:
-            return
-        for result in results:
-            self._world.trace("answer", self.node, session, result)
-        wall_ms = self._world.wall_ms + self._host.ahead_ms
-        frame = kv_pb2.PipelineResponse(
-            format=FORMAT,
-            epoch=self._validator.topology.epoch,
-            hlc=self._incarnation.time_for_clients(wall_ms),
-            wall_ms=wall_ms,
-            node=self.node if self._world.supports_digests else 0,
-        )
-        explain_bytes = self._world.limits.explain_bytes
-        stream.send_back(session, encode_results(frame, results, self._validator, explain_bytes))
+                self.world.watch.on_answer(self.node, session, result)
+        self.service.answer(session, results)
 
     def list_page(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
         """Request a scan page. `then` receives the encoded response, or None on failure."""
@@ -189,10 +187,9 @@ class Front:
     def _list(self, data: bytes, then: Callable[[bytes | None], None]) -> None:
         if self.is_over or self.is_closed:
             return
-        request = list_of(self._validator, kv_pb2.ListRequest.FromString(data), _PAGE_MS)
-        self._last_session += 1
-        session = SessionId(self._last_session)
-        self._pages[session] = (request, self._world.now_us, then)
+        request = list_of(self.service.validator, kv_pb2.ListRequest.FromString(data), _PAGE_MS)
+        session = self.service._open_session()
+        self._pages[session] = (request, self.world.now_us, then)
         self._host.submit(ClientLists(session, (request,)))
 
     def on_page(self, session: SessionId, page: ListResult | Failure) -> None:
@@ -201,21 +198,9 @@ class Front:
         if isinstance(page, Failure):
             then(None)
             return
-        check_page(self._world, self.node, request, page, began_us)
-        then(encode_page(self._validator, request, page).SerializeToString())
+        check_page(self.world, self.node, request, page, began_us)
+        then(encode_page(self.service.validator, request, page).SerializeToString())
 
     def end_streams(self) -> None:
         """Close every stream, so that clients retry on other nodes."""
-        for session in list(self._streams):
-            self.close(session)
-
-    def _topology(self) -> Topology:
-        identity = self._host.identity
-        return self._world.topology if identity is None else identity.topology
-
-    def _now(self) -> Instant:
-        return Instant(self._world.now_us)
-
-
-def _hurried(ops: Sequence[OpT], by_ms: int) -> list[OpT]:
-    return [op._replace(deadline_us=Instant(op.deadline_us - 1_000 * by_ms)) for op in ops]
+        self.service.end_streams()

@@ -229,7 +229,7 @@ class Host:
             self.pump,
             world.limits,
             transport=transport,
-            reply=transport.reply,
+            reply=transport.inbound.reply,
             overrides={},
         )
         self.links.follow(begun.identity.topology)
@@ -246,6 +246,7 @@ class Host:
             world.note_topology(self.number, topology)
         if self.links is not None and self.identity is not None:
             self.links.follow(self.identity.topology)
+            self.transport.inbound.broadcast_topology()
         if self.identity is not None and self.identity.is_removed:
             self.later(0, lambda: self._end_removed(self._world.now_us))
 
@@ -361,7 +362,7 @@ class Host:
         frozen, self._frozen = self._frozen, None
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
-            self.transport.on_away()
+            self.transport.inbound.end_streams()
         for act, args in frozen:
             world.after(0, act, *args)
 
@@ -408,7 +409,7 @@ class Host:
         """Close the node's streams, so that waiting clients and peers use other nodes."""
         self._trace("blocked")
         assert self.transport is not None
-        self.transport.on_away()
+        self.transport.inbound.end_streams()
         front = self._world.front(self.number) if self.is_member else None
         if front is not None:
             front.end_streams()

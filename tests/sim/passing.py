@@ -29,13 +29,17 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.writes.put import Delete
+from kvnode.runtime.clients.codec import FORMAT
 from kvproto import kv_pb2
 from tests.sim.history import NOT_APPLIED, OK, UNCERTAIN, Write
 from tests.sim.keys import is_counted
 from tests.sim.story import Broken
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tests.sim.cluster import Cluster
+    from tests.sim.front import Front
 
 EXTRA = "extra"
 """The name of the temporary keyspace."""
@@ -127,6 +131,24 @@ def _is_ours(request: ClientGet | ClientWrite) -> bool:
     return request.keyspace.name == EXTRA and not is_counted(request.key)
 
 
+class _OneRequest:
+    """The client's end of a stream that carries one request, and is closed after the response."""
+
+    def __init__(
+        self, world: Cluster, front: Front, then: Callable[[kv_pb2.PipelineResponse], None]
+    ) -> None:
+        self._world = world
+        self._front = front
+        self._then = then
+
+    def send_back(self, session: SessionId, data: bytes) -> None:
+        """Handle a frame from the node."""
+        response = kv_pb2.PipelineResponse.FromString(data)
+        self._then(response)
+        if response.gets.id or response.puts.id or response.failures:
+            self._world.later(0, lambda: self._front.close(session))
+
+
 class _Caller:
     """One session that sends requests without waiting for responses."""
 
@@ -150,9 +172,8 @@ class _Caller:
         """Return whether every request has been sent and answered."""
         return self._unanswered <= 0
 
-    def send_back(self, _: SessionId, data: bytes) -> None:
+    def _on_response(self, response: kv_pb2.PipelineResponse) -> None:
         """Handle a node's response, and remember its contexts for later requests."""
-        response = kv_pb2.PipelineResponse.FromString(data)
         self._epoch = max(self._epoch, response.epoch)
         self._unanswered -= len(response.gets.id) + len(response.puts.id) + len(response.failures)
         for results in (response.gets, response.puts):
@@ -175,7 +196,9 @@ class _Caller:
             return
         self._requested[self._left] = key
         now_ms = self._world.now_us // 1_000
-        request = kv_pb2.PipelineRequest(epoch=self._epoch, keyspaces=[EXTRA], sent_ms=now_ms)
+        request = kv_pb2.PipelineRequest(
+            format=FORMAT, epoch=self._epoch, keyspaces=[EXTRA], sent_ms=now_ms
+        )
         columns = request.puts if is_put else request.gets
         columns.id.append(self._left)
         columns.key.append(key)
@@ -187,5 +210,5 @@ class _Caller:
             request.puts.value.append(b"" if is_delete else b"%d.%d" % (self._number, self._left))
             request.puts.write_id.append(self._chance.randbytes(16))
             request.puts.timestamp.append(self._world.wall_ms << 16)
-        session = front.open(self)
+        session = front.open(_OneRequest(self._world, front, self._on_response))
         front.arrive(session, request.SerializeToString())

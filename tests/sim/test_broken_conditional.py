@@ -28,6 +28,7 @@ from tests.sim.conditional_stage import (
     STRICT,
     Stage,
     is_accept,
+    is_exchange,
     is_forward,
     is_prepare,
     is_repair,
@@ -242,6 +243,7 @@ def wiped_replica_is_asked_before_it_has_caught_up():
     stage = with_two_proposers()
     a, b, c = stage.nodes
     assert stage.call(b, overwrite(b"y")).outcome == OK
+    stage.hold(is_exchange)  # Otherwise anti-entropy may copy the key to c before the read.
     stage.heal()
     stage.wipe(c)
     stage.until(lambda: stage.is_named(c))

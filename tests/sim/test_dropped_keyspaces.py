@@ -166,4 +166,4 @@ def test_checker_detects_a_valid_session_context_rejected_as_forged(seed: int) -
     answer = kv_pb2.PipelineResponse(failures=[refused])
     session = _Caller(cluster_of(seed), 1, 0, 0)
     with pytest.raises(Broken, match="10-sessions-go-on"):
-        session.send_back(1, answer.SerializeToString())
+        session._on_response(answer)

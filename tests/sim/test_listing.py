@@ -84,7 +84,7 @@ def test_checker_detects_a_scan_page_with_keys_never_written_or_past_its_cursor(
 def send_result(cluster: Cluster, front: Front, reported: ListResult) -> None:
     """Make a node return a made-up page."""
     front.list_page(kv_pb2.ListRequest().SerializeToString(), lambda _: None)
-    session = SessionId(front._last_session)
+    session = SessionId(front.service._last_session)
     assert cluster.now_us == Instant(cluster.now_us)
     front.on_page(session, reported)
 

@@ -10,10 +10,10 @@ from kvnode.core.keys import encode_key
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
+from kvnode.runtime.peers.inbound import InboundLink
 from tests.sim.checks import OK
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
-from tests.sim.transport import Accepted, Transport
 from tests.support.scale import scaled
 
 MS = 1_000
@@ -56,13 +56,14 @@ def test_heartbeats_are_encoded_only_on_new_or_faulty_links_or_with_a_new_topolo
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     received: list[int] = []
-    echo = Transport._echo
+    answer = InboundLink.answer_heartbeat
 
-    def noting(self: Transport, accepted: Accepted, number: int) -> None:
-        received.append(accepted.stream.source)
-        echo(self, accepted, number)
+    def noting(self: InboundLink) -> None:
+        if self.echo:  # otherwise the node announces a topology
+            received.append(self.number)
+        answer(self)
 
-    monkeypatch.setattr(Transport, "_echo", noting)
+    monkeypatch.setattr(InboundLink, "answer_heartbeat", noting)
     cluster = cluster_of(seed)
     assert len(received) >= 5 * 4, "the first of each stream"
     received.clear()

@@ -24,9 +24,10 @@ from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
+from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.peers import incarnations
+from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
-from tests.sim.front import Front
 from tests.sim.plan import Plan
 from tests.sim.planted import Mutant, Place, planted
 from tests.sim.run import run
@@ -101,8 +102,8 @@ def _who_has_met_nobody_counts() -> list[Place]:
 
 
 def _who_is_new_serves_at_once() -> list[Place]:
-    is_closed = property(lambda self: self._host.is_blocked)
-    return [*_who_has_met_nobody_counts(), (Front, "is_closed", is_closed)]
+    why_shut = property(lambda self: BLOCKED if self._pump.is_blocked else "")
+    return [*_who_has_met_nobody_counts(), (ClientService, "_why_shut", why_shut)]
 
 
 def _two_lives_wait_for_one_another() -> list[Place]:

@@ -1,9 +1,9 @@
-"""Carries the real links (kvnode.runtime.peers.links) of a simulated node over virtual streams.
+"""Carries the real peer links of a simulated node over virtual streams.
 
 A node sends requests and heartbeats on the streams that it dialled, and replies on those that it
 accepted. Each stream starts with an exchange of hellos, which carry incarnations. This module
-replaces kvnode.runtime.peers.transport on the dialling side, and imitates
-kvnode.runtime.peers.service on the accepting side.
+replaces kvnode.runtime.peers.transport on the dialling side, and kvnode.runtime.peers.service on
+the accepting side. kvnode.runtime.peers.links and kvnode.runtime.peers.inbound run unchanged.
 
 Invariants:
 - A message sent without an open stream is dropped.
@@ -19,28 +19,29 @@ link, or when a topology must be announced. Otherwise `_round_trips` applies the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvnode.core.background_messages import BackgroundRequests, LogLosers
 from kvnode.core.liveness.detector import PeerStateChange
 from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import ClientWrite, Instant, NodeNumber, PeerMessage
+from kvnode.core.messages import ClientWrite, Event, Instant, NodeNumber, PeerMessage, PeerRequests
 from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
-from kvnode.core.ring.topology import PLANNED_EPOCH, Member
+from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.core.writes.conditional import Conditional
-from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity
-from kvnode.runtime.peers.link import Link, Peer
+from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
+from kvnode.runtime.peers.link import BULK, LINK, Link, Peer
 from kvnode.runtime.peers.links import Links
-from kvnode.runtime.peers.service import refused_by_epoch
-from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
 from kvproto.messages import check_message_size
+from kvproto.status import StreamEnded
 from tests.sim import network
 from tests.sim.network import Way
+from tests.sim.queues import Encode, ImmediateQueue
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
 from tests.support.headers import Header
@@ -61,7 +62,6 @@ class Stream:
         "accepted_by",
         "dialled_by",
         "has_echoed",
-        "known_epochs",
         "latest_us",
         "source",
         "target",
@@ -87,10 +87,6 @@ class Stream:
         self.latest_us = [0, 0, 0, 0]
         """The arrival time of the latest frame in each lane: request, reply, bulk request, bulk
         reply.
-        """
-        self.known_epochs = [0, 0]
-        """For the main and the bulk replies, the latest epoch that the dialling node is known to
-        have.
         """
 
     def cancel(self) -> None:
@@ -155,15 +151,70 @@ class CheckedLinks(Links):
         super().beat(self._transport.shortcut_beats(self.peers if nodes is None else nodes))
 
 
+class CheckedInbound(InboundLinks):
+    """The real accepting side of the links, which shows the checker the requests that it takes."""
+
+    def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
+        pump = _PumpView(host.pump, self._submit)
+        super().__init__(identity, wire.codec, pump, world.limits)
+        self._host = host
+        self._world = world
+        self._frame_epoch = 0
+
+    def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        self._frame_epoch = frame.epoch
+        super()._take_requests(accepted, frame)
+
+    def _take_background_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        if not self.identity.refuses(frame):
+            self._check_epoch(accepted.number, frame.epoch)
+        super()._take_background_requests(accepted, frame)
+
+    def _check_epoch(self, sender: NodeNumber, sent_in: int) -> None:
+        """Check 2.9-epoch for a frame that the node does not reject."""
+        epoch = self.identity.topology.epoch
+        if sent_in < epoch or epoch == PLANNED_EPOCH:
+            text = f"node {self.identity.number} took what node {sender} sent in {sent_in}"
+            raise Broken("2.9-epoch", f"{text}, in epoch {epoch}")
+
+    def _submit(self, event: Event) -> None:
+        world, here = self._world, self.identity.number
+        if type(event) is PeerRequests:
+            self._check_epoch(event.sender, self._frame_epoch)
+            for box in (event.writes, event.reads, event.forwards):
+                if box:
+                    world.note_messages(event.sender, here, box)
+        elif type(event) is BackgroundRequests:
+            world.note_messages(event.sender, here, event.requests)
+            for request in event.requests:
+                if type(request) is LogLosers:
+                    world.on_settling(request.key)
+        self._host.submit(event)
+
+
+class _PumpView:
+    """A pump whose `submit` is replaced."""
+
+    def __init__(self, pump: Any, submit: Callable[[Event], None]) -> None:
+        self._pump = pump
+        self.submit = submit
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pump, name)
+
+
 class Accepted:
-    """A stream that a peer dialled."""
+    """A stream that a peer dialled, with the main and the bulk link that it carries."""
 
-    __slots__ = ("incarnation", "received_us", "stream")
+    __slots__ = ("links", "stream")
 
-    def __init__(self, stream: Stream, incarnation: int, now_us: int) -> None:
+    def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self.incarnation = incarnation
-        self.received_us = now_us
+        self.links: list[InboundLink] = []
+
+    def cancel(self) -> None:
+        """Close the stream, because the node has ended one of its links."""
+        self.stream.accepted_by.end_accepted(self)
 
 
 class Transport:
@@ -179,6 +230,7 @@ class Transport:
         self._wire = wire
         self._diallers: dict[NodeNumber, Dialler] = {}
         self.accepted: dict[NodeNumber, Accepted] = {}
+        self.inbound = CheckedInbound(host, world, identity, wire)
 
     def close(self) -> None:
         """Close all streams as the incarnation ends. Peers notice unless the link is cut."""
@@ -191,15 +243,14 @@ class Transport:
 
     def inject(self, number: NodeNumber, data: bytes) -> None:
         """Handle a frame outside any stream, as if it had been in flight when a stream broke."""
-        self.take_requests(number, parse_frame(data))
+        if (accepted := self.accepted.get(number)) is not None:
+            link = accepted.links[0]
+        else:
+            nowhere = partial(ImmediateQueue, lambda *_: None)
+            link = InboundLink(number, 0, self.inbound, nowhere, is_bulk=False)
+        self.inbound.take_frame(link, data)
         if (dialler := self._diallers.get(number)) is not None:
             dialler.peer.on_frame(data)
-
-    def on_away(self) -> None:
-        """Close the accepted streams after a long pause, since their frames may be stale."""
-        for number, accepted in list(self.accepted.items()):
-            del self.accepted[number]
-            self._hang_up(accepted.stream, accepted.stream.dialled_by)
 
     # ---- dialling ------------------------------------------------------------------------
 
@@ -248,8 +299,19 @@ class Transport:
         """Handle a stream that has been closed."""
         if self._peer_of(stream) is not None:
             self.reset(stream.target)
-        elif self._accepted_of(stream) is not None:
-            del self.accepted[stream.source]
+        elif (accepted := self._accepted_of(stream)) is not None:
+            self._forget(accepted)
+
+    def end_accepted(self, accepted: Accepted) -> None:
+        """Close an accepted stream from this side."""
+        if self._accepted_of(accepted.stream) is accepted:
+            self._forget(accepted)
+            self._hang_up(accepted.stream, accepted.stream.dialled_by)
+
+    def _forget(self, accepted: Accepted) -> None:
+        del self.accepted[accepted.stream.source]
+        for link in accepted.links:
+            self.inbound.close(link)
 
     def _hang_up(self, stream: Stream, other: Transport) -> None:
         network = self._world.network
@@ -276,26 +338,35 @@ class Transport:
 
     def on_hello(self, stream: Stream, data: bytes) -> None:
         """Handle a hello from a node that dials this one."""
-        frame = parse_hello(data)
-        self._identity.take(frame)
-        member = self._identity.topology.member(frame.hello.node)
-        reply = self._wire.begin(with_topology=self._identity.needs_topology(frame))
-        refusal = self._refusal(member, frame)
-        if member is None or refusal is not None:
-            assert refusal is not None
-            reply.hello.refused, reply.hello.reason = True, refusal.why
-            reply.hello.final, reply.hello.votes = refusal.is_final, True
-        else:
-            reply.hello.CopyFrom(self._identity.hello(frame.hello.node))
-            self._identity.on_hello(frame.hello, is_answer=False)
-            self._check_lost_incarnation(frame.hello)
-            self._identity.on_linked(frame)
-            earlier = self.accepted.get(member.number)
-            if earlier is not None and earlier.stream is not stream:
-                self._hang_up(earlier.stream, earlier.stream.dialled_by)
-            self.accepted[member.number] = Accepted(stream, frame.hello.incarnation, self._now)
         there = stream.dialled_by
-        self._transmit(stream, 1, there.on_welcome, stream, reply.SerializeToString())
+        try:
+            self.inbound.require_room()
+            handshake = self.inbound.begin_handshake(data)
+            probe = handshake.probe
+            alive = 0 if probe is None else self._who_answers(probe.member.number)
+            reply = self.inbound.finish_handshake(handshake, alive)
+            if handshake.refusal is None:
+                self._check_lost_incarnation(handshake.frame.hello)
+                if self._accepted_of(stream) is None:  # The network may duplicate a hello.
+                    self._accept(stream, handshake)
+        except StreamEnded:
+            self._transmit(stream, 1, there.on_refused, stream)
+        else:
+            self._transmit(stream, 1, there.on_welcome, stream, reply)
+
+    def _accept(self, stream: Stream, handshake: Handshake) -> None:
+        accepted = Accepted(stream)
+        for kind in (LINK, BULK):
+            send = partial(self._send_replies, accepted, kind == BULK)
+            link = self.inbound.open(kind, handshake, partial(ImmediateQueue, send))
+            link.reader = accepted
+            accepted.links.append(link)
+        self.accepted[stream.source] = accepted
+
+    def on_refused(self, stream: Stream) -> None:
+        """Handle a stream that the peer has ended without a reply to the hello."""
+        if (peer := self._peer_of(stream)) is not None and not peer.link.is_open:
+            self.lose(peer.number)
 
     def on_welcome(self, stream: Stream, data: bytes) -> None:
         """Handle the reply to this node's hello."""
@@ -330,40 +401,6 @@ class Transport:
             if any(proofs.is_proven(partition) for partition in proofs.owned()):
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
-
-    def _refusal(
-        self, member: Member | None, frame: peer_pb2.PeerFrame
-    ) -> incarnations.ClaimRefusal | None:
-        if member is None:
-            return incarnations.ClaimRefusal(f"{frame.hello.node} is not a member", is_final=False)
-        number = member.number
-        if self.host.is_blocked:
-            return incarnations.ClaimRefusal(BLOCKED, is_final=False)
-        if dissent := self._identity.dissent(frame):
-            return incarnations.ClaimRefusal(dissent, is_final=False)
-        hello = frame.hello
-        if number == self._identity.number:
-            if hello.incarnation == self.incarnation:
-                return None
-            return incarnations.ClaimRefusal(
-                f"{hello.node} is this node's own id, and this node is running", is_final=False
-            )
-        known, other = self._identity.known_incarnation(hello.node), self._other(number, hello)
-        why = incarnations.question(hello.node, known, hello, is_beside=other is not None)
-        if why is None:
-            return None
-        silence_us = 1_000 * self._world.limits.silence_ms
-        is_recent = other is not None and self._now - other.received_us <= silence_us
-        beside = other.incarnation if other is not None and is_recent else 0
-        alive, address = self._who_answers(number), f"sim:{number}"
-        return incarnations.refusal_of(
-            known, hello, why, alive=alive, address=address, beside=beside
-        )
-
-    def _other(self, number: NodeNumber, hello: peer_pb2.Hello) -> Accepted | None:
-        """Return the accepted stream of a different incarnation of this peer, if any."""
-        found = self.accepted.get(number)
-        return None if found is None or found.incarnation == hello.incarnation else found
 
     def _who_answers(self, number: NodeNumber) -> int:
         """Return the incarnation that answers at a member's address; 0 if none does."""
@@ -416,27 +453,18 @@ class Transport:
             if not any(link.has_lost for link in ways[number])
         )
 
-    def reply(self, number: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send replies to a peer; dropped if it has no stream here."""
-        accepted = self.accepted.get(number)
-        if accepted is None:
-            return
+    def _send_replies(
+        self, accepted: Accepted, is_bulk: bool, encode: Encode, messages: Sequence[PeerMessage]
+    ) -> None:
+        """Encode an accepted link's replies or heartbeat, and send them on its stream."""
         stream = accepted.stream
+        if not messages:
+            there = stream.dialled_by
+            handler = there.on_echo_frame if accepted.links[0].echo else there.on_reply_frame
+            self._transmit(stream, 1, handler, stream, encode(()))
         for batch in batches(messages, self._world.limits):
             if unheld := self._unheld(stream.way.back, batch.messages):
-                frame = self._begin_reply(stream, is_bulk=batch.is_bulk)
-                data = self._wire.codec.encode(frame, unheld)
-                self.send_frame(stream, 1 + 2 * batch.is_bulk, data)
-
-    def _begin_reply(self, stream: Stream, *, is_bulk: bool) -> peer_pb2.PeerFrame:
-        """Start a reply frame, attaching the topology if the other end may not have it yet.
-
-        The topology thus arrives before any message that depends on it.
-        """
-        epoch = self._identity.topology.epoch
-        is_news = stream.known_epochs[is_bulk] < epoch
-        stream.known_epochs[is_bulk] = max(stream.known_epochs[is_bulk], epoch)
-        return self._wire.begin(with_topology=is_news)
+                self.send_frame(stream, 1 + 2 * is_bulk, encode(unheld))
 
     @staticmethod
     def _unheld(link: network.Link, messages: list[PeerMessage]) -> list[PeerMessage]:
@@ -446,10 +474,11 @@ class Transport:
     def send_frame(self, stream: Stream, lane: int, data: bytes, *, is_once: bool = False) -> None:
         """Send a frame of requests (on an even lane) or of replies (on an odd one)."""
         check_message_size(len(data))
-        handler = (
-            stream.dialled_by.on_reply_frame if lane & 1 else stream.accepted_by.on_request_frame
-        )
-        self._transmit(stream, lane, handler, stream, data, is_once=is_once)
+        if lane & 1:
+            self._transmit(stream, lane, stream.dialled_by.on_reply_frame, stream, data)
+        else:
+            handler = stream.accepted_by.on_request_frame
+            self._transmit(stream, lane, handler, stream, lane > 1, data, is_once=is_once)
 
     def _transmit(
         self, stream: Stream, lane: int, handler: Any, *args: object, is_once: bool = False
@@ -460,52 +489,11 @@ class Transport:
             slots, stream.latest_us, lane, (there.host.take, there, handler, *args), is_once=is_once
         )
 
-    def on_request_frame(self, stream: Stream, data: bytes) -> None:
-        """Handle a frame of requests on an accepted stream."""
-        accepted, number = self._accepted_of(stream), stream.source
-        if accepted is None:
-            return  # the stream has been closed
-        accepted.received_us = self._now
-        self._world.note_frame(number, self._identity.number, data)
-        frame = parse_frame(data)
-        self._identity.take(frame)
-        stream.known_epochs = [frame.epoch] * 2  # so that a lagging peer gets the topology again
-        if frame.HasField("heartbeat"):
-            self._echo(accepted, frame.heartbeat.seq)
-        else:
-            self.take_requests(number, frame)
-
-    def take_requests(self, number: NodeNumber, frame: peer_pb2.PeerFrame) -> None:
-        """Hand a frame's requests to the node, unless they are of an older epoch."""
-        codec, epoch = self._wire.codec, self._identity.topology.epoch
-        requests, failures = codec.requests(number, frame)
-        background = codec.background_requests(number, frame)
-        if self._identity.refuses(frame):
-            self.reply(number, refused_by_epoch(requests, frame, epoch))
-        else:
-            if frame.epoch < epoch or epoch == PLANNED_EPOCH:
-                text = f"node {self._identity.number} took what node {number} sent in {frame.epoch}"
-                raise Broken("2.9-epoch", f"{text}, in epoch {epoch}")
-            for box in (requests.writes, requests.reads, requests.forwards):
-                if box:
-                    self._world.note_messages(number, self._identity.number, box)
-            if requests.writes or requests.reads or requests.forwards:
-                self.host.submit(requests)
-        if background is not None:
-            self.reply(number, list(self._identity.reject_stale(frame, background)))
-            if background.requests:
-                self._take_background(number, background)
-        if failures:
-            self.reply(number, list(failures))
-        for letter in codec.control_events(number, frame):
-            self.host.submit(letter)
-
-    def _take_background(self, number: NodeNumber, background: BackgroundRequests) -> None:
-        self._world.note_messages(number, self._identity.number, background.requests)
-        for request in background.requests:
-            if type(request) is LogLosers:
-                self._world.on_settling(request.key)
-        self.host.submit(background)
+    def on_request_frame(self, stream: Stream, is_bulk: bool, data: bytes) -> None:
+        """Pass a frame on an accepted stream to the real link."""
+        if (accepted := self._accepted_of(stream)) is not None:
+            self._world.note_frame(stream.source, self._identity.number, data)
+            self.inbound.take_frame(accepted.links[is_bulk], data)
 
     def on_reply_frame(self, stream: Stream, data: bytes) -> None:
         """Pass a frame on a dialled stream to the real link."""
@@ -554,7 +542,7 @@ class Transport:
             answer = there.on_plain_beat(accepted, header)
             if self.host.is_paused or answer.epoch != header.epoch:
                 frame = self._beat_frame(peer, number)
-                there.host.take(there, there.on_request_frame, stream, frame)
+                there.host.take(there, there.on_request_frame, stream, False, frame)
                 continue
             self._identity.observe(answer.hlc)
             self._world.note_beat(stream.source, stream.target, number)
@@ -562,7 +550,7 @@ class Transport:
 
     def on_plain_beat(self, accepted: Accepted, header: Header) -> Header:
         """Handle an unencoded heartbeat, and return the header of its reply."""
-        accepted.received_us = self._world.now_us
+        accepted.links[0].received_us = self._now
         self._identity.observe(header.hlc)
         return self._wire.header()
 
@@ -571,15 +559,6 @@ class Transport:
         frame = parse_frame(peer.link.encode([]))
         frame.heartbeat.wall_ms, frame.heartbeat.seq = self.host.wall_ms, number
         return frame.SerializeToString()
-
-    def _echo(self, accepted: Accepted, number: int) -> None:
-        """Reply to a heartbeat at once, attaching a newer topology if there is one."""
-        frame = self._begin_reply(accepted.stream, is_bulk=False)
-        frame.heartbeat.wall_ms, frame.heartbeat.reply = self.host.wall_ms, True
-        frame.heartbeat.echo = number
-        stream = accepted.stream
-        data = frame.SerializeToString()
-        self._transmit(stream, 1, stream.dialled_by.on_echo_frame, stream, data)
 
     def on_echo_frame(self, stream: Stream, data: bytes) -> None:
         """Handle an encoded heartbeat reply, after which the stream may use the shortcut."""

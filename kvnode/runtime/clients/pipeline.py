@@ -14,7 +14,6 @@ kvnode.runtime.clients.service limits the operations and bytes that a client may
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 
@@ -34,7 +33,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.clients.latencies import Latencies, PendingOperations
 from kvnode.runtime.memory_budget import MemoryBudget
-from kvnode.runtime.outbox import Outgoing, ResponseTime
+from kvnode.runtime.outbox import Outgoing, Reader, ReplyQueue, ResponseTime
 
 _FASTEST_MS = 1_000
 """The length of the windows in which the shortest transit time of a client's frames is measured.
@@ -59,6 +58,7 @@ class ClientStream:
         requests: The memory budget for the admitted requests of all clients.
         responses: The memory budget for the unsent responses of all clients.
         latencies: The histograms that record how long operations take.
+        new_queue: Creates the queue of responses, from the arguments of `Outgoing`.
     """
 
     def __init__(
@@ -71,6 +71,7 @@ class ClientStream:
         requests: MemoryBudget,
         responses: MemoryBudget,
         latencies: Latencies,
+        new_queue: Callable[..., ReplyQueue[Result]] = Outgoing,
     ) -> None:
         self.session = session
         self.pending = PendingOperations(latencies, session)
@@ -86,7 +87,8 @@ class ClientStream:
         """The newest epoch that this node has requested from its peers because of this client."""
         self.is_too_slow = False
         """Whether the stream was ended because the client did not read its responses."""
-        self.read_task: asyncio.Task[None] | None = None
+        self.reader: Reader | None = None
+        """The stream's reader, which the transport sets."""
         self.pair = b""
         """The id that links this stream with the client's other one, or empty if there is none."""
         self.bulk: ClientStream | None = None
@@ -102,7 +104,7 @@ class ClientStream:
         self._fastest_since_ms = -_FASTEST_MS - 1
         self._bulk_bytes = limits.bulk_bytes
         self._response_time = ResponseTime()
-        self.outgoing: Outgoing[Result] = Outgoing(
+        self.outgoing = new_queue(
             self._encode,
             lambda result: payload((result,)),
             self._running,
@@ -188,8 +190,8 @@ class ClientStream:
     def end(self) -> None:
         """End the stream, even if operations are outstanding."""
         self.outgoing.close()
-        if self.read_task is not None:
-            self.read_task.cancel()
+        if self.reader is not None:
+            self.reader.cancel()
 
     def _is_large(self, result: Result) -> bool:
         if type(result) is PutResult:

@@ -1,5 +1,8 @@
 """The `kvnode.v1.KV` service, which clients use through a pipeline of frames or unary calls.
 
+`open_stream`, `take_frame` and `close_stream` do no I/O and get the time from the pump's `Clock`,
+so that the simulator can run them over its virtual connections.
+
 Invariants:
 - Every accepted operation is answered once, or else its stream ends.
 - The operations and bytes in flight are limited per client and in total, as is the number of
@@ -50,10 +53,12 @@ from kvnode.runtime.clients.request_codec import (
 from kvnode.runtime.clients.stream_pairs import StreamPairs
 from kvnode.runtime.clients.unary import Context, UnaryCalls, parse
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
+from kvnode.runtime.clock import Timer
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.memory_budget import MemoryBudget
-from kvnode.runtime.pump import BLOCKED, Pump, now_us, wall_ms
+from kvnode.runtime.outbox import Outgoing, ReplyQueue
+from kvnode.runtime.pump import BLOCKED, Pump
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
@@ -110,12 +115,12 @@ class ClientService:
         """Memory held by unanswered requests."""
         self._answers = MemoryBudget(limits.clients_bytes)
         """Memory held by responses that clients have not read yet."""
-        self._heartbeat_timer: asyncio.TimerHandle | None = None
-        self._loop = asyncio.get_running_loop()
+        self._heartbeat_timer: Timer | None = None
+        self._clock = pump.clock
         self.executor = Executor(self, validator, node.clock, pump.tracing)
         self._parts = PartGuard(LocalClient(self.executor), answer=self._push, fail=pump.fail)
         self.gate = AdmissionGate(
-            limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
+            limits, submit=pump.submit, refuse=self._parts.deliver, now_us=self._clock.now_us
         )
         self.latencies, self.busy_keys = Latencies(pump.tracing), HotKeys()
         self._unary = UnaryCalls(self, self.executor, validator, limits, self.latencies)
@@ -171,7 +176,7 @@ class ClientService:
 
     def _encode(self, stream: ClientStream, results: Sequence[Result]) -> bytes:
         """Encode results as a response frame."""
-        now_ms = wall_ms()
+        now_ms = self._clock.wall_ms()
         frame = kv_pb2.PipelineResponse()
         frame.format, frame.epoch = FORMAT, self.validator.topology.epoch
         frame.hlc, frame.wall_ms = self._node.time_for_clients(now_ms), now_ms
@@ -197,7 +202,7 @@ class ClientService:
 
     def end_streams(self) -> None:
         """End every stream, because the requests buffered in them may be arbitrarily old."""
-        for session in self._sessions.values():
+        for session in list(self._sessions.values()):
             if isinstance(session, ClientStream | ListStream):
                 session.end()
 
@@ -210,7 +215,17 @@ class ClientService:
 
     # ---- pipeline ------------------------------------------------------------------------
 
-    async def _pipeline(self, calls: Stream) -> None:
+    def open_stream(self, new_queue: Callable[..., ReplyQueue[Result]]) -> ClientStream:
+        """Start serving a Pipeline stream.
+
+        The transport passes each of its frames to `take_frame`, and finally calls `close_stream`.
+
+        Args:
+            new_queue: Creates the queue of responses, from the arguments of `Outgoing`.
+
+        Raises:
+            StreamEnded: The node serves no clients now, or has too many streams.
+        """
         if why := self._why_shut:
             raise StreamEnded(Code.UNAVAILABLE, why)
         if self._streams >= self.limits.client_streams:
@@ -224,9 +239,15 @@ class ClientService:
             requests=self._requests,
             responses=self._answers,
             latencies=self.latencies,
+            new_queue=new_queue,
         )
         self._sessions[stream.session] = stream
         self._streams += 1
+        return stream
+
+    async def _pipeline(self, calls: Stream) -> None:
+        stream = self.open_stream(Outgoing)
+        assert isinstance(stream.outgoing, Outgoing)
         refused = None
         try:
             await converse(
@@ -238,12 +259,10 @@ class ClientService:
             refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
         except InvalidOperation as exc:
             refused = StreamEnded(Code.INVALID_ARGUMENT, str(exc))
-        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
         finally:
-            self._streams -= 1
-            stream.outgoing.close()
-            self._on_stream_ended(stream)
+            self.close_stream(stream)
         if stream.is_too_slow:
             limit = f"{self.limits.outbox_bytes:,}"
             text = f"this client reads too slowly: more than {limit} bytes of responses are waiting"
@@ -252,12 +271,13 @@ class ClientService:
             raise refused
 
     async def _read_frames(self, stream: ClientStream, calls: Stream) -> None:
-        stream.read_task = asyncio.current_task()
-        await calls.read_each(partial(self._take_frame, stream))
+        assert isinstance(stream.outgoing, Outgoing)
+        stream.reader = asyncio.current_task()
+        await calls.read_each(partial(self.take_frame, stream))
         # A client that has closed its side still receives its outstanding responses.
         await stream.outgoing.finish()
 
-    def _take_frame(self, stream: ClientStream, data: bytes) -> None:
+    def take_frame(self, stream: ClientStream, data: bytes) -> None:
         """Validate a frame, and submit its valid operations to the core.
 
         Raises:
@@ -278,7 +298,7 @@ class ClientService:
             self._pairs.enter(stream, request.pair, is_bulk=request.bulk)
         if request.epoch < topology.epoch:
             stream.needs_topology = True
-        delay_ms = stream.delay_ms(request.sent_ms, now_us() // 1_000)
+        delay_ms = stream.delay_ms(request.sent_ms, self._clock.now_us() // 1_000)
         keyspaces, count = request.keyspaces[:], 0
         if request.HasField("digests") and request.digests.id:
             count += self._take_digests(stream, request, keyspaces, len(data))
@@ -394,8 +414,10 @@ class ClientService:
         stream.push(refuse_all(gets, puts, ErrorCode.OVERLOADED, *refusal))
         return count
 
-    def _on_stream_ended(self, stream: ClientStream) -> None:
+    def close_stream(self, stream: ClientStream) -> None:
         """Release the resources of a stream that has ended."""
+        self._streams -= 1
+        stream.outgoing.close()
         del self._sessions[stream.session]
         stream.forget()
         self._parts.forget(stream.session)
@@ -415,7 +437,7 @@ class ClientService:
 
     def _schedule_heartbeat(self) -> None:
         if self._heartbeat_timer is None:
-            self._heartbeat_timer = self._loop.call_later(
+            self._heartbeat_timer = self._clock.call_later(
                 self.limits.client_beat_ms / 1_000, self._send_heartbeats
             )
 

@@ -54,6 +54,7 @@ from kvnode.runtime.listener import Listener
 from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
@@ -178,7 +179,7 @@ class Server:
                 self._pump,
                 self._limits,
                 transport=StreamTransport(tasks, self._tls),
-                reply=self._peers.reply,
+                reply=self._inbound.reply,
                 overrides=self._overrides,
             )
             self._watchdog.start()
@@ -241,15 +242,15 @@ class Server:
             fail=pump.fail,
         )
         self._orphans = OrphanCollector.of(self.node, self._clients.executor)
-        self._peers = PeerService(
+        self._inbound = InboundLinks(
             self.identity,
             codec,
             pump,
             self._limits,
             overrides=self._overrides,
-            tls=self._tls,
             check_pause=self._watchdog.check,
         )
+        self._peers = PeerService(self._inbound, pump, tls=self._tls)
         self.identity.attach(pump)
 
     # ---- delivering the main loop's output to peers and clients --------------------------
@@ -309,7 +310,7 @@ class Server:
     def _follow(self) -> None:
         """Connect to the members of the current topology, and send it to the peers."""
         self._links.follow(self.node.topology)
-        self._peers.broadcast_topology()
+        self._inbound.broadcast_topology()
 
     async def _catch_up(self, epoch: int) -> None:
         """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""
@@ -346,7 +347,7 @@ class Server:
         self._listener.shut()
         await asyncio.sleep(_FLUSH_S)
         self._clients.end_streams()
-        self._peers.end_streams()
+        self._inbound.end_streams()
         self._redis.close()
         self._links.stop()
         await self._listener.close(grace_s=_GRACE_S)
@@ -393,7 +394,7 @@ class Server:
         await health.poll()
         self._redis.end_connections()
         self._clients.drain()
-        self._peers.drain()
+        self._inbound.drain()
         deadline = time.monotonic() + self._limits.drain_ms / 1_000
         while time.monotonic() < deadline:
             coordinator = self.node.coordinator
@@ -411,13 +412,13 @@ class Server:
         )
         self._clients.end_streams()
         self._redis.end_connections()
-        self._peers.end_streams()
+        self._inbound.end_streams()
 
     def _turn_away(self) -> None:
         """Fail all pending requests, so that clients and peers try other nodes."""
         self._redis.end_connections()
         self._clients.turn_away()
-        self._peers.end_streams()
+        self._inbound.end_streams()
 
     def _metrics(self) -> Iterable[Metric]:
         yield from node_metrics(self.node, self._pump, self._links, self._clients, self._engine)

@@ -2,7 +2,7 @@
 
 Every node connects to every other. It sends requests and receives replies on the streams that it
 opened (kvnode.runtime.peers.link), and does the reverse on those that it accepted
-(kvnode.runtime.peers.service). The links get time from the pump's `Clock` and their streams from a
+(kvnode.runtime.peers.inbound). The links get time from the pump's `Clock` and their streams from a
 `Transport`, so the simulator runs this same code.
 
 Invariants:

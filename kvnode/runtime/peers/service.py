@@ -1,54 +1,31 @@
-"""The accepting side of peer links, which receives other nodes' requests and sends the replies.
+"""The `kvnode.v1.Peer` service, which carries the accepted peer links of a real node over HTTP/2.
+
+This is the only part of the accepting side that uses streams and asyncio tasks. The simulator
+replaces it, and runs kvnode.runtime.peers.inbound unchanged.
 
 Invariants:
-- The first frame of a stream is a handshake message (hello).
-- The handshake rejects a node of another cluster, a second live process with a node's id, and a
-  copy of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
-- A request made under an older topology is rejected, and the reply carries the newer topology.
+- A stream whose handshake does not finish in time is ended.
+- A malformed frame ends only its stream. Any unexpected exception stops the node.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import chain
-from typing import Any
 
 import grpc
 
-from kvnode.core.constants import OVERLOADED_RETRY_MS
-from kvnode.core.messages import (
-    ClientWrite,
-    ErrorCode,
-    Failure,
-    Instant,
-    NodeNumber,
-    Outcome,
-    PeerMessage,
-    PeerRequests,
-    PutResult,
-    ReplicaReadReply,
-    ReplicaWriteReply,
-    Status,
-)
-from kvnode.core.quorum.refusals import refused
-from kvnode.core.ring.topology import Member, NodeId
-from kvnode.core.scan_messages import SliceResponse, refuse_slice
-from kvnode.core.settings import Limits
-from kvnode.core.versions.record import Encoded
-from kvnode.runtime.access.principals import CALLER
-from kvnode.runtime.clients.conditional_results import without_value
+from kvnode.core.ring.topology import NodeId
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
-from kvnode.runtime.outbox import InFlight, Outgoing
+from kvnode.runtime.outbox import Outgoing
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import NodeIdentity, new_hello
-from kvnode.runtime.peers.link import BULK, LINK, payload
-from kvnode.runtime.pump import BLOCKED, Pump, now_us, wall_ms
-from kvproto import peer_pb2
+from kvnode.runtime.peers.codec import BadFrame
+from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
+from kvnode.runtime.peers.link import BULK, LINK
+from kvnode.runtime.pump import Pump
 from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS
 
@@ -58,154 +35,27 @@ _HELLO_S = 5.0
 SERVICE = "kvnode.v1.Peer"
 
 
-class InboundLink:
-    """One accepted stream: the peer at its other end, and the queue of replies to it."""
-
-    def __init__(
-        self,
-        number: NodeNumber,
-        incarnation: int,
-        service: PeerService,
-        *,
-        is_bulk: bool,
-    ) -> None:
-        self.number = number
-        self.incarnation = incarnation
-        self.in_flight = InFlight()
-        """The unanswered requests. Both streams of a peer share this object."""
-        self.is_bulk = is_bulk
-        self.received_us = now_us()
-        self.needs_topology = False
-        self.needs_heartbeat = False
-        self.echo = 0
-        """The sequence number of the last heartbeat that was received and not yet answered."""
-        self.read_task: asyncio.Task[None] | None = None
-        self._service = service
-        self.outgoing: Outgoing[PeerMessage] = Outgoing(
-            self._encode,
-            payload,
-            # On the stream for large messages, do not delay sending in order to batch.
-            lambda: 0 if is_bulk else self.in_flight.count,
-            lambda: self.in_flight.response_time.ms,
-            service.limits,
-        )
-
-    def push(self, messages: list[PeerMessage], size: int | None = None) -> None:
-        """Queue replies. A read whose record does not fit in the queue is rejected instead.
-
-        A peer that keeps sending requests without reading the replies loses its stream. `size` is
-        the replies' total size, if it is already known.
-        """
-        if not (left := self.outgoing.offer(messages, size)):
-            return
-        self.outgoing.push([_shortened(message) for message in left])
-        if self.outgoing.is_overfull:
-            log.info("peer_reads_too_slowly peer=%d", self.number)
-            self.end()
-
-    def end(self) -> None:
-        """End the stream even if requests are in flight. The peer then reconnects."""
-        self.outgoing.close()
-        if self.read_task is not None:
-            self.read_task.cancel()
-
-    def answer_heartbeat(self) -> None:
-        """Send a heartbeat reply immediately."""
-        self.needs_heartbeat = True
-        self.outgoing.force_frame()
-
-    def _encode(self, messages: Any) -> bytes:
-        self.in_flight.end(messages)
-        frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
-        if self.needs_heartbeat:
-            frame.heartbeat.wall_ms = wall_ms()
-            frame.heartbeat.reply = True
-            frame.heartbeat.echo, self.echo = self.echo, 0
-            frame.heartbeat.draining = self._service.is_draining
-        self.needs_topology = self.needs_heartbeat = False
-        return self._service.codec.encode(frame, messages)
-
-
 class PeerService:
-    """Implements `kvnode.v1.Peer` for one node."""
+    """Implements `kvnode.v1.Peer` for one node.
 
-    def __init__(
-        self,
-        identity: NodeIdentity,
-        codec: PeerCodec,
-        pump: Pump,
-        limits: Limits,
-        *,
-        overrides: Mapping[str, str] | None = None,
-        who_answers: Callable[[str, NodeId], Awaitable[int]] | None = None,
-        tls: TLS | None = None,
-        check_pause: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Create the service.
+    Args:
+        links: Handles the handshakes and the frames.
+        pump: Applies backpressure, and stops the node after a bug.
+        tls: The credentials for probing which incarnation answers at a peer's address.
+    """
 
-        `overrides` replaces the topology's addresses of some peers. `tls` holds the credentials for
-        probing which incarnation answers at a peer's address. `check_pause` is called before each
-        frame is read, and calls `end_streams` if the process has been paused.
-        """
-        self.identity = identity
-        self.codec = codec
-        self.limits = limits
+    def __init__(self, links: InboundLinks, pump: Pump, *, tls: TLS | None = None) -> None:
+        self._links = links
         self._pump = pump
-        self._check_pause = check_pause
-        self._overrides = overrides or {}
-        self._who_answers = who_answers or partial(incarnations.who_answers, tls=tls)
-        self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
-        self.is_draining = False
+        self._who_answers: Callable[[str, NodeId], Awaitable[int]] = partial(
+            incarnations.who_answers, tls=tls
+        )
         self.streams: dict[str, StreamMethod] = {LINK: self._link, BULK: self._bulk}
         """The service's streaming methods, by name."""
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the gRPC handlers."""
         return handlers(SERVICE, streams=self.streams)
-
-    def reply(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send replies to a node. They are dropped if it has no open stream."""
-        if self._pump.tracing.open:
-            self._pump.tracing.end(-node, messages)
-        sizes, limit = [*map(payload, messages)], self.limits.bulk_bytes
-        size = sum(sizes)
-        if size > limit and max(sizes) > limit and (bulk := self._streams.get((node, BULK))):
-            large_size = sum(each for each in sizes if each > limit)
-            bulk.push([one for one in messages if payload(one) > limit], large_size)
-            messages, size = [one for one in messages if payload(one) <= limit], size - large_size
-        link = self._streams.get((node, LINK))
-        if link is not None and messages:
-            link.push(messages, size)
-
-    def end_streams(self) -> None:
-        """End every accepted stream, because the requests buffered in them may be arbitrarily
-        old.
-        """
-        for accepted in list(self._streams.values()):
-            accepted.end()
-
-    def broadcast_topology(self) -> None:
-        """Send the new topology to every peer now, ahead of any reply that depends on it.
-
-        A peer that is too old for the topology is disconnected instead, and learns the reason in
-        its next handshake.
-        """
-        for accepted in self._streams.values():
-            if self.identity.outdated_since_handshake(accepted.number):
-                accepted.end()
-                continue
-            accepted.needs_topology = True
-            if not accepted.is_bulk:
-                accepted.answer_heartbeat()
-
-    def drain(self) -> None:
-        """Stop accepting forwarded writes, and notify the peers so that they route around this
-        node.
-        """
-        self.is_draining = True
-        for accepted in self._streams.values():
-            if not accepted.is_bulk:
-                accepted.answer_heartbeat()
 
     async def _link(self, stream: Stream) -> None:
         await self._serve(LINK, stream)
@@ -214,21 +64,9 @@ class PeerService:
         await self._serve(BULK, stream)
 
     async def _serve(self, kind: str, stream: Stream) -> None:
-        self._require_room()
-        accepted = await self._handshake(kind, stream)
-        self._require_room()  # again, because the store may have blocked during the handshake
-        if why := self.identity.outdated_since_handshake(accepted.number):
-            raise StreamEnded(Code.FAILED_PRECONDITION, why)
-        place = (accepted.number, kind)
-        for earlier in self._of(accepted.number):
-            # End the peer's old stream of the same kind, and any streams from its previous run.
-            if earlier.is_bulk == accepted.is_bulk or earlier.incarnation != accepted.incarnation:
-                earlier.end()
-            elif accepted.is_bulk:
-                accepted.in_flight = earlier.in_flight
-            else:
-                earlier.in_flight = accepted.in_flight
-        self._streams[place] = accepted
+        self._links.require_room()
+        accepted = self._links.open(kind, await self._handshake(stream), Outgoing)
+        assert isinstance(accepted.outgoing, Outgoing)
         refused = None
         try:
             await converse(
@@ -238,12 +76,10 @@ class PeerService:
             )
         except BadFrame as exc:
             refused = str(exc)
-        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
         finally:
-            accepted.outgoing.close()
-            if self._streams.get(place) is accepted:
-                del self._streams[place]
+            self._links.close(accepted)
         if refused is not None:
             log.warning(
                 "peer_frame_refused peer=%d why=this node closed the peer's connection after an "
@@ -254,16 +90,11 @@ class PeerService:
             )
             raise StreamEnded(Code.INVALID_ARGUMENT, refused)
 
-    def _require_room(self) -> None:
-        """Raise StreamEnded if the store cannot accept writes."""
-        if self._pump.is_blocked:
-            raise StreamEnded(Code.UNAVAILABLE, BLOCKED)
-
-    async def _handshake(self, kind: str, stream: Stream) -> InboundLink:
+    async def _handshake(self, stream: Stream) -> Handshake:
         """Run the handshake with a timeout. Raise StreamEnded if it fails."""
         try:
             async with asyncio.timeout(_HELLO_S):
-                return await self._greet(kind, stream)
+                return await self._greet(stream)
         except TimeoutError:
             raise StreamEnded(
                 Code.DEADLINE_EXCEEDED,
@@ -277,198 +108,19 @@ class PeerService:
             self._pump.fail(exc)
             raise
 
-    async def _greet(self, kind: str, stream: Stream) -> InboundLink:
-        frame = parse_hello(await _read(stream))
-        topology = self.identity.topology
-        if frame.cluster != topology.cluster_id:
-            text = "this node belongs to another cluster"
-            raise StreamEnded(Code.PERMISSION_DENIED, text)
-        _require_own(frame.hello.node)
-        self.identity.take(frame)
-        # Attach the topology if the sender's is older, so that a new node learns that the cluster
-        # is running.
-        reply = self.identity.begin_frame(with_topology=self.identity.needs_topology(frame))
-        member = self.identity.topology.member(frame.hello.node)
-        refused = await self._refusal(member, frame)
-        if refused is not None:
-            hello = new_hello(refused=True, reason=refused.why, final=refused.is_final)
-            reply.hello.CopyFrom(hello)
-            await stream.write(reply.SerializeToString())
-            code = Code.PERMISSION_DENIED if member is None else Code.ALREADY_EXISTS
-            raise StreamEnded(code, refused.why)
-        assert member is not None
-        reply.hello.CopyFrom(self.identity.hello(frame.hello.node))
-        self.identity.on_hello(frame.hello, is_answer=False)
-        self.identity.on_linked(frame)
-        await stream.write(reply.SerializeToString())
-        return InboundLink(member.number, frame.hello.incarnation, self, is_bulk=kind == BULK)
-
-    async def _refusal(
-        self, member: Member | None, frame: peer_pb2.PeerFrame
-    ) -> incarnations.ClaimRefusal | None:
-        """Return the rejection for a peer's handshake, or None if the peer is accepted."""
-        if why := self.identity.outdated(frame.hello):
-            log.error("peer_refused peer=%s why=%s", frame.hello.node, why)
-            return incarnations.ClaimRefusal(why, is_final=True)
-        if member is None:
-            return incarnations.ClaimRefusal(
-                f"{frame.hello.node!r} is not a member", is_final=False
-            )
-        if dissent := self.identity.dissent(frame):
-            return incarnations.ClaimRefusal(dissent, is_final=False)
-        number, hello = member.number, frame.hello
-        if number == self.identity.number:
-            if hello.incarnation == self.identity.incarnation:
-                return None
-            return incarnations.ClaimRefusal(
-                f"{hello.node} is this node's own id, and this node is running", is_final=False
-            )
-        known = self.identity.known_incarnation(hello.node)
-        is_beside = bool(self._others(number, hello))
-        why = incarnations.question(hello.node, known, hello, is_beside=is_beside)
-        if why is None:
-            return None
-        address = self._overrides.get(member.id, member.address)
-        alive = await self._who_answers(address, member.id)
-        beside = self._other_live_incarnation(number, hello)
-        return incarnations.refusal_of(
-            known, hello, why, alive=alive, address=address, beside=beside
-        )
-
-    def _other_live_incarnation(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
-        """Return the id of a different run (incarnation) of this peer that sent a frame recently,
-        or 0.
-        """
-        others = self._others(number, hello)
-        # The bulk stream may be idle for hours, so use the latest frame on either stream.
-        received_us = max((one.received_us for one in others), default=Instant(0))
-        if not others or now_us() - received_us > 1_000 * self.limits.silence_ms:
-            return 0
-        return others[0].incarnation
-
-    def _others(self, number: NodeNumber, hello: peer_pb2.Hello) -> list[InboundLink]:
-        """Return the open streams from other runs (incarnations) of the same peer."""
-        return [one for one in self._of(number) if one.incarnation != hello.incarnation]
-
-    def _of(self, number: NodeNumber) -> list[InboundLink]:
-        """Return a peer's streams."""
-        found = (self._streams.get((number, kind)) for kind in (LINK, BULK))
-        return [accepted for accepted in found if accepted is not None]
+    async def _greet(self, stream: Stream) -> Handshake:
+        if (data := await stream.read()) is None:
+            raise BadFrame("the stream ended before its hello, the peer's handshake message")
+        handshake = self._links.begin_handshake(data)
+        probe = handshake.probe
+        alive = 0 if probe is None else await self._who_answers(probe.address, probe.member.id)
+        await stream.write(self._links.finish_handshake(handshake, alive))
+        if handshake.refusal is not None:
+            code = Code.PERMISSION_DENIED if handshake.member is None else Code.ALREADY_EXISTS
+            raise StreamEnded(code, handshake.refusal.why)
+        return handshake
 
     async def _read_frames(self, accepted: InboundLink, stream: Stream) -> None:
-        accepted.read_task = asyncio.current_task()
-        while await stream.read_each(partial(self._take_frame, accepted)):
+        accepted.reader = asyncio.current_task()
+        while await stream.read_each(partial(self._links.take_frame, accepted)):
             await self._pump.has_room()
-
-    def _take_frame(self, accepted: InboundLink, data: bytes) -> bool:
-        """Decode a frame and submit its requests to the core.
-
-        Returns:
-            Whether reading must pause, because too many requests are waiting for the core.
-
-        Raises:
-            BadFrame: The frame is malformed.
-        """
-        self._check_pause()
-        if accepted.outgoing.is_closed:
-            return False
-        frame = parse_frame(data)
-        accepted.received_us = now_us()
-        self.identity.take(frame)
-        accepted.needs_topology |= self.identity.is_older(frame)
-        if frame.HasField("heartbeat"):
-            accepted.echo = frame.heartbeat.seq
-            accepted.answer_heartbeat()
-        if frame.HasField("writes") or frame.HasField("reads") or frame.HasField("forwards"):
-            self._take_requests(accepted, frame)
-        if (
-            frame.HasField("exchange_asks")
-            or frame.HasField("settle_asks")
-            or frame.HasField("standing")
-            or frame.ballots
-        ):
-            self._take_background_requests(accepted, frame)
-        return self._pump.is_crowded
-
-    def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
-        """Submit a frame's replica reads, replica writes and forwarded writes, or reject them."""
-        requests, failures = self.codec.requests(accepted.number, frame)
-        if frame.trace:
-            self._pump.tracing.on_peer_frame(accepted.number, frame)
-        every = chain(requests.writes, requests.reads, requests.forwards, failures)
-        accepted.in_flight.begin(every, is_bulk=accepted.is_bulk)
-        if self.identity.refuses(frame):
-            accepted.push(refused_by_epoch(requests, frame, self.identity.topology.epoch))
-        else:
-            if self.is_draining and requests.forwards:
-                failures = [*failures, *map(_refused_by_drain, requests.forwards)]
-                requests.forwards = ()
-            if requests.writes or requests.reads or requests.forwards:
-                self._pump.submit(requests)
-        if failures:
-            accepted.push(list(failures))
-
-    def _take_background_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
-        """Submit a frame's background requests, Paxos messages and status report."""
-        if (background := self.codec.background_requests(accepted.number, frame)) is not None:
-            accepted.in_flight.begin(background.requests, is_bulk=accepted.is_bulk)
-            if rejections := self.identity.reject_stale(frame, background):
-                accepted.push([*rejections])
-            if background.requests:
-                self._pump.submit(background)
-        for event in self.codec.control_events(accepted.number, frame):
-            # No epoch check here: Paxos messages and status reports carry their own epoch.
-            self._pump.submit(event)
-
-
-def _require_own(node: str) -> None:
-    """Raise StreamEnded unless the caller's certificate is that of the node it claims to be."""
-    caller = CALLER.get()
-    if not caller.is_unrestricted and caller.node != node:
-        text = f"this certificate belongs to {caller.node}, not to {node}"
-        log.warning("peer_refused from=%s why=%s", caller.address, text)
-        raise StreamEnded(Code.PERMISSION_DENIED, text)
-
-
-def refused_by_epoch(
-    requests: PeerRequests, frame: peer_pb2.PeerFrame, epoch: int
-) -> list[PeerMessage]:
-    """Return rejections for requests that were made under a topology that this node does not
-    use.
-    """
-    refused, nothing = Status.REFUSED_EPOCH, Encoded(b"")
-    is_stale = frame.epoch < epoch  # otherwise this node has no topology yet
-    text = (
-        f"the sender's topology is out of date: epoch {frame.epoch} is older than {epoch}"
-        if is_stale
-        else ("this node has not joined the cluster yet")
-    )
-    stale, none = ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED
-    return [
-        *(ReplicaWriteReply(one.id, refused, nothing) for one in requests.writes if one.id),
-        *(ReplicaReadReply(one.id, refused, nothing, False) for one in requests.reads),
-        *(Failure(one.id, stale, none, text, 0, ()) for one in requests.forwards),
-    ]
-
-
-def _shortened(message: PeerMessage) -> PeerMessage:
-    """Return a short rejection to send instead of a reply that does not fit in the queue."""
-    if isinstance(message, SliceResponse):
-        return refuse_slice(message, Status.REFUSED_LOAD)
-    if isinstance(message, PutResult):
-        why = "too many responses are waiting to be read by the node that forwarded the request"
-        return without_value(message, why, OVERLOADED_RETRY_MS)
-    if not isinstance(message, ReplicaReadReply):
-        return message
-    return ReplicaReadReply(message.id, Status.REFUSED_LOAD, Encoded(b""), False)
-
-
-def _refused_by_drain(put: ClientWrite) -> Failure:
-    return refused(put, ErrorCode.UNAVAILABLE, "this node is stopping")
-
-
-async def _read(stream: Stream) -> bytes:
-    data = await stream.read()
-    if data is None:
-        raise BadFrame("the stream ended before its hello, the peer's handshake message")
-    return data

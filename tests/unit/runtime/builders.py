@@ -26,6 +26,7 @@ from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import server_options
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.inbound import InboundLinks
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.storage.port import Position
@@ -60,7 +61,7 @@ class FakePost:
         self.to_peers: list[tuple[NodeNumber, PeerMessage]] = []
         self.to_clients: list[tuple[SessionId, Result]] = []
         self.answered = asyncio.Event()
-        self.services: tuple[ClientService, PeerService] | None = None
+        self.services: tuple[ClientService, InboundLinks] | None = None
         """The services to which messages are also forwarded, if any."""
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
@@ -160,11 +161,12 @@ class Site(Driven):
         self.identity.pump = self.pump
         self.codec = PeerCodec(self.validator, now_us)
         self.clients = ClientService(self.node, self.validator, self.pump, self.limits)
-        self.peers = PeerService(self.identity, self.codec, self.pump, self.limits)
+        self.peers = InboundLinks(self.identity, self.codec, self.pump, self.limits)
+        self.peer_service = PeerService(self.peers, self.pump)
         self.post.services = (self.clients, self.peers)
         self.port = free_base(1)
         self.server = grpc.aio.server(options=server_options(Limits(client_streams=64)))
-        self.server.add_generic_rpc_handlers((self.clients.handler(), self.peers.handler()))
+        self.server.add_generic_rpc_handlers((self.clients.handler(), self.peer_service.handler()))
         self.server.add_insecure_port(f"127.0.0.1:{self.port}")
         self.channels: list[grpc.aio.Channel] = []
 

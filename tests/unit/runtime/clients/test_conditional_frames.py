@@ -23,7 +23,7 @@ from kvnode.runtime.clients.latencies import Latencies, PendingOperations
 from kvnode.runtime.clients.pipeline import payload, shortened
 from kvnode.runtime.clients.request_codec import decode_puts, encode_forwards
 from kvnode.runtime.disk.staging import ends_of
-from kvnode.runtime.peers import link, service
+from kvnode.runtime.peers import inbound, link
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
@@ -132,7 +132,7 @@ def test_the_value_in_a_result_counts_against_send_queues(size_of):
     assert size_of(result_of(Verdict.WON, LARGE)) > len(LARGE)
 
 
-@pytest.mark.parametrize("shorten", [shortened, service._shortened], ids=["client", "peer"])
+@pytest.mark.parametrize("shorten", [shortened, inbound._shortened], ids=["client", "peer"])
 def test_a_full_queue_rejects_a_read_but_never_changes_the_verdict_of_a_write(shorten):
     rejection = shorten(result_of(Verdict.WON, LARGE))
     assert isinstance(rejection, Failure) and rejection.code is ErrorCode.OVERLOADED

@@ -324,14 +324,14 @@ def test_peer_is_rejected_if_the_node_blocks_during_the_handshake(
 ) -> None:
     async def test() -> None:
         async with Site() as site:
-            greet = site.peers._greet
+            greet = site.peer_service._greet
 
-            async def greet_and_block(kind: str, stream: Any) -> Any:
-                accepted = await greet(kind, stream)
+            async def greet_and_block(stream: Any) -> Any:
+                accepted = await greet(stream)
                 site.pump.is_blocked = True
                 return accepted
 
-            monkeypatch.setattr(site.peers, "_greet", greet_and_block)
+            monkeypatch.setattr(site.peer_service, "_greet", greet_and_block)
             talk = site.open("Peer/Link")
             await talk.send(hello())
             await talk.receive()
@@ -465,7 +465,7 @@ def answering(site: Site, incarnation: int) -> list[tuple[str, str]]:
         asked.append((address, node))
         return incarnation
 
-    site.peers._who_answers = who_answers
+    site.peer_service._who_answers = who_answers
     return asked
 
 
