@@ -86,9 +86,20 @@ class RedisConnection(asyncio.Protocol):
         self._ticket.release()
         self._on_closed(self)
 
-    def push(self, message: Reply) -> None:
-        """Send a message that is not the reply to a command."""
-        self._write([message])
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that wait for the client to read them."""
+        return 0 if self._transport.is_closing() else self._transport.get_write_buffer_size()
+
+    def push(self, data: bytes) -> None:
+        """Send an encoded message that is not the reply to a command."""
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    def abort(self) -> None:
+        """Close the connection at once, and drop its unsent bytes."""
+        self._is_closing = True
+        self._transport.abort()
 
     def close(self) -> None:
         """Close the connection once the commands that are running have been answered."""

@@ -82,6 +82,8 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         command = _find(arguments)
         if not session.is_authenticated and Allowed.BEFORE_AUTH not in command.allowed:
             raise CommandError("Authentication required.", "NOAUTH")
+        if session.is_subscribed and session.protocol == 2:
+            _require_allowed_while_subscribed(command)
         keys = command.keys.of(arguments)
         if session.host.gate is not None:
             _require_rights(session, command, keys)
@@ -153,6 +155,15 @@ def _find(arguments: list[bytes]) -> Command:
 def wrong_arity(name: str) -> CommandError:
     """Return Redis's error for a wrong number of arguments."""
     return CommandError(f"wrong number of arguments for '{name.lower().replace(' ', '|')}' command")
+
+
+def _require_allowed_while_subscribed(command: Command) -> None:
+    """Refuse a command whose reply a RESP 2 client could not distinguish from a message."""
+    if Allowed.WHILE_SUBSCRIBED not in command.allowed:
+        raise CommandError(
+            f"Can't execute '{command.name.lower().replace(' ', '|')}': only (P|S)SUBSCRIBE / "
+            "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+        )
 
 
 def _require_rights(session: Session, command: Command, keys: Sequence[bytes]) -> None:

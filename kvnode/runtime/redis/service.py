@@ -99,6 +99,7 @@ class RedisService:
 
     def _close_session(self, on_closed: Callable[[], None], connection: RedisConnection) -> None:
         del self.host.sessions[connection.session.id]
+        self.host.broker.unsubscribe_all(connection.session)
         on_closed()
 
     def _on_bug(self, name: str, bug: Exception) -> None:

@@ -11,7 +11,7 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
-from kvnode.runtime.redis.replies import Reply
+from kvnode.runtime.redis.broker import Broker, Output
 
 
 @dataclass(slots=True, kw_only=True)
@@ -27,13 +27,11 @@ class Host:
     """Reports an unexpected exception in the command with this name."""
     sessions: dict[int, Session] = field(default_factory=dict)
     """The sessions of all open connections, by id."""
+    broker: Broker = field(default_factory=Broker)
 
 
-class Client(Protocol):
+class Client(Output, Protocol):
     """The connection of a session."""
-
-    def push(self, message: Reply) -> None:
-        """Send a message that is not the reply to a command."""
 
     def close(self) -> None:
         """Close the connection once the commands that are running have been answered."""
@@ -64,3 +62,5 @@ class Session:
     protocol: int = 2
     """The RESP version of the replies."""
     transaction: Transaction | None = None
+    is_subscribed: bool = False
+    """Whether the connection has any subscription. The broker sets it."""

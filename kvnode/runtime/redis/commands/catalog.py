@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from kvnode.runtime.redis.commands import connection, strings, transactions
+from kvnode.runtime.redis.commands import connection, pubsub, strings, transactions
 
 GROUPS = {
     "Strings": strings,
     "Transactions": transactions,
+    "Publish and subscribe": pubsub,
     "Connections": connection,
 }
 """The modules, by their heading on the compatibility page."""

@@ -15,10 +15,12 @@ _ALWAYS = Allowed.BEFORE_AUTH | Allowed.IN_MULTI | Allowed.WHILE_SUBSCRIBED
 
 
 @command("PING", -1, allowed=Allowed.WHILE_SUBSCRIBED)
-def ping(_: Session, arguments: list[bytes]) -> Reply:
+def ping(session: Session, arguments: list[bytes]) -> Reply:
     """Return PONG, or the argument."""
     if len(arguments) > 2:
         raise wrong_arity("PING")
+    if session.is_subscribed and session.protocol == 2:
+        return [b"pong", arguments[1] if len(arguments) == 2 else b""]
     return arguments[1] if len(arguments) == 2 else _PONG
 
 

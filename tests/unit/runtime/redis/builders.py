@@ -20,6 +20,7 @@ class FakeConnection(asyncio.Transport):
     def __init__(self, site: RedisSite) -> None:
         super().__init__({"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7_001)})
         self.written = b""
+        self.unsent_bytes = 0
         self.is_closed = self.is_read_paused = False
         self.protocol: Any = None
         self._reader = reply_reader()
@@ -66,7 +67,7 @@ class FakeConnection(asyncio.Transport):
         return self.is_closed
 
     def get_write_buffer_size(self) -> int:
-        return 0
+        return self.unsent_bytes
 
     def pause_reading(self) -> None:
         self.is_read_paused = True

@@ -1,0 +1,243 @@
+"""The commands that publish messages and subscribe to them.
+
+Every command here runs alone in its pipeline and never waits. A message is therefore published
+after the earlier writes of its connection have been acknowledged, and a subscription's confirmation
+is written before the event loop can deliver a message for it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvnode.core.users.rights import Role, User
+from kvnode.runtime.access.principals import denial
+from kvnode.runtime.redis.broker import (
+    CHANNEL_BYTES_MAX,
+    CONNECTION_SUBSCRIPTIONS_MAX,
+    MESSAGE_BYTES_MAX,
+    PATTERN_BYTES_MAX,
+    Kind,
+)
+from kvnode.runtime.redis.dispatch import wrong_arity
+from kvnode.runtime.redis.patterns import Pattern
+from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, shown
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.table import Allowed, Availability, command
+
+SENTINEL_CHANNELS: Final = frozenset(
+    b"+switch-master +sdown -sdown +odown -odown +slave +sentinel +slave-reconf-done "
+    b"+replica-reconf-done".split()
+)
+"""The channels on which Sentinel clients learn where to connect. Any user may subscribe to them,
+and no user may publish on them: a forged message would send clients and their passwords elsewhere.
+"""
+
+_PREFIXES: Final = {Kind.CHANNEL: b"", Kind.PATTERN: b"p", Kind.SHARD_CHANNEL: b"s"}
+_CHANGES_SUBSCRIPTIONS = Allowed.WHILE_SUBSCRIBED | Allowed.IN_MULTI  # MULTI refuses them at once.
+_NOT_IN_MULTI = "The command is refused inside MULTI."
+_SUBSCRIBING = (
+    f"{_NOT_IN_MULTI} A connection can have {CONNECTION_SUBSCRIPTIONS_MAX:,} subscriptions. It "
+    "gets only the messages whose channel its user may read, as a key in the publisher's keyspace."
+)
+_PUBLISHING = (
+    "The message goes to every node that is reachable, at most once. The reply counts only the "
+    "subscribers on this node, as in Redis Cluster. A message can have "
+    f"{MESSAGE_BYTES_MAX >> 20} MiB, and a channel name {CHANNEL_BYTES_MAX:,} bytes. The user "
+    "needs the right to write a key with the channel's name."
+)
+_THIS_NODE = "The reply covers only the subscribers on this node, as in Redis Cluster."
+
+
+@command(
+    "PUBLISH",
+    3,
+    availability=Availability.REACHABLE,
+    differences=f"{_PUBLISHING} Sentinel's channels, such as `+switch-master`, are refused. A "
+    "RESP 3 client that has subscribed to the channel gets its own message before the reply.",
+)
+def publish(session: Session, arguments: list[bytes]) -> Reply:
+    """Send a message to the subscribers of a channel, on all nodes."""
+    if arguments[1] in SENTINEL_CHANNELS:
+        raise CommandError(f"the channel '{shown(arguments[1])}' is reserved for Sentinel events")
+    return _publish(session, Kind.CHANNEL, arguments[1], arguments[2])
+
+
+@command("SPUBLISH", 3, availability=Availability.REACHABLE, differences=_PUBLISHING)
+def spublish(session: Session, arguments: list[bytes]) -> Reply:
+    """Send a message to the subscribers of a shard channel, on all nodes."""
+    return _publish(session, Kind.SHARD_CHANNEL, arguments[1], arguments[2])
+
+
+@command(
+    "SUBSCRIBE",
+    -2,
+    allowed=_CHANGES_SUBSCRIPTIONS,
+    availability=Availability.REACHABLE,
+    differences=_SUBSCRIBING,
+)
+def subscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """Receive the messages of channels."""
+    return _subscribe(session, Kind.CHANNEL, arguments[1:])
+
+
+@command(
+    "PSUBSCRIBE",
+    -2,
+    allowed=_CHANGES_SUBSCRIPTIONS,
+    availability=Availability.REACHABLE,
+    differences=f"{_SUBSCRIBING} A pattern can have {PATTERN_BYTES_MAX} bytes.",
+)
+def psubscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """Receive the messages of all channels that match patterns."""
+    return _subscribe(session, Kind.PATTERN, arguments[1:])
+
+
+@command(
+    "SSUBSCRIBE",
+    -2,
+    allowed=_CHANGES_SUBSCRIPTIONS,
+    availability=Availability.REACHABLE,
+    differences=f"{_SUBSCRIBING} Every node serves every shard channel.",
+)
+def ssubscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """Receive the messages of shard channels."""
+    return _subscribe(session, Kind.SHARD_CHANNEL, arguments[1:])
+
+
+@command("UNSUBSCRIBE", -1, allowed=_CHANGES_SUBSCRIPTIONS, differences=_NOT_IN_MULTI)
+def unsubscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """End the subscriptions to some channels, or to all."""
+    return _unsubscribe(session, Kind.CHANNEL, arguments[1:])
+
+
+@command("PUNSUBSCRIBE", -1, allowed=_CHANGES_SUBSCRIPTIONS, differences=_NOT_IN_MULTI)
+def punsubscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """End the subscriptions to some patterns, or to all."""
+    return _unsubscribe(session, Kind.PATTERN, arguments[1:])
+
+
+@command("SUNSUBSCRIBE", -1, allowed=_CHANGES_SUBSCRIPTIONS, differences=_NOT_IN_MULTI)
+def sunsubscribe(session: Session, arguments: list[bytes]) -> Reply:
+    """End the subscriptions to some shard channels, or to all."""
+    return _unsubscribe(session, Kind.SHARD_CHANNEL, arguments[1:])
+
+
+@command("PUBSUB CHANNELS", -2, differences=_THIS_NODE)
+def pubsub_channels(session: Session, arguments: list[bytes]) -> Reply:
+    """List the channels that have subscribers, and that the user may read."""
+    return _list_channels(session, Kind.CHANNEL, arguments)
+
+
+@command("PUBSUB SHARDCHANNELS", -2, differences=_THIS_NODE)
+def pubsub_shardchannels(session: Session, arguments: list[bytes]) -> Reply:
+    """List the shard channels that have subscribers, and that the user may read."""
+    return _list_channels(session, Kind.SHARD_CHANNEL, arguments)
+
+
+@command("PUBSUB NUMSUB", -2, differences=_THIS_NODE)
+def pubsub_numsub(session: Session, arguments: list[bytes]) -> Reply:
+    """Count the subscribers of channels."""
+    return _count_subscribers(session, Kind.CHANNEL, arguments[2:])
+
+
+@command("PUBSUB SHARDNUMSUB", -2, differences=_THIS_NODE)
+def pubsub_shardnumsub(session: Session, arguments: list[bytes]) -> Reply:
+    """Count the subscribers of shard channels."""
+    return _count_subscribers(session, Kind.SHARD_CHANNEL, arguments[2:])
+
+
+@command("PUBSUB NUMPAT", 2, differences=_THIS_NODE)
+def pubsub_numpat(session: Session, _: list[bytes]) -> Reply:
+    """Count the different patterns that have subscribers."""
+    return len(session.host.broker.names(Kind.PATTERN))
+
+
+def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> int:
+    _require_size("a channel name", channel, CHANNEL_BYTES_MAX)
+    _require_size("a message", message, MESSAGE_BYTES_MAX)
+    if not (user := _user(session)).may(Role.WRITE, session.keyspace, channel):
+        action = f"publish on this channel in keyspace {session.keyspace}"
+        raise CommandError(denial(user, action), "NOPERM")
+    return session.host.broker.publish_locally(channel, message, session.keyspace, kind)
+
+
+def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
+    _refuse_in_transaction(session)
+    if kind is Kind.PATTERN:
+        _user(session)
+        _require_size("a pattern", max(names, key=len), PATTERN_BYTES_MAX)
+    else:
+        _require_size("a channel name", max(names, key=len), CHANNEL_BYTES_MAX)
+        _require_readable(session, names)
+    broker = session.host.broker
+    broker.require_capacity(session, kind, names)
+    confirmations = Several()
+    for name in names:
+        broker.subscribe(session, kind, name)
+        confirmations.append(_confirmation(session, kind, b"subscribe", name))
+    return confirmations
+
+
+def _unsubscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
+    _refuse_in_transaction(session)
+    broker = session.host.broker
+    confirmations = Several()
+    for name in names or list(broker.names_of(session, kind)):
+        broker.unsubscribe(session, kind, name)
+        confirmations.append(_confirmation(session, kind, b"unsubscribe", name))
+    return confirmations or Several([_confirmation(session, kind, b"unsubscribe", None)])
+
+
+def _confirmation(session: Session, kind: Kind, verb: bytes, name: bytes | None) -> Push:
+    """Return a confirmation. Shard channels are counted apart from channels and patterns."""
+    counted = [kind] if kind is Kind.SHARD_CHANNEL else [Kind.CHANNEL, Kind.PATTERN]
+    count = sum(len(session.host.broker.names_of(session, each)) for each in counted)
+    return Push((_PREFIXES[kind] + verb, name, count))
+
+
+def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> list[bytes]:
+    if len(arguments) > 3:
+        raise wrong_arity(f"PUBSUB {arguments[1].decode()}")
+    user, channels = _user(session), session.host.broker.names(kind)
+    if len(arguments) == 3:
+        _require_size("a pattern", arguments[2], PATTERN_BYTES_MAX)
+        channels = [*filter(Pattern(arguments[2]).matches, channels)]
+    return [channel for channel in channels if _may_read(user, channel)]
+
+
+def _count_subscribers(session: Session, kind: Kind, channels: list[bytes]) -> list[bytes | int]:
+    _require_readable(session, channels)
+    count = session.host.broker.count
+    return [each for channel in channels for each in (channel, count(kind, channel))]
+
+
+def _refuse_in_transaction(session: Session) -> None:
+    """Refuse a command that has several replies, for which EXEC's array has only one place."""
+    if session.transaction is not None:
+        session.transaction.has_error = True
+        raise CommandError("Command not allowed inside a transaction")
+
+
+def _require_size(what: str, argument: bytes, limit: int) -> None:
+    if len(argument) > limit:
+        raise CommandError(f"{what} can have at most {limit:,} bytes, not {len(argument):,}")
+
+
+def _user(session: Session) -> User:
+    if (user := session.caller.principal.find()) is None:
+        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
+    return user
+
+
+def _require_readable(session: Session, channels: list[bytes]) -> None:
+    user = _user(session)
+    for channel in channels:
+        if not _may_read(user, channel):
+            raise CommandError(denial(user, f"read the channel '{shown(channel)}'"), "NOPERM")
+
+
+def _may_read(user: User, channel: bytes) -> bool:
+    """Return whether a user would get a channel's messages from at least one keyspace."""
+    return channel in SENTINEL_CHANNELS or any(
+        right.covers(Role.READ, right.keyspace, channel) for right in user.rights
+    )
