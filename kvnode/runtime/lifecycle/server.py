@@ -237,6 +237,7 @@ class Server:
             self.node,
             self._clients.executor,
             self._limits,
+            why_closed=lambda: self._clients.why_closed,
             gate=self._gate,
             on_alarm=self._on_alarm,
             fail=pump.fail,
@@ -297,7 +298,7 @@ class Server:
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.identity, self._links, stop)
             work = (health.follow(), self._orphans.run(), leaving, page.run(), watch(self._gate))
-            chores = [tasks.create_task(each) for each in work]
+            chores = [tasks.create_task(each) for each in (*work, self._redis.watch())]
             await self._become_ready(stop)
             await stop.wait()
             await self._drain(health)

@@ -18,6 +18,7 @@ from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.redis.connection import RedisConnection
+from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import Driver
 from kvnode.runtime.redis.session import Host, Session
 
@@ -34,6 +35,7 @@ class RedisService:
         node: The node's core.
         executor: Runs the commands' reads and writes.
         limits: The node's limits.
+        why_closed: Returns why the node rejects all requests, or "" if it accepts them.
         gate: Authenticates users. None admits everyone.
         on_alarm: Reports a fault that needs an operator's attention.
         fail: Stops the node because of a bug.
@@ -45,6 +47,7 @@ class RedisService:
         executor: Executor,
         limits: Limits,
         *,
+        why_closed: Callable[[], str] = lambda: "",
         gate: Gate | None,
         on_alarm: Callable[[str], None],
         fail: Callable[[BaseException], None],
@@ -52,7 +55,14 @@ class RedisService:
         self._on_alarm = on_alarm
         self._driver = Driver(executor, fail)
         self._ids = count(1)
-        self.host = Host(node=node, limits=limits, gate=gate, wall_ms=wall_ms, on_bug=self._on_bug)
+        self.host = Host(
+            node=node,
+            discovery=Discovery(node, why_closed),
+            limits=limits,
+            gate=gate,
+            wall_ms=wall_ms,
+            on_bug=self._on_bug,
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -80,6 +90,10 @@ class RedisService:
         """Close each connection after its running commands, so that its client moves on."""
         for session in list(self.host.sessions.values()):
             session.client.close()
+
+    async def watch(self) -> None:
+        """Move Sentinel clients away whenever this node can no longer serve them."""
+        await self.host.discovery.watch(self.end_connections)
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""

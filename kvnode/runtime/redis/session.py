@@ -12,6 +12,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
+from kvnode.runtime.redis.discovery import Discovery
 
 
 @dataclass(slots=True, kw_only=True)
@@ -19,6 +20,7 @@ class Host:
     """The parts of a node that its Redis commands use, apart from reads and writes."""
 
     node: Node
+    discovery: Discovery
     limits: Limits
     gate: Gate | None
     """Authenticates users. It is None in a cluster without certificates."""

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from kvnode.runtime.redis.commands import connection, pubsub, strings, transactions
+from kvnode.runtime.redis.commands import (
+    cluster,
+    connection,
+    pubsub,
+    sentinel,
+    strings,
+    transactions,
+)
 
 GROUPS = {
     "Strings": strings,
     "Transactions": transactions,
     "Publish and subscribe": pubsub,
     "Connections": connection,
+    "Sentinel": sentinel,
+    "Cluster": cluster,
 }
 """The modules, by their heading on the compatibility page."""

@@ -87,6 +87,7 @@ class RedisSite(Site):
             self.node,
             self.clients.executor,
             self.limits,
+            why_closed=lambda: self.clients.why_closed,
             gate=None,
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
