@@ -2,8 +2,9 @@
 """Generates the pages in docs/reference from the source; `--check` fails if one is out of date.
 
 Run it with `python3 dev.py docs`. The pages come from kvclient's docstrings, the CLI's argument
-parsers, the settings tables and the constants. For the metrics, it starts a temporary node on
-loopback and reads its /metrics. The output is the same on every supported version of Python.
+parsers, the settings tables, the constants and the table of Redis commands. For the metrics, it
+starts a temporary node on loopback and reads its /metrics. The output is the same on every
+supported version of Python. Name pages, such as redis.md, to generate only those.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ from kvclient import bounds
 from kvnode.cli.commands import ALIASES, GROUPS, all_parsers
 from kvnode.core import constants
 from kvnode.core.settings import Limits
+from kvnode.runtime.redis.commands import catalog
+from kvnode.runtime.redis.refusals import REFUSED
+from kvnode.runtime.redis.table import Command, all_commands
 from kvnode.runtime.settings import keys, toml
 from kvproto.parts import PART_BYTES
 
@@ -455,6 +459,97 @@ def metrics_page() -> Blocks:
     yield table(("metric", "type", "labels", "meaning"), sorted(rows))
 
 
+# ---- the Redis protocol --------------------------------------------------------------------------
+
+REDIS_ERRORS = (
+    ("NOREPLICAS", "Too few replicas are reachable.", "No"),
+    ("TRYAGAIN", "The node is overloaded, or the command timed out before it wrote.", "No"),
+    ("UNCERTAIN", "A write was started and could not be confirmed.", "Possibly, or in part"),
+    ("OOM", "A disk is full.", "No"),
+    ("NOAUTH", "The connection has not authenticated.", "No"),
+    ("NOPERM", "The user lacks a right.", "No"),
+)
+
+
+def general_redis_differences() -> dict[str, str]:
+    """Return the differences that are not specific to one command, by their subject."""
+    limits = Limits()
+    return {
+        "Data types": "Only strings are served. They are kvnode's ordinary keys, so every client "
+        "sees the same data. The entries of collections are not visible.",
+        "Durability": "A write is answered once w replicas have stored it, with the keyspace's "
+        "[durability](../guarantees.md#durability). No key is ever evicted.",
+        "Consistency": "Commands use the keyspace's r and w, and have kvnode's "
+        "[guarantees](../guarantees.md). A connection is not a session: it reads its own writes "
+        "because r + w > n, which is the default.",
+        "Concurrent clients": "Commands of different connections are not serialized. A reply such "
+        'as "1 key deleted" describes what a read showed just before the write, so two callers '
+        "can both get it. To choose one winner, use a command that needs a majority, such as "
+        "`SET NX`, and do not [mix it with plain writes](../guarantees.md#mixed-writes).",
+        "Several keys": "A command with several keys works key by key. Other clients can see a "
+        "part of its effect, and a failure can leave a part of it.",
+        "Pipelines": "Replies keep their order, and so do the commands on one key. Commands on "
+        "different keys run concurrently, so other clients can see their effects in any order.",
+        "Sizes": f"A key has 1 to {constants.KEY_BYTES_MAX:,} bytes. A value that a command writes "
+        f"has at most `value_bytes` ({amount(limits.value_bytes, 'bytes')} by default). A command "
+        f"of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by default) closes "
+        "the connection, as malformed input does.",
+        "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
+        "default TTL, a value that is written without an expiry gets that TTL.",
+        "Error texts": "An unknown command or subcommand gets the reason after its name, and not "
+        "its arguments.",
+    }
+
+
+def redis_rows(commands: Iterable[Command]) -> Iterator[tuple[str, ...]]:
+    """Describe commands. Differences that several of them share are written out only once."""
+    first_with: dict[str, str] = {}
+    for each in commands:
+        summary = inspect.cleandoc(each.handler.__doc__ or "").partition("\n\n")[0]
+        first = first_with.setdefault(each.differences, each.name)
+        differences = each.differences if first == each.name else f"As for `{first}`."
+        shown = differences if each.differences else "None."
+        yield f"`{each.name}`", summary, shown, each.availability.value
+
+
+def redis_page() -> Blocks:
+    """Describe how each Redis command differs from Redis, and list the refused commands."""
+    yield "# Redis compatibility"
+    yield (
+        "Every node speaks RESP 2 and RESP 3 on its ordinary port. One client of a healthy cluster "
+        "gets the replies that Redis 7.2 gives, except as this page describes."
+    )
+    yield "## Differences that concern all commands"
+    yield table(("subject", "behavior"), general_redis_differences().items())
+    yield "A command that fails in the store gets one of these errors. The connection stays open."
+    rows = [(f"`-{code}`", meaning, applied) for code, meaning, applied in REDIS_ERRORS]
+    yield table(("error", "meaning", "was a write applied?"), rows)
+    yield "## Served commands"
+    yield (
+        "The last column says what a command needs [when nodes are down or cut "
+        "off](../guarantees.md#when-nodes-are-down). A command that lacks it gets one of the "
+        "errors above."
+    )
+    headings = {module.__name__: heading for heading, module in catalog.GROUPS.items()}
+    groups: dict[str, list[Command]] = {heading: [] for heading in catalog.GROUPS}
+    for each in all_commands():
+        groups[headings[each.handler.__module__]].append(each)
+    header = ("command", "what it does", "differences from Redis", "during a network partition")
+    for heading, commands in groups.items():
+        yield f"### {heading}"
+        yield table(header, redis_rows(commands))
+    yield "## Refused commands"
+    yield (
+        "A refused command gets `-ERR unknown command` or `-ERR unknown subcommand` with the "
+        "reason. It has no effect, and the connection stays open."
+    )
+    refused = [
+        (why, ", ".join(f"`{name.replace('|', ' ')}`" for name in sorted(names.split())))
+        for why, names in REFUSED.items()
+    ]
+    yield table(("reason", "commands"), refused)
+
+
 # ---- writing and checking ------------------------------------------------------------------------
 
 PAGES: dict[str, Callable[[], Blocks]] = {
@@ -464,17 +559,19 @@ PAGES: dict[str, Callable[[], Blocks]] = {
     "metrics.md": metrics_page,
     "limits.md": limits_page,
     "errors.md": errors_page,
+    "redis.md": redis_page,
 }
 
 
 def main(argv: list[str]) -> None:
     """Write the pages, or with --check exit with an error if any is out of date."""
-    if argv not in ([], ["--check"]):
-        sys.exit("usage: docs/generate.py [--check]")
+    names = [each for each in argv if each != "--check"]
+    if not PAGES.keys() >= set(names):
+        sys.exit(f"usage: docs/generate.py [--check] [{'|'.join(PAGES)} ...]")
     stale = []
-    for name, page in PAGES.items():
-        path, text = REFERENCE / name, "\n\n".join([NOTICE, *page()]) + "\n"
-        if not argv:
+    for name in names or PAGES:
+        path, text = REFERENCE / name, "\n\n".join([NOTICE, *PAGES[name]()]) + "\n"
+        if "--check" not in argv:
             path.write_text(text, "utf-8")
         elif not path.exists() or path.read_text("utf-8") != text:
             stale.append(name)
