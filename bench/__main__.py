@@ -27,6 +27,7 @@ from bench import (
     page,
     profiler,
     report,
+    resp,
     ring,
     scale,
     single,
@@ -227,6 +228,21 @@ def compare_and_set(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def redis_protocol(arguments: argparse.Namespace) -> int:
+    """Print the rates of redis-benchmark on kvnode, beside those of kvclient and of Redis."""
+    where = _machine(arguments.dir)
+    rows = resp.measure(
+        seconds=arguments.seconds,
+        rounds=arguments.rounds,
+        parent=arguments.dir,
+        report=lambda line: print(line, file=sys.stderr, flush=True),
+    )
+    made = resp.document(machine=where, settings=_kept(arguments), rows=rows)
+    print(report.aligned(resp.table(made)))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -252,6 +268,7 @@ _DOES = {
     "start": start,
     "single": single_operations,
     "cas": compare_and_set,
+    "resp": redis_protocol,
     "page": draw,
     "top": top,
 }

@@ -89,6 +89,12 @@ def _add_single(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_resp(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--seconds", type=_duration, default=1.0, help="duration of each run")
+    parser.add_argument("--rounds", type=_positive, default=3, metavar="N")
+    _add_folder(parser)
+
+
 def _add_cas(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--systems",
@@ -310,6 +316,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
+    "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),
 }

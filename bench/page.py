@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import cas, growth, scale, single, starting
+from bench import cas, growth, resp, scale, single, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
@@ -199,6 +199,18 @@ def _compared_and_set(name: str, document: Document) -> tuple[list[str], list[Pl
     return [*lines, *_markdown_tables([cas.table(document)])], []
 
 
+def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "`redis-benchmark` connects to one of three kvnode nodes. `kvclient` uses all three, with\n"
+        "as many callers as the tool has commands in flight, and the ratio compares these two.\n"
+        "Redis is a primary with two replicas and `appendfsync always`. It replies once its own\n"
+        "disk has a write, and reads from memory, whereas kvnode waits for two nodes in both\n"
+        "cases. There are 10,000 keys, and values have 100 bytes.\n"
+    )
+    lines = [*_origin(name, document, "The Redis protocol"), about]
+    return [*lines, *_markdown_tables([resp.table(document)])], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -215,6 +227,7 @@ _SECTIONS = {
     "start": _started,
     "single": _single,
     "cas": _compared_and_set,
+    "resp": _redis_protocol,
 }
 
 

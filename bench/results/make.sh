@@ -35,7 +35,7 @@ if [[ ! $is_smoke ]]; then
     # Overwriting a tracked result file would mark all later steps as made with uncommitted changes.
     new=$(git rev-parse --git-path "bench-results-$(git rev-parse HEAD)")
     to=bench/results
-    short=() short_failover=() once=() few_keys=() short_cas=()
+    short=() short_failover=() once=() few_keys=() short_cas=() short_resp=()
 else
     to=$(mktemp -d) || exit
     new=$to/new
@@ -43,6 +43,7 @@ else
     short=(--seconds 0.1 --warm 0.05 --keys 1000 "${once[@]}")
     short_failover=(--seconds 2 --kill-after 1 "${once[@]}")
     short_cas=(--seconds 0.1 --warm 0 "${once[@]}")
+    short_resp=(--seconds 0.05 "${once[@]}")
 fi
 mkdir -p "$new" || exit
 
@@ -78,6 +79,7 @@ step chain "${run[@]}" --systems kvnode,etcd,chain --workload put,get --in-fligh
 step single single "${few_keys[@]}" "${once[@]}"
 step cas cas --systems kvnode,etcd "${short_cas[@]}"
 step cas-cassandra cas --systems kvnode,cassandra --seconds 3 "${short_cas[@]}"
+step resp resp "${short_resp[@]}"
 step many "${run[@]}" --workload put-many,get-many --in-flight 1 --rounds 5 "${short[@]}"
 step failover failover --systems kvnode,etcd,redis --rate 200 --seconds 14 --kill-after 2 --rounds 3 "${short_failover[@]}"
 step start start --rounds 3 "${once[@]}"
