@@ -41,6 +41,7 @@ from kvnode.core.quorum.explain import answer
 from kvnode.core.quorum.forward_op import ForwardOp
 from kvnode.core.quorum.hedging import Hedging
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
+from kvnode.core.quorum.optimistic_read import OptimisticRead, may_be_optimistic
 from kvnode.core.quorum.read import ReadOp, Then
 from kvnode.core.quorum.refusals import refuse
 from kvnode.core.quorum.write_coordinator import WriteCoordinator
@@ -177,8 +178,8 @@ class Coordinator:
         ops, writes = self._ops, self._writes
         for op_id in ops.wheel.take_due(ops.now):
             op = ops.table.get(op_id)
-            if isinstance(op, ReadOp):
-                op.on_wake(ops.now, self)
+            if isinstance(op, OptimisticRead | ReadOp):
+                self._expanded(op).on_wake(ops.now, self)
             elif isinstance(op, WriteOp):
                 writes.replication.on_wake(op)
             elif op is not None:
@@ -228,12 +229,18 @@ class Coordinator:
         ops, request = self._ops, self._ops.with_current_keyspace(request)
         owners, n = ops.owners(request.key, request.keyspace.n), request.keyspace.copies
         is_moving = self._replica.topology.transfers or n > len(owners)
+        reachable = ops.nearest(owners)
+        self._hedging.earn()
+        is_calm = not is_moving and not ops.suspects and len(reachable) >= request.r
+        if is_calm and then is None and self.direct.has_met and may_be_optimistic(request):
+            self._start_optimistic(origin, request, owners, reachable)
+            return
         op = ReadOp(
             ops.take_id(),
             request,
             origin=origin,
             owners=owners,
-            reachable=ops.nearest(owners),
+            reachable=reachable,
             started_us=ops.now,
             limits=self._limits,
             own=self._replica.number,
@@ -242,8 +249,36 @@ class Coordinator:
         )
         op.then = then
         ops.table[op.id] = op
-        self._hedging.earn()
         op.start(self)
+
+    def _start_optimistic(
+        self,
+        origin: int,
+        request: ClientGet,
+        owners: Sequence[NodeNumber],
+        reachable: list[NodeNumber],
+    ) -> None:
+        ops, now, op_id = self._ops, self._ops.now, self._ops.take_id()
+        hedge_at = Instant(min(now + self._hedging.hedge_delay_us(owners), request.deadline_us))
+        epoch = self._replica.topology.epoch
+        op = OptimisticRead(op_id, request, origin, owners, reachable, epoch, now, hedge_at)
+        ops.table[op_id] = op
+        for node in op.contacted:
+            self.request_read(op, node)
+        ops.wheel.add(at_common_instant(hedge_at, now=now), op_id)
+
+    def _expanded(self, op: OptimisticRead | ReadOp) -> ReadOp:
+        """Return a read in its general form, which replaces an optimistic one in the table."""
+        if isinstance(op, OptimisticRead):
+            op = self._ops.table[op.id] = op.expanded(self._limits, self._replica.number)
+        return op
+
+    def _each(self) -> list[tuple[int, ReadOp | WriteOp | ForwardOp]]:
+        """Return all operations with their ids, as single writes and reads in the general form."""
+        return [
+            (op_id, self._expanded(op) if isinstance(op, OptimisticRead) else op)
+            for op_id, op in self._ops.each()
+        ]
 
     def _restart_read(self, op: ReadOp) -> None:
         del self._ops.table[op.id]
@@ -306,6 +341,10 @@ class Coordinator:
     def on_read_reply(self, node: NodeNumber, reply: ReplicaReadReply) -> None:
         """Handle a node's reply to a read."""
         op = self._ops.table.get(reply.id)
+        if isinstance(op, OptimisticRead):
+            if self._on_expected_reply(op, node, reply):
+                return
+            op = self._expanded(op)
         if not isinstance(op, ReadOp):
             if reply.id in self.conditional.queues.rounds:
                 self.conditional.on_prepared(node, reply)
@@ -319,6 +358,23 @@ class Coordinator:
         if len(op.contacted) <= op.request.r:
             self._hedging.note(node, self._ops.now - op.started_us)
         op.on_reply(node, reply, self._ops.now, self)
+
+    def _on_expected_reply(
+        self, op: OptimisticRead, node: NodeNumber, reply: ReplicaReadReply
+    ) -> bool:
+        """Handle a reply, unless it needs the general form of its read. Return whether it did."""
+        ops = self._ops
+        if not op.expects(node, reply):
+            return False
+        if len(op.replies) + 1 < op.request.r:
+            op.replies[node] = reply, ops.now
+        elif (result := op.result(reply, self._cluster_key, ops.wall_ms)) is not None:
+            del ops.table[op.id]
+            ops.out.answer(SessionId(op.origin), result)
+        else:
+            return False
+        self._hedging.note(node, ops.now - op.started_us)
+        return True
 
     def on_forward_reply(self, node: NodeNumber, reply: PutResult | Failure) -> None:
         """Handle the result of a forwarded write."""
@@ -335,7 +391,7 @@ class Coordinator:
         """
         self._ops.follow()
         self.conditional.follow()
-        for _, op in self._ops.each():
+        for _, op in self._each():
             if isinstance(op, ForwardOp) or not self._ops.has_moved(op):
                 continue  # The coordinator of a forwarded write applies the topology itself.
             if isinstance(op, WriteOp):
@@ -389,11 +445,11 @@ class Coordinator:
                 self._writes.forwards.on_unreachable(op_id, op, node)
 
     def _awaiting(self, node: NodeNumber) -> list[tuple[int, ReadOp | WriteOp | ForwardOp]]:
-        return [(op_id, op) for op_id, op in self._ops.each() if op.is_awaiting(node)]
+        return [(op_id, op) for op_id, op in self._each() if op.is_awaiting(node)]
 
     # ---- ReadEffects ----------------------------------------------------------------------
 
-    def request_read(self, op: ReadOp, node: NodeNumber) -> None:
+    def request_read(self, op: OptimisticRead | ReadOp, node: NodeNumber) -> None:
         """Request a node's record of the key.
 
         If that node is this one and the record is already fetched, `end` serves the request without

@@ -29,6 +29,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.quorum.forward_op import ForwardOp
+from kvnode.core.quorum.optimistic_read import OptimisticRead
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
@@ -40,7 +41,7 @@ from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 from kvproto.formatting import listed
 
 _Request = TypeVar("_Request", ClientGet, ClientWrite)
-InFlight = ReadOp | WriteOp | ForwardOp
+InFlight = OptimisticRead | ReadOp | WriteOp | ForwardOp
 
 OPERATION_ID_MAX = (1 << 62) - 1
 """The highest id of a client's operation. Higher ids belong to background jobs."""

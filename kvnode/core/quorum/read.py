@@ -180,6 +180,10 @@ class ReadOp:
         if self._late and not self._waits_for_all:
             self._request_replacements(self.started_us, fx)
 
+    def resume(self, contacted: list[NodeNumber], hedge_at_us: Instant) -> None:
+        """Continue a read whose first requests have been sent, and whose timer has been set."""
+        self.contacted, self._phase_ends_us = contacted, hedge_at_us
+
     def on_reply(
         self, node: NodeNumber, reply: ReplicaReadReply, now: Instant, fx: Effects
     ) -> None:

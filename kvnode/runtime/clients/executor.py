@@ -180,8 +180,10 @@ class Executor:
             return Failure(op_id, exc.code, outcome, str(exc), 0, ())
 
     def _prepare_write(self, op_id: int, request: Write, timeout_ms: int) -> ClientWrite:
-        validator, operation, now_ms = self.validator, copy(request.operation), wall_ms()
+        validator, operation, now_ms = self.validator, request.operation, wall_ms()
         keyspace = validator.keyspace(request.keyspace)
+        if request.ttl_ms or operation.expires_ms or keyspace.ttl_s:
+            operation = copy(operation)  # Its expiry is changed below.
         if isinstance(operation, Increment) and not is_total(operation.value):
             amount = operation.value[:32].decode(errors="replace")
             raise InvalidOperation(
