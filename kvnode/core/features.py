@@ -44,6 +44,8 @@ class FeatureLevel(IntEnum):
     """
     CONDITIONAL_WRITES = V0_3
     """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
+    FLUSHES = V0_3
+    """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

@@ -1,9 +1,9 @@
 """Removes the local data that a keyspace change has made obsolete, in the background.
 
-That is the data of dropped keyspaces, and of keys that this node no longer replicates because n was
-lowered. Such data cannot be read or written, but it takes space and makes replicas appear to
-differ. The cleanup scans the records, then the tombstone index, then the conflict log. It is
-throttled while the node serves clients (kvnode.core.pacing).
+That is the data of dropped or flushed keyspaces, and of keys that this node no longer replicates
+because n was lowered. Such data cannot be read or written, but it takes space and makes replicas
+appear to differ. The cleanup scans the records, then the tombstone index, then the conflict log. It
+is throttled while the node serves clients (kvnode.core.pacing).
 
 Its progress is stored in Family.META under "cleaned":
 
@@ -94,7 +94,7 @@ def _latest(topology: Topology, number: NodeNumber) -> int:
             # the preference list, before its old data was dropped.
             began = (each.epoch for each in topology.terms if each.owner == number)
             settled = max([settled, *began])
-    return max(settled, topology.dropped[-1].epoch if topology.dropped else 0)
+    return max(settled, topology.discarded_at)
 
 
 class KeyspaceCleanup(Service):

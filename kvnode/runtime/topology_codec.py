@@ -141,7 +141,9 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
         next_number=message.next_number,
         keyspaces=tuple(_decode_keyspace(keyspace) for keyspace in message.keyspaces),
         owner_numbers=tuple(walk[at : at + width] for at in range(0, len(walk), width)),
-        dropped=tuple(DroppedKeyspace(one.stored, one.n, one.epoch) for one in message.dropped),
+        dropped=tuple(
+            DroppedKeyspace(one.stored, one.n, one.epoch, one.flushed) for one in message.dropped
+        ),
         made=tuple(AppliedChange(one.id, one.epoch) for one in message.made),
         transfers=tuple(
             Transfer(one.partition, tuple(one.owner), TransferStage(one.stage), one.since)
@@ -190,6 +192,7 @@ def _encode_keyspace(keyspace: Keyspace) -> kv_pb2.Keyspace:
         ttl_ms=(keyspace.ttl_s or 0) * 1_000,
         durability=keyspace.durability.value,
         life=keyspace.generation,
+        flushed=keyspace.flushed,
         other=kv_pb2.KeyspaceNumbers(**keyspace.other._asdict()) if keyspace.other else None,
         stage=keyspace.stage.value if keyspace.stage else "",
         since=keyspace.since,
@@ -208,6 +211,7 @@ def _decode_keyspace(message: kv_pb2.Keyspace) -> Keyspace:
         ttl_s=message.ttl_ms // 1_000 or None,
         durability=Durability(message.durability),
         generation=message.life,
+        flushed=message.flushed,
         other=ReplicationSettings(other.n, other.r, other.w) if message.HasField("other") else None,
         stage=TransferStage(message.stage) if message.stage else None,
         since=message.since,

@@ -1983,21 +1983,25 @@ class DroppedKeyspace(_message.Message):
     STORED_FIELD_NUMBER: _builtins.int
     N_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    FLUSHED_FIELD_NUMBER: _builtins.int
     stored: _builtins.str
     """The name under which its records were stored."""
     n: _builtins.int
     epoch: _builtins.int
     """The epoch in which it was dropped."""
+    flushed: _builtins.bool
+    """As in Keyspace."""
     def __init__(
         self,
         *,
         stored: _builtins.str = ...,
         n: _builtins.int = ...,
         epoch: _builtins.int = ...,
+        flushed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "n", b"n", "stored", b"stored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "flushed", b"flushed", "n", b"n", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2082,6 +2086,7 @@ class Keyspace(_message.Message):
     OTHER_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
+    FLUSHED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     n: _builtins.int
     r: _builtins.int
@@ -2093,11 +2098,13 @@ class Keyspace(_message.Message):
     durability: _builtins.str
     """fsync | periodic"""
     life: _builtins.int
-    """The epoch in which the keyspace was created. 0 if it is as old as the cluster."""
+    """The epoch in which the keyspace was created or last flushed. 0 for neither."""
     stage: _builtins.str
     """"filling": `other` has the new values. "handing over": it has the old ones."""
     since: _builtins.int
     """The epoch of the last change to n, r or w, or of the start of its current stage."""
+    flushed: _builtins.bool
+    """The keyspace has been flushed, so its earlier lives are obsolete."""
     @_builtins.property
     def other(self) -> Global___KeyspaceNumbers:
         """Set while n, r or w are changing. A write must then satisfy both sets."""
@@ -2117,10 +2124,11 @@ class Keyspace(_message.Message):
         other: Global___KeyspaceNumbers | None = ...,
         stage: _builtins.str = ...,
         since: _builtins.int = ...,
+        flushed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other", b"other"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "life", b"life", "n", b"n", "name", b"name", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.paxos.recovery import QuorumRecovery, check_names, is_recovery, lost_in
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import (
+    FLUSH_ID_PREFIX,
     Change,
     EnableConditionalWrites,
     InvalidChange,
@@ -316,8 +317,10 @@ class Proposer:
             )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
         # Rebalancing steps create epochs too, but an operator's plan becomes stale only when
-        # another requested change has been made since. Enabling conditional writes affects no plan.
-        requested = [made.epoch for made in topology.made if made.id != ENABLING_ID]
+        # another requested change has been made since. Flushes and enabling conditional writes
+        # affect no plan.
+        neutral = (ENABLING_ID, FLUSH_ID_PREFIX)
+        requested = [made.epoch for made in topology.made if not made.id.startswith(neutral)]
         changes = [topology.epoch] if proposal.following else requested
         if proposal.epoch and (latest := max(changes, default=0)) > proposal.epoch:
             text = f"it changed in epoch {latest}, and the plan is from epoch {proposal.epoch}"

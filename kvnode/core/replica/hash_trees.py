@@ -140,28 +140,27 @@ class HashTrees:
         listed to peers.
         """
         sizes, since = sizes_of(topology), max(keyspace.since for keyspace in topology.keyspaces)
-        if topology.dropped:  # A dropped keyspace's last n may be one that this node never saw.
-            since = max(since, topology.dropped[-1].epoch)
-        for partition in self._misplaced(sizes, since):
+        # A dropped keyspace's last n may be one that this node never saw.
+        since, dropped = max(since, topology.discarded_at), dropped_in(topology)
+        for partition in self._misplaced(sizes, dropped, since):
             self.mark_unknown(partition)
         if since > self._sorted_at:
             self._sorted_at = since
             self._unwritten.append((_SORTED, since.to_bytes(8, "little")))
         self._is_loaded = False
-        self._dropped = dropped_in(topology)
+        self._dropped = dropped
         self._take_sizes(sizes)
 
-    def _misplaced(self, sizes: Mapping[str, int], since: int) -> Iterable[Partition]:
+    def _misplaced(
+        self, sizes: Mapping[str, int], dropped: DroppedKeyspaces | None, since: int
+    ) -> Iterable[Partition]:
         """Return the partitions whose trees must be rebuilt, because the new replication factors
         assign some of their records to different trees.
         """
         # Trees that were just loaded from disk may predate the stored topology, so assume a change.
         before, is_loaded = self._n_of, self._is_loaded
-        is_changed = is_loaded or any(before.get(name, n) != n for name, n in sizes.items())
-        # A keyspace can also vanish from the topology without this node ever seeing it listed as
-        # dropped. The keyspace's replication factor is then unknown, so treat it as changed.
-        is_changed |= any(
-            name not in (self._dropped or ()) for name in before.keys() - sizes.keys()
+        is_changed = is_loaded or any(
+            self._has_other_n(name, n, sizes, dropped) for name, n in before.items()
         )
         is_other = since > self._sorted_at and is_changed
         if not (is_other or is_loaded or sizes.keys() - before.keys()):
@@ -169,6 +168,16 @@ class HashTrees:
         early = [tree for tree, root in self._roots.items() if root and tree & _N_MAX == _N_MAX]
         trees = self._roots if is_other else early
         return {Partition(tree >> _N_BITS): None for tree in trees} | self._unknown
+
+    def _has_other_n(
+        self, stored: str, n: int, sizes: Mapping[str, int], dropped: DroppedKeyspaces | None
+    ) -> bool:
+        """Return whether the next topology changes the replication factor of a generation."""
+        if now := sizes.get(stored) or (dropped.n_of_flushed(stored) if dropped else 0):
+            return now != n
+        # A keyspace can also vanish from the topology without this node ever seeing it listed as
+        # dropped. The keyspace's replication factor is then unknown, so treat it as changed.
+        return stored not in (self._dropped or ())
 
     def _take_sizes(self, n_of: Mapping[str, int]) -> None:
         self._n_of = n_of
@@ -363,7 +372,8 @@ class HashTrees:
         # cluster was created, so this node must know the keyspace.
         if self._only_n and GENERATION_MARK not in key:
             return self._only_n
-        return self._n_of.get(keyspace_of(key), _N_MAX)
+        stored, dropped = keyspace_of(key), self._dropped
+        return self._n_of.get(stored) or (dropped.n_of_flushed(stored) if dropped else 0) or _N_MAX
 
     def is_shown(self, key: StorageKey, least_n: int) -> bool:
         """Return whether anti-entropy includes a key when comparing keyspaces with n >= `least_n`.

@@ -43,6 +43,8 @@ from kvnode.core.ring.user_changes import UserChange, with_user
 from kvproto.formatting import listed
 
 DEFAULT_KEYSPACE = "default"
+FLUSH_ID_PREFIX = b"flush of keyspaces "
+"""Begins the id of every flush. It is longer than the id of a change that a client requests."""
 
 
 class CreateKeyspace(NamedTuple):
@@ -66,11 +68,17 @@ class DropKeyspace(NamedTuple):
     name: str
 
 
+class FlushKeyspaces(NamedTuple):
+    """Deletes all data of those of these keyspaces that exist, and keeps their settings."""
+
+    names: tuple[str, ...]
+
+
 class EnableConditionalWrites(NamedTuple):
     """Records that every member supports conditional writes."""
 
 
-KeyspaceChange = CreateKeyspace | AlterKeyspace | DropKeyspace
+KeyspaceChange = CreateKeyspace | AlterKeyspace | DropKeyspace | FlushKeyspaces
 Change = KeyspaceChange | MemberChange | UserChange | EnableConditionalWrites
 
 
@@ -111,9 +119,21 @@ def changed(
     return replace(
         following,
         epoch=epoch,
-        made=(*topology.made, AppliedChange(change_id, epoch))[-CHANGES_KNOWN:],
+        made=_most_recent([*topology.made, AppliedChange(change_id, epoch)]),
         terms=terms_after(topology, following.terms, lists, moving, epoch),
     )
+
+
+def _most_recent(made: list[AppliedChange]) -> tuple[AppliedChange, ...]:
+    """Return the applied changes that the topology keeps listing.
+
+    Flushes get only half of the list. They can follow each other within milliseconds, and would
+    otherwise displace an operator's change before its retry arrives.
+    """
+    flushes = [each for each in made if each.id.startswith(FLUSH_ID_PREFIX)]
+    if len(flushes) > CHANGES_KNOWN // 2:
+        made.remove(flushes[0])
+    return tuple(made[-CHANGES_KNOWN:])
 
 
 def _check_not_rebalancing(topology: Topology, membership: MembershipEditor | None) -> None:
@@ -163,6 +183,8 @@ def _apply_keyspace_change(topology: Topology, change: KeyspaceChange, epoch: in
             return _altered(topology, _require_keyspace(topology, name), settings, epoch)
         case DropKeyspace(name):
             return _drop(topology, _require_keyspace(topology, name), epoch)
+        case FlushKeyspaces(names):
+            return _flush(topology, names, epoch)
         case _:
             assert_never(change)
 
@@ -250,9 +272,20 @@ def _drop(topology: Topology, keyspace: Keyspace, epoch: int) -> Topology:
             f"keyspace {DEFAULT_KEYSPACE} cannot be dropped; delete its keys instead"
         )
     kept = tuple(each for each in topology.keyspaces if each is not keyspace)
-    gone = DroppedKeyspace(keyspace.stored, keyspace.copies, epoch)
+    gone = DroppedKeyspace(keyspace.stored, keyspace.copies, epoch, keyspace.flushed)
     remaining = with_keyspaces(topology, kept)
     return replace(remaining, dropped=(*topology.dropped, gone)[-DROPPED_MAX:])
+
+
+def _flush(topology: Topology, names: Sequence[str], epoch: int) -> Topology:
+    """Begin a new generation of keyspaces. Transfers and changes of n, r or w just continue."""
+    if not any(map(topology.keyspace, names)):
+        _require_keyspace(topology, names[0])
+    keyspaces = tuple(
+        replace(each, generation=epoch, flushed=True) if each.name in names else each
+        for each in topology.keyspaces
+    )
+    return replace(topology, keyspaces=keyspaces)
 
 
 def _require_keyspace(topology: Topology, name: str) -> Keyspace:

@@ -65,6 +65,10 @@ class ClusterView:
         """Return whether a member is reachable and has reported its status."""
         return number in self.up and number in self.statuses
 
+    def is_behind(self, number: int, epoch: int) -> bool:
+        """Return whether a member is reachable, but has not reported this epoch or a later one."""
+        return number in self.up and self._epoch(number) < epoch
+
     def reaches_majority(self, members: Iterable[Member]) -> bool:
         """Return whether a majority of the voters among these members is reachable."""
         voters = [member.number for member in members if member.votes]

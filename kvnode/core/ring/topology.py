@@ -158,6 +158,17 @@ class Topology:
         return tuple(keyspace for keyspace in self.keyspaces if keyspace.other is not None)
 
     @property
+    def has_flushes(self) -> bool:
+        """Whether a current or recently dropped keyspace has been flushed."""
+        return any(k.flushed for k in self.keyspaces) or any(k.flushed for k in self.dropped)
+
+    @property
+    def discarded_at(self) -> int:
+        """The latest epoch in which a keyspace was dropped or flushed, or 0."""
+        flushes = [each.generation for each in self.keyspaces if each.flushed]
+        return max([self.dropped[-1].epoch if self.dropped else 0, *flushes])
+
+    @property
     def partition_bits(self) -> int:
         """The number of top bits of a token that select its partition."""
         return self.partitions.bit_length() - 1

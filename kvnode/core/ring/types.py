@@ -129,8 +129,12 @@ class Keyspace:
     ttl_s: int | None = None
     durability: Durability = Durability.FSYNC
     generation: int = 0
-    """The keyspace's generation: the epoch that created it, or 0 if it is as old as the cluster.
-    Storage keys include it, so a later keyspace of the same name never reads this one's data.
+    """The keyspace's generation: the epoch that created or last flushed it, or 0 if it is as old as
+    the cluster. Storage keys include it, so a later generation never reads this one's data.
+    """
+    flushed: bool = False
+    """Whether a flush began this generation. The earlier ones are not listed anywhere
+    (kvnode.core.replica.dropped).
     """
     other: ReplicationSettings | None = None
     """While n, r or w is changing, the set of values that reads do not use; otherwise None.
@@ -191,6 +195,8 @@ class DroppedKeyspace(NamedTuple):
     n: int
     epoch: int
     """The epoch that dropped it."""
+    flushed: bool = False
+    """Whether it had been flushed, so that this entry also stands for earlier generations."""
 
 
 class Transfer(NamedTuple):

@@ -39,6 +39,10 @@ class ForgedContext(Exception):
     """The bytes are not a context that this cluster issued for this key."""
 
 
+class WrongSignature(ForgedContext):
+    """The bytes have the form of a context, but belong to another key, generation or cluster."""
+
+
 def sign_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes:
     """Encode and sign a context of `key`. This takes about 2 microseconds."""
     body = _HEAD.pack(FORMAT, len(context.dots)) + encode_pairs(context)
@@ -87,7 +91,7 @@ def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context
         )
     body = data[:-MAC_BYTES]
     if not compare_digest(_mac(cluster_key, key, body), data[-MAC_BYTES:]):
-        raise ForgedContext("context was not given out by this cluster for this key")
+        raise WrongSignature("context was not given out by this cluster for this key")
     return decode_pairs(data, _HEAD.size, pairs - dots, dots)
 
 

@@ -35,7 +35,13 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.settings import Limits
-from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, sign_context
+from kvnode.core.versions.context import (
+    ForgedContext,
+    WrongSignature,
+    open_context,
+    open_watermark,
+    sign_context,
+)
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.operation import Operation
@@ -202,9 +208,11 @@ class Validator:
         """Verify and decode a client's context."""
         try:
             return open_context(self._cluster_key, key, context)
-        except ForgedContext as exc:
+        except WrongSignature as exc:
             if self._is_from_dropped_keyspace(keyspace, key, context):
                 return NOTHING_SEEN
+            raise InvalidOperation(str(exc)) from exc
+        except ForgedContext as exc:
             raise InvalidOperation(str(exc)) from exc
 
     def _is_from_dropped_keyspace(
@@ -212,12 +220,18 @@ class Validator:
     ) -> bool:
         """Return whether a context belongs to this key in a dropped keyspace of the same name.
 
-        Sessions do not notice that a keyspace was dropped, so they still send such contexts.
+        Sessions do not notice that a keyspace was dropped, so they still send such contexts. The
+        generations before a flush are not recorded, so after one every context may belong to them.
+        Ignoring a context is safe, because its write then supersedes nothing on that ground.
         """
+        if keyspace.flushed:
+            return True
         _, *parts = decode_key(key)
         for dropped in reversed(self._topology().dropped):
             name, generation = split_stored(dropped.stored)
             if name == keyspace.name:
+                if dropped.flushed:
+                    return True
                 with suppress(ForgedContext):
                     old_key = encode_key(name, *parts, generation=generation)
                     open_context(self._cluster_key, old_key, context)

@@ -60,6 +60,7 @@ from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import Pump, now_us
+from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.service import RedisService
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
@@ -239,6 +240,12 @@ class Server:
             self._limits,
             why_closed=lambda: self._clients.why_closed,
             gate=self._gate,
+            keyspaces=KeyspaceChanges(
+                self.node,
+                why_isolated=lambda: self.identity.why_isolated,
+                request_topology=lambda: self._links.beat(),  # noqa: PLW0108
+                wake=pump.wake,
+            ),
             on_alarm=self._on_alarm,
             fail=pump.fail,
         )

@@ -257,11 +257,11 @@ class NodeIdentity:
         A version that does not support online topology changes cannot join a cluster that has had
         one. It would store and forward only part of the topology, and find nothing in the keyspaces
         created since. A version without conditional writes cannot join a cluster that uses them,
-        because it would treat two Paxos proposals as siblings.
+        because it would treat two Paxos proposals as siblings. A version without flushes would keep
+        the flushed data forever.
         """
-        is_old = level_of(hello) < FeatureLevel.CONDITIONAL_WRITES
-        if is_old and self.topology.has_conditional_writes:
-            return self._lacks_conditional_writes(hello.node)
+        if level_of(hello) < FeatureLevel.V0_3 and (why := self._needs_v0_3(hello.node)):
+            return why
         if level_of(hello) >= FeatureLevel.TOPOLOGY_CHANGES or self.topology.epoch <= FIRST_EPOCH:
             return None
         return (
@@ -271,16 +271,22 @@ class NodeIdentity:
 
     def outdated_since_handshake(self, number: int) -> str | None:
         """Return why a connected peer's version has become too old for this cluster, or None."""
-        topology, feature = self.topology, FeatureLevel.CONDITIONAL_WRITES
-        if not topology.has_conditional_writes or self._node.peer_levels.supports(number, feature):
+        if self._node.peer_levels.supports(number, FeatureLevel.V0_3):
             return None
-        member = topology.by_number(number)
-        return self._lacks_conditional_writes(f"#{number}" if member is None else member.id)
+        member = self.topology.by_number(number)
+        return self._needs_v0_3(f"#{number}" if member is None else member.id)
 
-    def _lacks_conditional_writes(self, peer: str) -> str:
+    def _needs_v0_3(self, peer: str) -> str | None:
+        """Return why a peer of an earlier version than 0.3.0 is turned away, or None."""
+        if self.topology.has_conditional_writes:
+            reason = "which uses conditional writes"
+        elif self.topology.has_flushes:
+            reason = "in which a keyspace was flushed"
+        else:
+            return None
         return (
             f"{peer} runs a version of kvnode that is too old for cluster {self.topology.name}, "
-            "which uses conditional writes: start that node with version 0.3.0 or later"
+            f"{reason}: start that node with version 0.3.0 or later"
         )
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:

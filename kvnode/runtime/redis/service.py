@@ -20,6 +20,7 @@ from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.redis.connection import RedisConnection
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import Driver
+from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.session import Host, Session
 
 log = logging.getLogger(__name__)
@@ -37,6 +38,7 @@ class RedisService:
         limits: The node's limits.
         why_closed: Returns why the node rejects all requests, or "" if it accepts them.
         gate: Authenticates users. None admits everyone.
+        keyspaces: Creates and flushes keyspaces.
         on_alarm: Reports a fault that needs an operator's attention.
         fail: Stops the node because of a bug.
     """
@@ -49,6 +51,7 @@ class RedisService:
         *,
         why_closed: Callable[[], str] = lambda: "",
         gate: Gate | None,
+        keyspaces: KeyspaceChanges,
         on_alarm: Callable[[str], None],
         fail: Callable[[BaseException], None],
     ) -> None:
@@ -60,6 +63,7 @@ class RedisService:
             discovery=Discovery(node, why_closed),
             limits=limits,
             gate=gate,
+            keyspaces=keyspaces,
             wall_ms=wall_ms,
             on_bug=self._on_bug,
         )

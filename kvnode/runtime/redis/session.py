@@ -13,6 +13,7 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
+from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 
 
 @dataclass(slots=True, kw_only=True)
@@ -24,6 +25,7 @@ class Host:
     limits: Limits
     gate: Gate | None
     """Authenticates users. It is None in a cluster without certificates."""
+    keyspaces: KeyspaceChanges
     wall_ms: Callable[[], int]
     on_bug: Callable[[str, Exception], None]
     """Reports an unexpected exception in the command with this name."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvnode.runtime.redis.commands import (
     cluster,
     connection,
+    databases,
     pubsub,
     sentinel,
     strings,
@@ -13,6 +14,7 @@ from kvnode.runtime.redis.commands import (
 
 GROUPS = {
     "Strings": strings,
+    "Databases": databases,
     "Transactions": transactions,
     "Publish and subscribe": pubsub,
     "Connections": connection,

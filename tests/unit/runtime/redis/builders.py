@@ -8,7 +8,9 @@ from typing import Any
 
 from kvnode.core.ring.topology import Topology
 from kvnode.runtime.access.unauthenticated import Unauthenticated
+from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.service import RedisService
+from kvnode.runtime.topology_codec import encode_topology
 from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
 from tests.unit.runtime.builders import Site, run
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
@@ -82,6 +84,9 @@ class RedisSite(Site):
     def __init__(self, cluster: Topology = ALONE, **limits: Any) -> None:
         super().__init__(cluster, **limits)
         auto_sync(self)
+        self.validator._topology = lambda: self.node.topology
+        self.pump._on_decided = self.identity.on_decided
+        self.node.proposer._encode = lambda each: encode_topology(each).SerializeToString()
         self.unauthenticated = Unauthenticated()
         self.redis = RedisService(
             self.node,
@@ -89,6 +94,9 @@ class RedisSite(Site):
             self.limits,
             why_closed=lambda: self.clients.why_closed,
             gate=None,
+            keyspaces=KeyspaceChanges(
+                self.node, why_isolated=str, request_topology=lambda: None, wake=self.pump.wake
+            ),
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
         )

@@ -1,0 +1,128 @@
+"""SELECT, FLUSHDB and FLUSHALL. A Redis database is a keyspace."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.users.rights import Role, User
+from kvnode.runtime.access.audit import note
+from kvnode.runtime.access.principals import denial
+from kvnode.runtime.redis.arguments import NOT_AN_INTEGER, integer, syntax_error
+from kvnode.runtime.redis.replies import OK, CommandError, Reply, shown
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps, wait
+from kvnode.runtime.redis.table import Availability, command
+from kvproto import kv_pb2
+
+DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
+"""The keyspace of each database number."""
+_MODES: Final = ([], [b"SYNC"], [b"ASYNC"])
+_FLUSH_DIFFERENCES: Final = (
+    "With users, it needs the admin right. SYNC and ASYNC are the same: the keys are gone at once, "
+    "and their disk space is freed in the background. Every node must run version 0.3.0 or later."
+)
+
+
+@command(
+    "SELECT",
+    2,
+    differences="Database 0 is the keyspace `default`, and 1 to 15 are `db1` to `db15`. The first "
+    "SELECT of one of those creates it, which needs a majority of the cluster's nodes and, with "
+    "users, an administrator. The name of any keyspace can be given instead of a number.",
+)
+def select(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Choose the keyspace of this connection."""
+    name = _keyspace_name(arguments[1])
+    if session.host.node.topology.keyspace(name) is None:
+        yield from wait(_find_or_create(session, name, arguments[1]))
+    session.keyspace = name
+    return OK
+
+
+@command("FLUSHDB", -1, availability=Availability.MEMBERS, differences=_FLUSH_DIFFERENCES)
+def flushdb(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Delete all keys and collections of the selected keyspace."""
+    _check_mode(arguments)
+    yield from wait(_flush(session, (session.keyspace,)))
+    return OK
+
+
+@command(
+    "FLUSHALL",
+    -1,
+    availability=Availability.MEMBERS,
+    differences="Keyspaces without a database number are not flushed, even if one is selected. "
+    + _FLUSH_DIFFERENCES,
+)
+def flushall(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Delete all keys and collections of the databases 0 to 15."""
+    _check_mode(arguments)
+    yield from wait(_flush(session, DATABASES))
+    return OK
+
+
+def _keyspace_name(argument: bytes) -> str:
+    try:
+        number = integer(argument)
+    except CommandError:
+        # Surrogates are not printable, so invalid UTF-8 names no keyspace.
+        return argument[: KEYSPACE_NAME_BYTES_MAX + 1].decode(errors="surrogateescape")
+    if not 0 <= number < len(DATABASES):
+        raise CommandError("DB index is out of range")
+    return DATABASES[number]
+
+
+async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
+    """Return once this node's topology has the keyspace that SELECT was given."""
+    keyspaces, user = session.host.keyspaces, _user(session)
+    if name in DATABASES and user.may(Role.ADMIN):
+        request = kv_pb2.ChangeTopologyRequest(changes=[{"create_keyspace": {"name": name}}])
+        try:
+            if await keyspaces.create(name):
+                note("change", f"made, epoch {session.host.node.topology.epoch}", request)
+        except CommandError as error:
+            note("change", str(error), request)
+            raise
+    elif not await keyspaces.exists(name):
+        if name in DATABASES:
+            action = f"create keyspace {name}, which does not exist yet"
+            raise CommandError(denial(user, action), "NOPERM")
+        raise CommandError(f"{NOT_AN_INTEGER}, and no keyspace is named '{shown(argument)}'")
+
+
+def _check_mode(arguments: list[bytes]) -> None:
+    if [each.upper() for each in arguments[1:]] not in _MODES:
+        raise syntax_error()
+
+
+async def _flush(session: Session, names: tuple[str, ...]) -> None:
+    """Flush those of these keyspaces that exist, if the user administers them all."""
+    user, node = _user(session), session.host.node
+
+    def existing() -> list[str]:
+        return [name for name in names if node.topology.keyspace(name)] or [names[0]]
+
+    for name in existing():
+        if not user.may(Role.ADMIN, name):
+            note("flush", "denied", kv_pb2.KeyspaceSettings(name=name))
+            raise CommandError(denial(user, f"administer keyspace {name}"), "NOPERM")
+    # The change may meet keyspaces that this node does not know yet.
+    permitted = tuple(name for name in names if user.may(Role.ADMIN, name))
+    outcome = "interrupted"
+    try:
+        outcome = f"made, epoch {await session.host.keyspaces.flush(permitted)}"
+    except CommandError as error:
+        outcome = str(error)
+        raise
+    finally:
+        for name in existing():
+            if name in permitted:
+                note("flush", outcome, kv_pb2.KeyspaceSettings(name=name))
+
+
+def _user(session: Session) -> User:
+    if (user := session.caller.principal.find()) is None:
+        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
+    return user
