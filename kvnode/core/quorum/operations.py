@@ -259,11 +259,12 @@ class Operations:
         """Return the request updated to its keyspace's current n, r and w, which may have just
         changed.
 
-        An r or w that the client chose itself is kept as far as possible.
+        An r or w that the client chose itself is kept as far as possible. A request never
+        moves to a later generation, in which a counter writer's total would be wrong.
         """
         old = request.keyspace
         now = self._replica.topology.keyspace(old.name)
-        if now is old or now is None or (now.generation, now.since) == (old.generation, old.since):
+        if now is old or now is None or now.generation != old.generation or now.since == old.since:
             return request
         if isinstance(request, ClientWrite):
             return request._replace(keyspace=now, w=now.w_for(request.w, old))

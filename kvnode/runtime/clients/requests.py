@@ -122,6 +122,8 @@ class ScanRequest(NamedTuple):
     """With `ScanDetail.COLLECTIONS`, return the entries as items instead of only the names."""
     is_bare: bool = False
     """Whether to omit the context of each item."""
+    first_token: int = 0
+    """A scan of a keyspace skips the keys with lower tokens."""
 
 
 class ScanResult(NamedTuple):
@@ -135,6 +137,10 @@ class ScanResult(NamedTuple):
     """The number of keys in the page. `ScanDetail.COUNT` returns only this."""
     cursor: bytes
     """Where the next page begins, or empty if the scan is complete."""
+    next_token: int = 0
+    """The token at which the next page begins. It may be that of a key which the caller may not
+    read, so it must not be passed on to the caller.
+    """
 
 
 Request = Read | Write | ConditionalCall | ScanRequest

@@ -57,6 +57,8 @@ def build_scan(
                 "no collection"
             )
         what = ScanDetail.ITEMS
+    if request.first_token and not request.collection:
+        span = span.after(request.first_token.to_bytes(TOKEN_BYTES))
     if request.cursor:
         span = _after_cursor(validator, keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
@@ -71,7 +73,11 @@ def scan_result(validator: Validator, scan: ClientList, page: ListResult) -> Sca
     else:
         keys = [called(row.key) for row in page.listed]
     cursor = _cursor(validator, scan, page.place) if page.place else b""
-    return ScanResult(keys, page.listed, page.total, cursor)
+    return ScanResult(keys, page.listed, page.total, cursor, _token_of(page.place))
+
+
+def _token_of(place: bytes) -> int:
+    return int.from_bytes(place[:TOKEN_BYTES].ljust(TOKEN_BYTES, b"\0"))
 
 
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:

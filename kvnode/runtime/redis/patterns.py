@@ -21,7 +21,6 @@ from typing import Final
 
 _CACHED_PATTERN_BYTES_MAX = 256
 _STAR, _ANY, _OPEN, _CLOSE, _ESCAPE, _DASH = b"*?[]\\-"
-_ALL_BYTES: Final = bytes(range(256))
 _LITERAL_PREFIX: Final = re.compile(rb"(?:[^*?\[\\]|\\.)*+", re.DOTALL)
 _ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
 
@@ -73,8 +72,8 @@ def _segments(pattern: bytes) -> Iterator[list[bytes]]:
         elif byte == _ANY:
             segment.append(b".")
         elif byte == _OPEN:
-            members, place = _byte_class(pattern, place)
-            segment.append(b"[%b]" % re.escape(members) if members else b"(?!)")
+            expression, place = _byte_class(pattern, place)
+            segment.append(expression)
         else:
             if byte == _ESCAPE and place < len(pattern):
                 place += 1
@@ -83,20 +82,21 @@ def _segments(pattern: bytes) -> Iterator[list[bytes]]:
 
 
 def _byte_class(pattern: bytes, place: int) -> tuple[bytes, int]:
-    """Parse a class from the position after its `[`. Return its bytes, and the next position."""
+    """Parse a class from the position after its `[`. Return its regex, and the next position."""
     is_negated = pattern.startswith(b"^", place)
     place += is_negated
-    listed: set[int] = set()
+    ranges: list[tuple[int, ...]] = []
     while place < len(pattern) and pattern[place] != _CLOSE:
         if pattern[place] == _ESCAPE and place + 1 < len(pattern):
-            listed.add(pattern[place + 1])
+            ranges.append((pattern[place + 1],) * 2)
             place += 2
         elif place + 2 < len(pattern) and pattern[place + 1] == _DASH:
-            low, high = sorted((pattern[place], pattern[place + 2]))
-            listed.update(range(low, high + 1))
+            ranges.append(tuple(sorted((pattern[place], pattern[place + 2]))))
             place += 3
         else:
-            listed.add(pattern[place])
+            ranges.append((pattern[place],) * 2)
             place += 1
-    members = bytes(sorted(listed))
-    return (_ALL_BYTES.translate(None, members) if is_negated else members), place + 1
+    if not ranges:
+        return (b"." if is_negated else b"(?!)"), place + 1
+    members = b"".join(rb"\x%02x-\x%02x" % each for each in ranges)
+    return b"[%b%b]" % (b"^" * is_negated, members), place + 1

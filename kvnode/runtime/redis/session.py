@@ -9,11 +9,13 @@ from typing import Protocol
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.settings import Limits
+from kvnode.core.users.rights import User
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.replies import CommandError
 
 
 @dataclass(slots=True, kw_only=True)
@@ -68,3 +70,13 @@ class Session:
     transaction: Transaction | None = None
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
+
+    def user(self) -> User:
+        """Return the connection's user, with its current rights.
+
+        Raises:
+            CommandError: The user no longer exists.
+        """
+        if (user := self.caller.principal.find()) is None:
+            raise CommandError("the user was removed after this connection was opened", "NOAUTH")
+        return user

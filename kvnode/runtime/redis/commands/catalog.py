@@ -7,6 +7,7 @@ from kvnode.runtime.redis.commands import (
     connection,
     databases,
     pubsub,
+    scans,
     sentinel,
     strings,
     transactions,
@@ -15,6 +16,7 @@ from kvnode.runtime.redis.commands import (
 GROUPS = {
     "Strings": strings,
     "Databases": databases,
+    "Listing keys": scans,
     "Transactions": transactions,
     "Publish and subscribe": pubsub,
     "Connections": connection,

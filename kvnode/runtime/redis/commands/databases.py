@@ -6,7 +6,7 @@ from typing import Final
 
 from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.users.rights import Role, User
+from kvnode.core.users.rights import Role
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.arguments import NOT_AN_INTEGER, integer, syntax_error
@@ -76,7 +76,7 @@ def _keyspace_name(argument: bytes) -> str:
 
 async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
     """Return once this node's topology has the keyspace that SELECT was given."""
-    keyspaces, user = session.host.keyspaces, _user(session)
+    keyspaces, user = session.host.keyspaces, session.user()
     if name in DATABASES and user.may(Role.ADMIN):
         request = kv_pb2.ChangeTopologyRequest(changes=[{"create_keyspace": {"name": name}}])
         try:
@@ -99,7 +99,7 @@ def _check_mode(arguments: list[bytes]) -> None:
 
 async def _flush(session: Session, names: tuple[str, ...]) -> None:
     """Flush those of these keyspaces that exist, if the user administers them all."""
-    user, node = _user(session), session.host.node
+    user, node = session.user(), session.host.node
 
     def existing() -> list[str]:
         return [name for name in names if node.topology.keyspace(name)] or [names[0]]
@@ -120,9 +120,3 @@ async def _flush(session: Session, names: tuple[str, ...]) -> None:
         for name in existing():
             if name in permitted:
                 note("flush", outcome, kv_pb2.KeyspaceSettings(name=name))
-
-
-def _user(session: Session) -> User:
-    if (user := session.caller.principal.find()) is None:
-        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
-    return user

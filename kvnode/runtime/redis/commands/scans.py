@@ -1,0 +1,255 @@
+"""SCAN, KEYS, DBSIZE and RANDOMKEY, which list the keys that the user may read.
+
+Keys are scanned in the order of their tokens. A *position* is the top 53 bits of a token, because
+JavaScript clients keep a cursor in a double. The cursor is the position at which SCAN continues.
+
+Invariants:
+- A reply of SCAN has all keys of a position or none, so any node can continue without repeating or
+  skipping a key.
+- A cursor is the position of a key that the user may read, or a multiple of `_GRID`. It is never
+  the token of another user's key (docs/decisions/0028-parts-and-cursors.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+from bisect import bisect_left
+from typing import Final
+
+from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.messages import Failure
+from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.users.rights import Role
+from kvnode.runtime.access.principals import denial
+from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
+from kvnode.runtime.clock import now_us
+from kvnode.runtime.redis.arguments import integer, syntax_error
+from kvnode.runtime.redis.patterns import Pattern, literal_prefix
+from kvnode.runtime.redis.replies import CommandError, Reply
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import AsNode, Steps, error_of, wait
+from kvnode.runtime.redis.table import Availability, command
+
+KEYS_MAX = 100_000
+"""The most keys in a reply of KEYS."""
+KEYS_BYTES_MAX = 16 << 20
+"""The most bytes of those keys together."""
+PATTERN_BYTES_MAX = 8_192
+"""The longest pattern of SCAN and KEYS."""
+_SCAN_US = 2_000_000
+"""After this many microseconds SCAN returns the keys that it has, even if they are few or none."""
+_POSITION_BITS: Final = 53
+_SHIFT: Final = 64 - _POSITION_BITS
+_GRID: Final = 1 << (_POSITION_BITS - 12)
+_DEFAULT_COUNT: Final = 10
+_SAMPLE: Final = 16
+"""RANDOMKEY chooses among this many neighbours, which evens out the gaps between their tokens."""
+_COMPARISONS_AT_ONCE: Final = 1 << 22
+"""Other connections are served after matching that may have compared this many bytes."""
+_CURSOR: Final = re.compile(rb"\d{1,20}")
+_ALL_PARTITIONS: Final = Availability.ALL_PARTITIONS
+_SCOPE: Final = "It skips collections, and keys that the user may not read."
+_PATTERNS: Final = f"A pattern has at most {PATTERN_BYTES_MAX:,} bytes."
+
+
+class _Listing:
+    """Reads the keys with a prefix that a session's user may read, page by page.
+
+    If the keyspace is flushed meanwhile, the listing ends as it would have at that moment: empty.
+    """
+
+    def __init__(self, session: Session, prefix: bytes = b"", start: int = 0) -> None:
+        self._session = session
+        self._generation = self._current_generation()
+        self._prefixes = _readable_prefixes(session, prefix)
+        self._request = ScanRequest(
+            session.keyspace,
+            prefix=os.path.commonprefix(self._prefixes) or b"",  # noqa: RUF071 (keys, not paths)
+            first_token=start << _SHIFT,
+        )
+        self.position = start
+        """All keys before this position have been read. It may be that of another user's key."""
+        self.is_complete = not self._prefixes
+        self.was_flushed = False
+
+    def read(self, limit: int = 0) -> Steps[list[tuple[int, bytes]]]:
+        """Return the next keys, each after its position. They may be few or none."""
+        if (page := (yield from self._next_page(ScanDetail.KEYS, limit))) is None:
+            return []
+        return [
+            (int.from_bytes(row.key[:8]) >> _SHIFT, key)
+            for key, row in zip(page.keys, page.rows, strict=True)
+            if key.startswith(self._prefixes)
+        ]
+
+    def count(self) -> Steps[int]:
+        """Read past the next keys, and return their number."""
+        if len(self._prefixes) > 1:
+            return len((yield from self.read()))
+        page = yield from self._next_page(ScanDetail.COUNT, 0)
+        return 0 if page is None else page.total
+
+    def _next_page(self, what: ScanDetail, limit: int) -> Steps[ScanResult | None]:
+        requests: list[Request] = [self._request._replace(what=what, limit=limit)]
+        # One scan covers several prefixes only if it also passes keys that the user may not read.
+        (page,) = yield (AsNode(requests) if len(self._prefixes) > 1 else requests)
+        if self._current_generation() not in (self._generation, None):
+            self.is_complete = self.was_flushed = True
+            return None
+        if isinstance(page, Failure):
+            raise error_of(page)
+        assert isinstance(page, ScanResult)
+        self._request = self._request._replace(cursor=page.cursor)
+        self.position, self.is_complete = page.next_token >> _SHIFT, not page.cursor
+        return page
+
+    def _current_generation(self) -> int | None:
+        keyspace = self._session.host.node.topology.keyspace(self._session.keyspace)
+        return None if keyspace is None else keyspace.generation
+
+
+@command(
+    "SCAN",
+    -2,
+    availability=_ALL_PARTITIONS,
+    differences=f"{_SCOPE} Any node can continue a cursor, and no key is returned twice. A COUNT "
+    f"above {PAGE_KEYS:,} has no further effect. {_PATTERNS}",
+)
+def scan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return some keys, and the cursor from which to continue."""
+    if not _CURSOR.fullmatch(arguments[1]) or (start := int(arguments[1])) >> _POSITION_BITS:
+        raise CommandError("invalid cursor")
+    pattern, count, kind = _scan_options(arguments[2:])
+    matcher = _Matcher(pattern)
+    listing = _Listing(session, literal_prefix(pattern), start)
+    if kind != b"string":
+        return [b"0", []]
+    cursor, found = yield from _scan_page(listing, start, min(count, PAGE_KEYS))
+    return [b"%d" % cursor, (yield from matcher.select(found))]
+
+
+@command(
+    "KEYS",
+    2,
+    availability=_ALL_PARTITIONS,
+    differences=f"{_SCOPE} It fails if more than {KEYS_MAX:,} keys or {KEYS_BYTES_MAX >> 20} MiB "
+    "match. The result is no snapshot, and other commands run meanwhile. " + _PATTERNS,
+)
+def keys(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return all keys that match a pattern."""
+    matcher = _Matcher(arguments[1])
+    listing = _Listing(session, literal_prefix(arguments[1]))
+    found: list[bytes] = []
+    size = 0
+    while not listing.is_complete:
+        page = yield from matcher.select((yield from listing.read()))
+        found += page
+        size += sum(map(len, page))
+        if len(found) > KEYS_MAX or size > KEYS_BYTES_MAX:
+            limit = f"{KEYS_MAX:,} keys and {KEYS_BYTES_MAX >> 20} MiB"
+            raise CommandError(f"KEYS returns at most {limit}, and more match: use SCAN")
+    return [] if listing.was_flushed else found
+
+
+@command(
+    "DBSIZE",
+    1,
+    availability=_ALL_PARTITIONS,
+    differences=f"It counts with a scan, so its time grows with the number of keys. {_SCOPE}",
+)
+def dbsize(session: Session, _: list[bytes]) -> Steps[Reply]:
+    """Return the number of keys."""
+    listing, total = _Listing(session), 0
+    while not listing.is_complete:
+        total += yield from listing.count()
+    return 0 if listing.was_flushed else total
+
+
+@command("RANDOMKEY", 1, availability=_ALL_PARTITIONS, differences=_SCOPE)
+def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
+    """Return a random key, or null if there is none."""
+    sample: list[tuple[int, bytes]] = []
+    start = random.getrandbits(_POSITION_BITS)
+    for first, end in ((start, 1 << _POSITION_BITS), (0, start)):
+        listing = _Listing(session, start=first)
+        limit = _SAMPLE
+        while len(sample) < _SAMPLE and not listing.is_complete and listing.position < end:
+            sample += [each for each in (yield from listing.read(limit)) if each[0] < end]
+            limit = min(2 * limit, PAGE_KEYS)
+        if listing.was_flushed:
+            return None
+    return random.choice(sample[:_SAMPLE])[1] if sample else None
+
+
+def _scan_options(options: list[bytes]) -> tuple[bytes, int, bytes]:
+    """Return the values of MATCH, COUNT and TYPE."""
+    pattern, count, kind = b"*", _DEFAULT_COUNT, b"string"
+    for place in range(0, len(options), 2):
+        match [options[place].upper(), *options[place + 1 : place + 2]]:
+            case [b"MATCH", value]:
+                pattern = value
+            case [b"COUNT", value] if integer(value) > 0:
+                count = int(value)
+            case [b"TYPE", value]:
+                kind = value.lower()
+            case _:
+                raise syntax_error()
+    return pattern, count, kind
+
+
+def _scan_page(
+    listing: _Listing, start: int, count: int
+) -> Steps[tuple[int, list[tuple[int, bytes]]]]:
+    """Return the next cursor, and about `count` keys from `start` up to that cursor."""
+    found: list[tuple[int, bytes]] = []
+    ends_at, limit = now_us() + _SCAN_US, count + 1
+    while not listing.is_complete:
+        found += yield from listing.read(limit)
+        limit = min(2 * limit, PAGE_KEYS)
+        # The first key that is left out gives the cursor.
+        cursor = next((position for position, _ in found[count:] if position > start), 0)
+        if not cursor and not listing.is_complete and now_us() >= ends_at:
+            last = found[-1][0] if found else 0
+            cursor = max(last, listing.position - listing.position % _GRID)
+        if cursor > start and not listing.was_flushed:
+            return cursor, found[: bisect_left(found, (cursor, b""))]
+    return 0, [] if listing.was_flushed else found
+
+
+class _Matcher:
+    """Applies a pattern to many keys, without keeping the node from its other work."""
+
+    def __init__(self, pattern: bytes) -> None:
+        if len(pattern) > PATTERN_BYTES_MAX:
+            limit = f"{PATTERN_BYTES_MAX:,} bytes"
+            raise CommandError(f"a pattern must be at most {limit}, got {len(pattern):,}")
+        self._pattern, self._length = Pattern(pattern), len(pattern)
+
+    def select(self, found: list[tuple[int, bytes]]) -> Steps[list[bytes]]:
+        """Return the keys that match."""
+        matching, work = [], 0
+        for _, key in found:
+            if self._pattern.matches(key):
+                matching.append(key)
+            if (work := work + self._length * len(key)) >= _COMPARISONS_AT_ONCE:
+                work = 0
+                yield from wait(asyncio.sleep(0))
+        return matching
+
+
+def _readable_prefixes(session: Session, prefix: bytes) -> tuple[bytes, ...]:
+    """Return the prefixes of those keys that begin with `prefix` and that the user may read.
+
+    Raises:
+        CommandError: The user may read nothing in the keyspace.
+    """
+    user, keyspace = session.user(), session.keyspace
+    if user.may(Role.READ, keyspace, prefix):
+        return (prefix,)
+    if not user.may_somewhere(Role.READ, keyspace):
+        raise CommandError(denial(user, f"read keyspace {keyspace}"), "NOPERM")
+    granted = [each.prefix for each in user.rights if each.covers(Role.READ, keyspace, each.prefix)]
+    return tuple(each for each in granted if each.startswith(prefix))
