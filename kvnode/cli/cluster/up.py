@@ -337,6 +337,7 @@ def _what_next(cluster: LocalCluster, arguments: Arguments) -> str:
     first, last = next(iter(cluster.nodes.values())), next(reversed(cluster.nodes))
     death = (_runnable_command(f"kill {last}", arguments), "then read it again")
     tls = "" if cluster.certs is None else f', tls="{_from_here(cluster.certs)}"'
+    scheme = "redis" if cluster.certs is None else "rediss"
     tips = [
         (_runnable_command("put hello world", arguments), "store a value"),
         (_runnable_command("get hello", arguments), "read it back"),
@@ -344,6 +345,7 @@ def _what_next(cluster: LocalCluster, arguments: Arguments) -> str:
         (_runnable_command("status", arguments), "show the nodes"),
         (first.metrics.removesuffix("metrics"), "open the web UI"),
         (f'kvclient.Client("{cluster.addresses[0]}"{tls})', "connect from Python"),
+        (f"{scheme}://{cluster.addresses[0]}", "connect a Redis client"),
         (_runnable_command("down", arguments) if arguments.detach else "Ctrl-C", "stop all nodes"),
     ]
     width = max(len(tip) for tip, _ in tips)

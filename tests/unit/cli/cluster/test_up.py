@@ -60,6 +60,7 @@ def test_up_starts_every_node_and_says_what_to_do_next(
     assert "\t".join(row) in lines
     assert f"  kvnode put hello world --data {data}  " in out
     assert f"  http://127.0.0.1:{base_port + 1000}/  " in out
+    assert f"  redis://127.0.0.1:{base_port}  " in out
 
 
 @pytest.mark.parametrize(("nodes", "is_suggested"), [(1, False), (2, False), (3, True)])
@@ -453,3 +454,5 @@ def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port
     assert (cluster.certs / "n1.crt").samefile(home / "certs" / "n1.crt")
     assert run("certs", "--data", data, "--user", "ada")[0] == 0
     assert (home / "certs" / "ada.crt").exists()
+    tips = program._what_next(cluster, SimpleNamespace(data=data, detach=True))
+    assert f"  rediss://127.0.0.1:{base_port}  " in tips
