@@ -46,6 +46,8 @@ class FeatureLevel(IntEnum):
     """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
     FLUSHES = V0_3
     """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
+    PUBLICATIONS = V0_3
+    """Delivers the messages of Redis's PUBLISH (kvnode.runtime.peers.publications)."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

@@ -188,6 +188,8 @@ class PeerFrame(_message.Message):
     BALLOTS_FIELD_NUMBER: _builtins.int
     STANDING_FIELD_NUMBER: _builtins.int
     TRACE_STATE_FIELD_NUMBER: _builtins.int
+    PUBLICATIONS_FIELD_NUMBER: _builtins.int
+    PUBLICATIONS_DELIVERED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     cluster: _builtins.bytes
@@ -196,6 +198,8 @@ class PeerFrame(_message.Message):
     hlc: _builtins.int
     trace: _builtins.bytes
     identity: _builtins.bytes
+    publications_delivered: _builtins.bool
+    """The response to a batch, which allows the next one."""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """Set in the first frame in each direction."""
@@ -236,6 +240,10 @@ class PeerFrame(_message.Message):
     def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """as in PipelineRequest"""
 
+    @_builtins.property
+    def publications(self) -> _containers.RepeatedCompositeFieldContainer[Global___Publication]:
+        """Only on `Bulk`, one batch at a time. Never sent to 0.1.0 or 0.2.0."""
+
     def __init__(
         self,
         *,
@@ -262,14 +270,48 @@ class PeerFrame(_message.Message):
         ballots: _abc.Iterable[Global___Ballot] | None = ...,
         standing: Global___Standing | None = ...,
         trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        publications: _abc.Iterable[Global___Publication] | None = ...,
+        publications_delivered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerFrame: _TypeAlias = PeerFrame  # noqa: Y015
+
+@_typing.final
+class Publication(_message.Message):
+    """A message that a Redis client has published on the sender, for the subscribers on the receiver."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    CHANNEL_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SHARDED_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The publisher's keyspace, in which a subscriber needs the right to read the channel."""
+    channel: _builtins.bytes
+    message: _builtins.bytes
+    sharded: _builtins.bool
+    """Published by SPUBLISH."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        channel: _builtins.bytes = ...,
+        message: _builtins.bytes = ...,
+        sharded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "keyspace", b"keyspace", "message", b"message", "sharded", b"sharded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Publication: _TypeAlias = Publication  # noqa: Y015
 
 @_typing.final
 class Standing(_message.Message):

@@ -183,6 +183,7 @@ class Server:
                 reply=self._inbound.reply,
                 overrides=self._overrides,
             )
+            self._redis.host.relay.queues = self._links.publication_queues
             self._watchdog.start()
             try:
                 await self._serve(stop)
@@ -257,6 +258,7 @@ class Server:
             self._limits,
             overrides=self._overrides,
             check_pause=self._watchdog.check,
+            on_publications=self._redis.host.relay.receive,
         )
         self._peers = PeerService(self._inbound, pump, tls=self._tls)
         self.identity.attach(pump)

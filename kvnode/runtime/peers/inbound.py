@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -43,14 +43,18 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
-from kvnode.runtime.peers.codec import PeerCodec, parse_frame, parse_hello
+from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity, new_hello
 from kvnode.runtime.peers.link import BULK, LINK, payload
+from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
 from kvproto import peer_pb2
 from kvproto.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
+
+OnPublications = Callable[[Sequence[Publication], Callable[[], None]], None]
+"""Delivers a batch of published messages, and then calls its second argument."""
 
 
 class InboundLink:
@@ -73,6 +77,9 @@ class InboundLink:
         self.received_us = service.clock.now_us()
         self.needs_topology = False
         self.needs_heartbeat = False
+        self.has_undelivered_batch = False
+        """Whether a batch of published messages has arrived, and has not been confirmed."""
+        self._needs_delivery_report = False
         self.echo = 0
         """The sequence number of the last heartbeat that was received and not yet answered."""
         self.reader: Reader | None = None
@@ -111,6 +118,11 @@ class InboundLink:
         self.needs_heartbeat = True
         self.outgoing.force_frame()
 
+    def confirm_publications(self) -> None:
+        """Report that the batch of published messages has been delivered."""
+        self.has_undelivered_batch, self._needs_delivery_report = False, True
+        self.outgoing.force_frame()
+
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)
         frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
@@ -119,7 +131,9 @@ class InboundLink:
             frame.heartbeat.reply = True
             frame.heartbeat.echo, self.echo = self.echo, 0
             frame.heartbeat.draining = self._service.is_draining
-        self.needs_topology = self.needs_heartbeat = False
+        if self._needs_delivery_report:
+            frame.publications_delivered = True
+        self.needs_topology = self.needs_heartbeat = self._needs_delivery_report = False
         return self._service.codec.encode(frame, messages)
 
 
@@ -160,6 +174,7 @@ class InboundLinks:
         overrides: Replaces the topology's addresses of some peers.
         check_pause: Called before each frame is read. It calls `end_streams` if the process has
             been paused.
+        on_publications: Receives the messages that Redis clients have published on other nodes.
     """
 
     def __init__(
@@ -171,6 +186,7 @@ class InboundLinks:
         *,
         overrides: Mapping[str, str] | None = None,
         check_pause: Callable[[], None] = lambda: None,
+        on_publications: OnPublications = lambda _, confirm: confirm(),
     ) -> None:
         self.identity = identity
         self.codec = codec
@@ -178,6 +194,7 @@ class InboundLinks:
         self.clock = pump.clock
         self._pump = pump
         self._check_pause = check_pause
+        self._on_publications = on_publications
         self._overrides = overrides or {}
         self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
         self.is_draining = False
@@ -389,7 +406,15 @@ class InboundLinks:
             or frame.ballots
         ):
             self._take_background_requests(accepted, frame)
+        if frame.publications:
+            self._take_publications(accepted, frame)
         return self._pump.is_crowded
+
+    def _take_publications(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        if accepted.has_undelivered_batch:
+            raise BadFrame("published messages arrived before the previous ones were confirmed")
+        accepted.has_undelivered_batch = True
+        self._on_publications(decode_publications(frame), accepted.confirm_publications)
 
     def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         """Submit a frame's replica reads, replica writes and forwarded writes, or reject them."""

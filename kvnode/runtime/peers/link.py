@@ -25,6 +25,7 @@ from kvnode.core.background_messages import (
     SETTLE_REQUESTS,
     SETTLE_RESPONSES,
 )
+from kvnode.core.features import FeatureLevel
 from kvnode.core.liveness.clock_skew import PeerClockReport
 from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
@@ -44,8 +45,9 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.identity import NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import judge
+from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.settling_codec import payload as settling
 from kvnode.runtime.pump import Pump
 from kvproto import peer_pb2
@@ -148,7 +150,9 @@ class Link:
         """Start sending. The transport calls this once `Peer.on_hello` has accepted the peer."""
         self.outgoing = outgoing
         self._known_epoch = self._peer.epoch
-        if not self.is_bulk:
+        if self.is_bulk:
+            self._peer.publications.resume()
+        else:
             self._peer.on_opened()
 
     def on_closed(self) -> None:
@@ -173,6 +177,11 @@ class Link:
             self._is_beat_due = True
             self.outgoing.force_frame()
 
+    def request_frame(self) -> None:
+        """Write a frame soon, even if no request is queued."""
+        if self.outgoing is not None:
+            self.outgoing.force_frame()
+
     def end(self) -> None:
         """End the stream even if requests are in flight. It then reconnects."""
         if self.stream is not None:
@@ -188,6 +197,8 @@ class Link:
             self._is_beat_due = False
             frame.heartbeat.wall_ms = peer.pump.clock.wall_ms()
             frame.heartbeat.seq = peer.begin_beat()
+        if self.is_bulk and peer.publications.waiting:
+            peer.publications.fill(frame)
         if (tracing := peer.pump.tracing).open:
             tracing.propagate(frame, messages)
         return peer.codec.encode(frame, messages)
@@ -221,6 +232,9 @@ class Peer:
         self.link = Link(self, LINK)
         self.bulk = Link(self, BULK)
         self.in_flight = InFlight()
+        self.publications = PublicationQueue(pump.clock, self.bulk.request_frame)
+        self.knows_publications = False
+        """Whether the release in the peer's latest handshake delivers published messages."""
         self._report = report
         self._detector = detector
         self._clock = pump.clock
@@ -297,6 +311,9 @@ class Peer:
         self.identity.on_hello(frame.hello)
         self.identity.on_linked(frame)
         self._incarnation = frame.hello.incarnation
+        self.knows_publications = level_of(frame.hello) >= FeatureLevel.PUBLICATIONS
+        if not self.knows_publications:
+            self.publications.clear(is_stream_lost=False)
         self.clock.forget()
         self._note_clock(frame.hello.wall_ms)
 
@@ -313,6 +330,7 @@ class Peer:
 
         It is not known which of the unanswered requests were on the lost stream.
         """
+        self.publications.clear(is_stream_lost=link.is_bulk)
         if link.is_bulk:
             self.link.end()
         else:
@@ -333,6 +351,8 @@ class Peer:
             self.on_heartbeat(frame.heartbeat.wall_ms, frame.heartbeat.echo)
             if frame.heartbeat.draining:
                 self._report(self._detector.on_leaving(self.number, self._clock.now_us()))
+        if frame.publications_delivered:
+            self.publications.on_delivered()
         replies = self.codec.replies(self.number, frame)
         if replies.writes or replies.reads or replies.forwards:
             self.pump.submit(replies)  # Submit first, because a client may be waiting.

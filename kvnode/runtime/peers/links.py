@@ -31,6 +31,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import REQUESTS, Peer
+from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.pump import Pump
 
 log = logging.getLogger(__name__)
@@ -116,6 +117,13 @@ class Links:
             self._reply(node, [one for one in messages if type(one) not in REQUESTS])
         elif (peer := self.peers.get(node)) is not None:
             peer.send(messages)
+
+    def publication_queues(self) -> list[PublicationQueue]:
+        """Return the queues of the linked peers whose release delivers published messages."""
+        peers = self.peers.values()
+        return [
+            peer.publications for peer in peers if peer.knows_publications and peer.link.is_open
+        ]
 
     def beat(self, nodes: Iterable[NodeNumber] | None = None) -> None:
         """Send a heartbeat to some peers, or to all. A reply carries any newer topology."""

@@ -70,8 +70,8 @@ class RedisService:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no command is running."""
-        return not self._driver.running
+        """Whether no command is running, and no published message waits to be sent."""
+        return not self._driver.running and self.host.relay.is_idle
 
     def accept(
         self,

@@ -15,6 +15,7 @@ from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
 
 
@@ -33,7 +34,13 @@ class Host:
     """Reports an unexpected exception in the command with this name."""
     sessions: dict[int, Session] = field(default_factory=dict)
     """The sessions of all open connections, by id."""
-    broker: Broker = field(default_factory=Broker)
+    relay: Relay = field(default_factory=Relay)
+    """Publishes messages to the whole cluster."""
+
+    @property
+    def broker(self) -> Broker:
+        """The subscriptions on this node."""
+        return self.relay.broker
 
 
 class Client(Output, Protocol):

@@ -1,8 +1,8 @@
 """The commands that publish messages and subscribe to them.
 
-Every command here runs alone in its pipeline and never waits. A message is therefore published
-after the earlier writes of its connection have been acknowledged, and a subscription's confirmation
-is written before the event loop can deliver a message for it.
+Every command here runs alone in its pipeline, so a message is published only after the earlier
+writes of its connection have been acknowledged. Subscribing never waits, so its confirmation is
+written before the event loop can deliver a message for it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Final
 
 from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.principals import denial
+from kvnode.runtime.peers.publications import Publication
 from kvnode.runtime.redis.broker import (
     CHANNEL_BYTES_MAX,
     CONNECTION_SUBSCRIPTIONS_MAX,
@@ -22,6 +23,7 @@ from kvnode.runtime.redis.dispatch import wrong_arity
 from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, shown
 from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import Allowed, Availability, command
 
 SENTINEL_CHANNELS: Final = frozenset(
@@ -55,17 +57,17 @@ _THIS_NODE = "The reply covers only the subscribers on this node, as in Redis Cl
     differences=f"{_PUBLISHING} Sentinel's channels, such as `+switch-master`, are refused. A "
     "RESP 3 client that has subscribed to the channel gets its own message before the reply.",
 )
-def publish(session: Session, arguments: list[bytes]) -> Reply:
+def publish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Send a message to the subscribers of a channel, on all nodes."""
     if arguments[1] in SENTINEL_CHANNELS:
         raise CommandError(f"the channel '{shown(arguments[1])}' is reserved for Sentinel events")
-    return _publish(session, Kind.CHANNEL, arguments[1], arguments[2])
+    return (yield from _publish(session, arguments[1], arguments[2], is_sharded=False))
 
 
 @command("SPUBLISH", 3, availability=Availability.REACHABLE, differences=_PUBLISHING)
-def spublish(session: Session, arguments: list[bytes]) -> Reply:
+def spublish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Send a message to the subscribers of a shard channel, on all nodes."""
-    return _publish(session, Kind.SHARD_CHANNEL, arguments[1], arguments[2])
+    return (yield from _publish(session, arguments[1], arguments[2], is_sharded=True))
 
 
 @command(
@@ -152,13 +154,14 @@ def pubsub_numpat(session: Session, _: list[bytes]) -> Reply:
     return len(session.host.broker.names(Kind.PATTERN))
 
 
-def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> int:
+def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bool) -> Steps[int]:
     _require_size("a channel name", channel, CHANNEL_BYTES_MAX)
     _require_size("a message", message, MESSAGE_BYTES_MAX)
     if not (user := _user(session)).may(Role.WRITE, session.keyspace, channel):
         action = f"publish on this channel in keyspace {session.keyspace}"
         raise CommandError(denial(user, action), "NOPERM")
-    return session.host.broker.publish_locally(channel, message, session.keyspace, kind)
+    publication = Publication(session.keyspace, channel, message, is_sharded)
+    return (yield from session.host.relay.publish(publication))
 
 
 def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:

@@ -1,0 +1,77 @@
+"""Publish and subscribe across real nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
+from kvnode.runtime.redis.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
+from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.resp import RespClient
+
+pytestmark = pytest.mark.slow
+
+
+def connect(nodes: Nodes, name: str) -> RespClient:
+    return RespClient(nodes.node(name).address)
+
+
+def test_messages_reach_every_node_in_order_and_only_local_subscribers_are_counted(trio):
+    with (
+        connect(trio, "n1") as publisher,
+        connect(trio, "n1") as near,
+        connect(trio, "n2") as far,
+        connect(trio, "n3") as by_pattern,
+    ):
+        near("SUBSCRIBE ordered")
+        far("SUBSCRIBE ordered")
+        far("SSUBSCRIBE ordered")
+        by_pattern("PSUBSCRIBE order*")
+        messages = [
+            b"%d" % number + bytes(100_000 * (number % 500 == 0)) for number in range(3_000)
+        ]
+        assert set(publisher.pipeline([("PUBLISH", "ordered", each) for each in messages])) == {1}
+        for subscriber in (near, far, by_pattern):
+            assert [subscriber.receive()[-1] for _ in messages] == messages
+        assert publisher("SPUBLISH ordered last") == 0
+        assert far.receive() == [b"smessage", b"ordered", b"last"]
+
+
+def test_subscriber_on_another_node_reads_the_write_that_a_message_announces(trio):
+    with (
+        connect(trio, "n1") as publisher,
+        connect(trio, "n2") as subscriber,
+        connect(trio, "n3") as reader,
+    ):
+        subscriber("SUBSCRIBE results")
+        for number in range(20):
+            replies = publisher.pipeline([("SET", number, "done"), ("PUBLISH", "results", number)])
+            assert replies == [b"OK", 0]
+            assert reader("GET", subscriber.receive()[2]) == b"done"
+
+
+def test_subscriber_that_does_not_read_is_disconnected(trio):
+    with connect(trio, "n1") as publisher, connect(trio, "n1") as subscriber:
+        subscriber("SUBSCRIBE flood")
+        sent = 0
+        while publisher("PUBLISH", "flood", bytes(MESSAGE_BYTES_MAX)):
+            sent += MESSAGE_BYTES_MAX
+            assert sent < 4 * SUBSCRIBER_BACKLOG_BYTES
+        assert sent > SUBSCRIBER_BACKLOG_BYTES > QUEUE_BYTES_MAX
+        assert "slow_subscriber_disconnected" in trio.log("n1")
+        assert publisher("SET after flood") == b"OK"
+
+
+def test_messages_flow_while_a_node_is_dead_and_reach_it_again_after_its_restart(cluster):
+    nodes = cluster(3, settings=NO_SUSPICION)
+    with connect(nodes, "n1") as publisher, connect(nodes, "n2") as subscriber:
+        subscriber("SUBSCRIBE news")
+        nodes.kill("n3")
+        publisher("PUBLISH news missed")
+        assert subscriber.receive()[2] == b"missed"
+        nodes.start("n3")
+        nodes.wait_linked()
+        with connect(nodes, "n3") as returned:
+            returned("SUBSCRIBE news")
+            publisher("PUBLISH news back")
+            assert returned.receive()[2] == subscriber.receive()[2] == b"back"
