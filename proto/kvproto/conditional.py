@@ -4,7 +4,8 @@ In a frame, a conditional operation is a write with the flag PUT_CONDITIONAL. Th
 holds the encoded request, and the result's `number` column holds the encoded result. Nodes without
 conditional operations reject the flag, so they never mistake such a request for a plain put.
 
-    request  u8 action | u8 condition | u8 flags (1: first attempt, 2: exclusive, 4: keep TTL) |
+    request  u8 action | u8 condition | u8 flags (1: first attempt, 2: exclusive, 4: keep TTL,
+             8: raw, 16: absolute TTL) |
              u64 version | u64 TTL ms | i64 amount | u32 bytes of `expected` | expected | value
     result   u8 verdict | u8 flags (1: has a value) | u64 version | u64 expires ms | value
 
@@ -19,7 +20,7 @@ from typing import NamedTuple
 
 _REQUEST = struct.Struct("<BBBQQqI")
 _RESULT = struct.Struct("<BBQQ")
-_FIRST, _EXCLUSIVE, _KEEP_TTL = 1, 2, 4
+_FIRST, _EXCLUSIVE, _KEEP_TTL, _RAW, _ABSOLUTE = 1, 2, 4, 8, 16
 
 NUMBER_MIN, NUMBER_MAX = -(1 << 63), (1 << 63) - 1
 """The range of the numbers that `Action.ADD` works with."""
@@ -70,6 +71,11 @@ class Verdict(IntEnum):
     timestamp. If this was the only attempt, the client repeats the operation with a new write id
     and a timestamp above the result's `version`. Otherwise an earlier attempt may have succeeded.
     """
+    UNSUITABLE = 5
+    """This attempt was not applied, because Paxos cannot decide the key: it is a counter, or has
+    siblings that its keyspace preserves. The result has the value that a plain get would return,
+    and the record's latest timestamp as its `version`. Only a request with `is_raw` gets this.
+    """
 
 
 class ConditionalRequest(NamedTuple):
@@ -93,6 +99,12 @@ class ConditionalRequest(NamedTuple):
     """Whether an existing value's expiry, or its lack of one, is kept. `ttl_ms` then applies only
     if the key is absent.
     """
+    is_raw: bool = False
+    """Whether the caller handles every stored form itself. The manifest of a large value then
+    counts as an ordinary value, and a key that would be refused gets the verdict UNSUITABLE.
+    """
+    is_ttl_absolute: bool = False
+    """Whether `ttl_ms` is the expiry in ms since 1970, and not a lifetime."""
 
 
 class ConditionalResult(NamedTuple):
@@ -114,8 +126,10 @@ class ConditionalResult(NamedTuple):
 
 def encode_request(request: ConditionalRequest) -> bytes:
     """Encode a request for the `value` column of a frame."""
-    action, condition, value, version, expected, ttl_ms, amount, first, exclusive, keep = request
+    action, condition, value, version, expected, ttl_ms, amount = request[:7]
+    first, exclusive, keep, raw, absolute = request[7:]
     flags = first * _FIRST | exclusive * _EXCLUSIVE | keep * _KEEP_TTL
+    flags |= raw * _RAW | absolute * _ABSOLUTE
     head = _REQUEST.pack(action, condition, flags, version, ttl_ms, amount, len(expected))
     return b"".join((head, expected, value))
 
@@ -132,11 +146,12 @@ def decode_request(data: bytes) -> ConditionalRequest:
     except (struct.error, ValueError) as exc:
         raise MalformedConditional(f"malformed conditional request: {exc}") from exc
     end = _REQUEST.size + size
-    if end > len(data) or flags & ~(_FIRST | _EXCLUSIVE | _KEEP_TTL):
+    if end > len(data) or flags & ~(_FIRST | _EXCLUSIVE | _KEEP_TTL | _RAW | _ABSOLUTE):
         raise MalformedConditional("malformed conditional request: wrong length or unknown flags")
     return ConditionalRequest(
         action, condition, data[end:], version, data[_REQUEST.size : end], ttl_ms, amount,
-        flags & _FIRST != 0, flags & _EXCLUSIVE != 0, flags & _KEEP_TTL != 0,
+        flags & _FIRST != 0, flags & _EXCLUSIVE != 0, flags & _KEEP_TTL != 0, flags & _RAW != 0,
+        flags & _ABSOLUTE != 0,
     )  # fmt: skip
 
 

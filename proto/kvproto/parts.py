@@ -35,6 +35,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from kvproto.reserved import HIDDEN_KEY_MARK
 from kvproto.reserved import MANIFEST_MARK as MANIFEST_MARK
 from kvproto.reserved import MARK as MARK
 
@@ -46,7 +47,7 @@ limits. If a cluster's `value_bytes` limit is below this, parts have that size i
 """
 
 _PLAIN = MARK + b"plain\0"
-_PART_KEY = b"\0kvnode.part\0"
+_PART_KEY = HIDDEN_KEY_MARK
 _MANIFEST = struct.Struct(">BQII32s")
 MANIFEST_BYTES = len(MANIFEST_MARK) + _MANIFEST.size
 _FORMAT = 1
@@ -110,6 +111,10 @@ class Manifest:
         id_ = self._id(key)
         for index in range(self.count):
             yield _PART_KEY + id_ + _INDEX.pack(index)
+
+    def part(self, key: bytes, index: int) -> bytes:
+        """Return the key of one part. `key` is the value's key."""
+        return _PART_KEY + self._id(key) + _INDEX.pack(index)
 
     def card(self, key: bytes) -> bytes:
         """Return the key of the card, the record that points from the parts back to the value's

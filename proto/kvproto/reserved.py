@@ -1,5 +1,17 @@
-"""The prefixes that kvnode reserves in stored values. kvproto.parts describes their use."""
+"""The prefixes that kvnode reserves in keys and values. kvproto.parts describes their use."""
 
 MARK = b"\0kvnode."
 MANIFEST_MARK = MARK + b"parts\0"
 """The start of a value that describes a large value which is stored in parts."""
+
+HIDDEN_KEY_MARK = b"\0kvnode.part\0"
+"""The start of the keys that scans, counts and exports leave out."""
+LEASE_KEY_MARK = HIDDEN_KEY_MARK + b"lease\0"
+"""The start of the key of a lease, which a node holds while it rewrites a counter."""
+LEASE_KEY_BYTES = len(LEASE_KEY_MARK) + 24
+"""The key of a part or a card is longer, so it cannot be mistaken for that of a lease."""
+
+
+def is_lease_key(key: bytes) -> bool:
+    """Return whether a key is reserved for a lease."""
+    return len(key) == LEASE_KEY_BYTES and key.startswith(LEASE_KEY_MARK)

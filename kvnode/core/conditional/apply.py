@@ -27,7 +27,7 @@ from kvproto.conditional import (
     ConditionalResult,
     Verdict,
 )
-from kvproto.expiry import NEVER
+from kvproto.expiry import NEVER, stored_expiry
 
 _NUMBER_DIGITS = len(str(NUMBER_MAX))
 
@@ -145,6 +145,8 @@ def _expiry(request: ConditionalRequest, state: Register, now_ms: int, default_t
     keeps_expiry = request.keep_ttl or (request.action is Action.ADD and not request.ttl_ms)
     if keeps_expiry and state.value is not None:
         return state.expires_ms
+    if request.is_ttl_absolute and request.ttl_ms:
+        return stored_expiry(request.ttl_ms)
     ttl_ms = request.ttl_ms or default_ttl_ms
     return 0 if ttl_ms in (0, NEVER) else min(now_ms + ttl_ms, EXPIRES_MS_MAX)
 

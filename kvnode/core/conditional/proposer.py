@@ -31,7 +31,13 @@ from kvnode.core.conditional.apply import Attempt, apply_batch
 from kvnode.core.conditional.failures import failure_of
 from kvnode.core.conditional.queues import Environment, KeyQueues, Reason
 from kvnode.core.conditional.quorums import Quorum, quorums_of
-from kvnode.core.conditional.register import current_version, propose, register_of, without_closed
+from kvnode.core.conditional.register import (
+    current_version,
+    propose,
+    register_of,
+    unsuitable,
+    without_closed,
+)
 from kvnode.core.conditional.round import Call, Phase, Round
 from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
@@ -61,7 +67,7 @@ from kvnode.core.versions.paxos_note import ballot_of, make_ballot, split_ballot
 from kvnode.core.versions.record import Encoded, metadata_of
 from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.operation import InvalidWrite
-from kvproto.conditional import Action, Verdict, encode_result
+from kvproto.conditional import Action, ConditionalResult, Verdict, encode_result
 
 BATCH_MAX = 128
 """The maximum number of operations on one key that one round decides."""
@@ -180,7 +186,7 @@ class KeyProposer:
         replica = self._replica
         self.queues.expire(round_, self._replica.topology)
         round_.drop_answered()
-        round_.size = min(len(round_.calls), BATCH_MAX)
+        round_.take_batch(BATCH_MAX)
         keyspace = replica.topology.stored(keyspace_of(round_.key))
         if not round_.calls:
             self.queues.close(round_)
@@ -332,9 +338,9 @@ class KeyProposer:
             return False
         site = replica.site(key)
         try:
-            current = current_version(record, keyspace.resolve, site)
+            current = current_version(record, keyspace.resolve, site, is_raw=round_.is_raw)
         except InvalidWrite as exc:
-            self.queues.give_up(round_, (ErrorCode.INVALID_REQUEST, str(exc)))
+            self._refuse_batch(round_, str(exc), unsuitable(record, keyspace.resolve, site))
             return True
         applied = apply_batch(
             register_of(record, current, replica.marks.of(round_.partition).reaped, site),
@@ -353,6 +359,16 @@ class KeyProposer:
             log_losers(replica, key, record, current, site.now_ms)
         self._accept(round_, held, propose(key, record, applied.state, round_.ballot, site))
         return True
+
+    def _refuse_batch(self, round_: Round, why: str, raw_result: ConditionalResult) -> None:
+        """Answer a batch whose key is unsuitable for it, and go on with the next batch."""
+        for call in round_.calls[: round_.size]:
+            if call.attempt.request.is_raw and not call.is_proposed:
+                result = PutResult(call.write.id, b"", (), 0, 0, encode_result(raw_result))
+                self.queues.answer(call, result)
+            else:
+                self.queues.answer(call, failure_of(call, ErrorCode.INVALID_REQUEST, why))
+        self._end_batch(round_)
 
     def _is_chosen(self, round_: Round) -> bool:
         """Return whether the replies to PREPARE show that the local version has been chosen.
@@ -417,6 +433,9 @@ class KeyProposer:
                 call, PutResult(call.write.id, context, acked, 0, 0, encode_result(result))
             )
             self.stats.failed_conditions += result.verdict in (Verdict.FAILED, Verdict.UNRECORDED)
+        self._end_batch(round_)
+
+    def _end_batch(self, round_: Round) -> None:
         del round_.calls[: round_.size]
         round_.failures, round_.results = 0, []
         if round_.calls:

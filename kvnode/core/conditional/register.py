@@ -31,6 +31,7 @@ from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import decide, is_conflict
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.operation import InvalidWrite, Site
+from kvproto.conditional import ConditionalResult, Verdict
 from kvproto.reserved import MANIFEST_MARK
 
 _EARLIEST = timestamp(1)
@@ -49,8 +50,12 @@ class Register(NamedTuple):
     receipts: bytes
 
 
-def current_version(record: Record, resolve: Resolve, site: Site) -> Version | None:
+def current_version(
+    record: Record, resolve: Resolve, site: Site, *, is_raw: bool = False
+) -> Version | None:
     """Return the version that holds the key's current value, or None if the record is empty.
+
+    With `is_raw`, that value may be the manifest of a large value.
 
     Raises:
         InvalidWrite: Conditional operations cannot work on this key.
@@ -62,12 +67,28 @@ def current_version(record: Record, resolve: Resolve, site: Site) -> Version | N
     current = record.versions[0]
     if len(record.versions) > 1:
         current = _among_siblings(record, resolve, site.now_ms)
-    if current.value.startswith(MANIFEST_MARK) and not current.is_absence(site.now_ms):
+    is_large = current.value.startswith(MANIFEST_MARK) and not current.is_absence(site.now_ms)
+    if is_large and not is_raw:
         raise InvalidWrite(
             "the key holds a large value that is stored in parts, which conditional calls cannot "
             "read or replace"
         )
     return current
+
+
+def unsuitable(record: Record, resolve: Resolve, site: Site) -> ConditionalResult:
+    """Return the result of a raw request for a key that `current_version` has refused."""
+    shown = decide(record, owners=(), unanswered=0, now_ms=site.now_ms, resolve=resolve).winner
+    assert shown is not None
+    latest = max(_plausible_stamps(record, site), default=0)
+    if shown.is_absence(site.now_ms):
+        return ConditionalResult(Verdict.UNSUITABLE, latest)
+    return ConditionalResult(Verdict.UNSUITABLE, latest, shown.value, shown.expires_ms)
+
+
+def _plausible_stamps(record: Record, site: Site) -> list[int]:
+    # A timestamp far in the future came from a wrong clock. No request could exceed it.
+    return [stamp for stamp in map(latest_stamp, record.versions) if stamp < site.future]
 
 
 def without_closed(record: Record, closed: Ballot) -> Record:
@@ -108,9 +129,7 @@ def register_of(record: Record, current: Version | None, reaped: int, site: Site
     if is_proposal(current.extension):
         _, horizon, receipts = paxos_note_of(current.extension)
     else:
-        # A timestamp far in the future came from a wrong clock. No request could exceed it.
-        stamps = [stamp for stamp in map(latest_stamp, record.versions) if stamp < site.future]
-        horizon, receipts = max([reaped, *stamps]), b""
+        horizon, receipts = max([reaped, *_plausible_stamps(record, site)]), b""
     return Register(value, current.timestamp, current.expires_ms, horizon, receipts)
 
 

@@ -93,6 +93,19 @@ class Round:
         """The quorums that the current phase must reach."""
         return self.quorums[:1] if self.phase is Phase.PREPARE else self.quorums
 
+    @property
+    def is_raw(self) -> bool:
+        """Whether the operations of the current round are raw (`ConditionalRequest.is_raw`)."""
+        return self.size > 0 and self.calls[0].attempt.request.is_raw
+
+    def take_batch(self, most: int) -> None:
+        """Choose the operations that the next round decides.
+
+        They are all raw or all not, because the others must never see a manifest as a value.
+        """
+        kinds = [call.attempt.request.is_raw for call in self.calls[:most]]
+        self.size = kinds.index(not kinds[0]) if any(kinds) and not all(kinds) else len(kinds)
+
     def is_met_by(self, nodes: dict[NodeNumber, Encoded] | list[NodeNumber]) -> bool:
         """Return whether these replicas include every quorum that the current phase needs."""
         return all(quorum.count(nodes) >= quorum.size for quorum in self.needed)

@@ -1,7 +1,8 @@
 """Runs conditional calls for callers that are not on a client's stream.
 
 A caller that supplies a write id gets one attempt and its raw verdict. For any other caller, the
-node follows the client's rules of kvproto.conditional, so that only WON and FAILED are returned.
+node follows the client's rules of kvproto.conditional, so that only WON and FAILED are returned,
+and UNSUITABLE for a raw request.
 
 Invariants:
 - Only the first attempt under a write id is marked as such, and it is submitted once.

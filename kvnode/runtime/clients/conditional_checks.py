@@ -6,11 +6,11 @@ that sets a version but forgets the condition would otherwise get an uncondition
 
 from __future__ import annotations
 
-from kvnode.core.keys import StorageKey, is_part
+from kvnode.core.keys import StorageKey, decode_key, is_part
 from kvnode.runtime.clients.columns import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.conditional import Action, Condition, ConditionalRequest
-from kvproto.reserved import MANIFEST_MARK
+from kvproto.reserved import MANIFEST_MARK, is_lease_key
 
 
 def check_conditional(request: ConditionalRequest, key: StorageKey, *, value_bytes: int) -> None:
@@ -25,11 +25,11 @@ def check_conditional(request: ConditionalRequest, key: StorageKey, *, value_byt
             raise InvalidOperation(
                 f"{name} must be at most {value_bytes:,} bytes, got {len(value):,}"
             )
-    if is_part(key):
+    if is_part(key) and not is_lease_key(decode_key(key).partition_part):
         raise InvalidOperation(
             "the key is reserved for the parts of large values, which have no conditional calls"
         )
-    if request.value.startswith(MANIFEST_MARK):
+    if request.value.startswith(MANIFEST_MARK) and not request.is_raw:
         raise InvalidOperation(
             "the value is the manifest of a large value, which conditional calls cannot store"
         )
@@ -45,6 +45,7 @@ def _check_fields(request: ConditionalRequest) -> None:
         ("value", request.value, action is Action.PUT),
         ("TTL", request.ttl_ms, action in (Action.PUT, Action.ADD)),
         ("keep_ttl", request.keep_ttl, action in (Action.PUT, Action.ADD)),
+        ("absolute TTL", request.is_ttl_absolute, action in (Action.PUT, Action.ADD)),
         ("amount", request.amount, action is Action.ADD),
     ):
         if value and not is_used:

@@ -84,7 +84,7 @@ class Decision(NamedTuple):
     """The result of a conditional call. `ConditionalResult` documents the first four fields."""
 
     verdict: Verdict
-    """WON or FAILED, unless the caller has supplied a write id."""
+    """WON, FAILED or, for a raw request, UNSUITABLE, unless the caller has supplied a write id."""
     version: int
     value: bytes | None
     expires_ms: int

@@ -20,9 +20,16 @@ def integer(argument: bytes, error: str = NOT_AN_INTEGER) -> int:
     Raises:
         CommandError: The argument is not such an integer. `error` is the message.
     """
-    if _INTEGER.fullmatch(argument) and INT64_MIN <= (number := int(argument)) <= INT64_MAX:
+    if (number := integer_or_none(argument)) is None:
+        raise CommandError(error)
+    return number
+
+
+def integer_or_none(text: bytes) -> int | None:
+    """Parse an integer as `integer` does, but return None if the text is not one."""
+    if _INTEGER.fullmatch(text) and INT64_MIN <= (number := int(text)) <= INT64_MAX:
         return number
-    raise CommandError(error)
+    return None
 
 
 def syntax_error() -> CommandError:

@@ -14,6 +14,7 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
+from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
@@ -32,6 +33,10 @@ class Host:
     wall_ms: Callable[[], int]
     on_bug: Callable[[str, Exception], None]
     """Reports an unexpected exception in the command with this name."""
+    key_queues: KeyQueues = field(default_factory=KeyQueues)
+    """Orders the commands that rewrite the same key."""
+    large_bytes: int = 0
+    """The total size of the large values that commands are reading or building."""
     sessions: dict[int, Session] = field(default_factory=dict)
     """The sessions of all open connections, by id."""
     relay: Relay = field(default_factory=Relay)

@@ -5,7 +5,10 @@ from __future__ import annotations
 from kvnode.runtime.redis.commands import (
     cluster,
     connection,
+    counters,
     databases,
+    expiry,
+    keys,
     pubsub,
     scans,
     sentinel,
@@ -15,6 +18,9 @@ from kvnode.runtime.redis.commands import (
 
 GROUPS = {
     "Strings": strings,
+    "Counters": counters,
+    "Expiry": expiry,
+    "Keys": keys,
     "Databases": databases,
     "Listing keys": scans,
     "Transactions": transactions,

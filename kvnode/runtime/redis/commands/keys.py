@@ -1,0 +1,157 @@
+"""The commands that find, delete, copy and rename keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from kvnode.core.messages import GetResult
+from kvnode.core.writes.put import Delete, Put
+from kvnode.runtime.clients.requests import Read, Write
+from kvnode.runtime.redis.arguments import syntax_error
+from kvnode.runtime.redis.commands.databases import select
+from kvnode.runtime.redis.replies import OK, CommandError, Reply, Status
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps, execute, write_all
+from kvnode.runtime.redis.table import (
+    ALL_KEYS,
+    ONE_KEY,
+    READS,
+    READS_AND_WRITES,
+    TWO_KEYS,
+    WRITES,
+    Availability,
+    Handler,
+    Order,
+    command,
+)
+from kvnode.runtime.redis.values.access import checked, distinct, expiries_of, require
+from kvnode.runtime.redis.values.rewrites import Update, write_if
+from kvnode.runtime.redis.values.stored import content, store
+from kvproto.conditional import Condition
+from kvproto.expiry import requested_expiry
+
+_STRING, _NONE = Status("string"), Status("none")
+
+
+def _deletes(name: str) -> Callable[[Handler], Handler]:
+    return command(
+        name, -2, keys=ALL_KEYS, roles=WRITES, order=Order.WRITE,
+        availability=Availability.READ_AND_WRITE,
+        differences="The reply counts the keys that a read found just before the deletion, so two "
+        "concurrent commands can both return 1. Use GETDEL to choose a winner. The keys are "
+        "deleted one by one. The right to write is enough, although the reply shows whether the "
+        "keys existed.",
+    )  # fmt: skip
+
+
+@_deletes("UNLINK")
+@_deletes("DEL")
+def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Delete keys, and return how many of them existed."""
+    keys = distinct(arguments[1:])
+    found = yield from expiries_of(session, keys)
+    # A key that seems absent gets a tombstone too, because its value may still be in a hint.
+    yield from write_all([Write(session.keyspace, key, Delete()) for key in keys])
+    return len(found)
+
+
+@command(
+    "TOUCH", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
+    differences="It is the same as EXISTS, because kvnode never evicts keys.",
+)  # fmt: skip
+@command("EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ)
+def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return how many of the given keys exist."""
+    found = yield from expiries_of(session, distinct(arguments[1:]))
+    return sum([key in found for key in arguments[1:]])
+
+
+@command(
+    "TYPE", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
+    differences="The type is always `string`. Redis commands do not see kvnode's collections.",
+)  # fmt: skip
+def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Return the type of a key's value."""
+    return _STRING if (yield from expiries_of(session, [checked(arguments[1])])) else _NONE
+
+
+@command(
+    "RENAME", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    availability=Availability.READ_AND_WRITE,
+    differences="It reads the key, writes the new key and then deletes the old one, which is not "
+    "atomic. Other clients can see both keys, two concurrent commands can both succeed, and a "
+    "write to the old key in between is lost. After an UNCERTAIN error both keys may exist.",
+)  # fmt: skip
+def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Rename a key, and replace any key with the new name."""
+    yield from _move(session, arguments[1], arguments[2], replaces=True)
+    return OK
+
+
+@command(
+    "RENAMENX", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    differences="Only one command can create the new key. Otherwise the differences of RENAME "
+    "apply.",
+)  # fmt: skip
+def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Rename a key if no key has the new name."""
+    return (yield from _move(session, arguments[1], arguments[2], replaces=False))
+
+
+@command(
+    "COPY", -3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    differences="Reading the source and writing the destination are separate steps. With REPLACE, "
+    "the write is a plain one and needs no majority. Both keys need both rights. DB takes what "
+    "SELECT takes.",
+)  # fmt: skip
+def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Copy a key's value and TTL to another key."""
+    source, target, replaces = checked(arguments[1]), checked(arguments[2]), False
+    words, database = iter(arguments[3:]), None
+    for word in words:
+        if word.upper() == b"REPLACE":
+            replaces = True
+        elif word.upper() != b"DB" or (database := next(words, None)) is None:
+            raise syntax_error()
+    destination = replace(session)
+    if database is not None:
+        yield from select(destination, [b"SELECT", database])
+        for role in READS_AND_WRITES:
+            require(destination, role, target)
+    if (session.keyspace, source) == (destination.keyspace, target):
+        raise CommandError("source and destination objects are the same")
+    found = yield from execute(Read(session.keyspace, source))
+    if (value := (yield from content(session, source, found.value))) is None:
+        return 0
+    return (yield from _write_copy(destination, target, value, found, replaces=replaces))
+
+
+def _move(session: Session, source: bytes, target: bytes, *, replaces: bool) -> Steps[bool]:
+    checked(target)
+    found = yield from execute(Read(session.keyspace, checked(source)))
+    if found.value is not None and source == target:
+        return False
+    if (value := (yield from content(session, source, found.value))) is None:
+        raise CommandError("no such key")
+    if not (yield from _write_copy(session, target, value, found, replaces=replaces)):
+        return False
+    try:
+        yield from execute(Write(session.keyspace, source, Delete()))
+    except CommandError as error:
+        text = f"the new key was written, but the old one may still exist: {error}"
+        raise CommandError(text, "UNCERTAIN") from None
+    return True
+
+
+def _write_copy(
+    session: Session, key: bytes, value: bytes, original: GetResult, *, replaces: bool
+) -> Steps[bool]:
+    """Store a value with the expiry of its original. Return whether the key was written."""
+    # The parts of a large value belong to one key, so a copy needs its own.
+    stored = yield from store(session, key, value)
+    expires_ms = requested_expiry(original.expires_ms)
+    if not replaces:
+        return (yield from write_if(session, key, Condition.ABSENT, Update(stored, expires_ms)))
+    yield from execute(Write(session.keyspace, key, Put(stored, expires_ms)))
+    return True

@@ -1,0 +1,1 @@
+"""How the string commands read, store and rewrite the values of keys."""

@@ -1,0 +1,243 @@
+"""Changes a key depending on its current value, for commands such as SET NX, GETSET and APPEND.
+
+An ordinary key is changed by compare-and-set, which Paxos decides. Paxos cannot decide a counter,
+or siblings that a keyspace preserves, and answers UNSUITABLE. The command then takes the key's
+lease, reads again, and makes a plain write. See docs/internals/redis-strings.md.
+
+Invariants:
+- A command's change is applied at most once, and to the value from which it was computed.
+- A write under a lease is reported as done only if a majority of the key's replicas stored it
+  before the lease ended. The next holder therefore reads it.
+- The write of a later lease has a later timestamp, so a delayed put cannot undo it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvnode.core.constants import WRITE_ID_BYTES
+from kvnode.core.messages import Failure
+from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.users.rights import Role
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.put import Delete, Put
+from kvnode.runtime.clients.requests import ConditionalCall, Decision, Write, WriteResult
+from kvnode.runtime.clock import now_us
+from kvnode.runtime.redis.arguments import integer_or_none
+from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps, execute, wait
+from kvnode.runtime.redis.values import leases
+from kvnode.runtime.redis.values.access import require
+from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
+from kvproto.counter_writers import TOTAL_MAX
+from kvproto.expiry import requested_expiry, stored_expiry
+from kvproto.token import partition_of, token
+
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
+_READ = ConditionalRequest(Action.READ, is_raw=True)
+
+
+class Update(NamedTuple):
+    """The new state of a key."""
+
+    stored: bytes | None
+    """The bytes to store (kvnode.runtime.redis.values.stored), or None to delete the key."""
+    expires_ms: int = 0
+    """The expiry in ms since 1970, kvproto.expiry.NEVER, or 0 for the keyspace's default TTL."""
+    keeps_ttl: bool = False
+    """Whether a key that exists keeps its expiry instead."""
+
+
+Plan = Callable[[bytes | None], Steps[Update | None]]
+"""Computes the update from a key's stored bytes, or returns None to leave the key unchanged.
+
+It runs again after a conflict. Its last run is the one that has taken effect.
+"""
+
+
+def write_if(session: Session, key: bytes, condition: Condition, update: Update) -> Steps[bool]:
+    """Apply an update if the key is ABSENT, or PRESENT, or in any case (NONE).
+
+    Returns:
+        Whether the condition held.
+
+    Raises:
+        CommandError: The update failed, or its outcome is unknown.
+    """
+    seen = None
+    if update.stored is not None or condition is not Condition.ABSENT:
+        seen = yield from _call(session, key, _request(update)._replace(condition=condition))
+        if seen.verdict is not Verdict.UNSUITABLE:
+            return seen.verdict is Verdict.WON
+        if not holds(condition, seen.value):
+            return False  # SET NX on a live counter needs neither a turn nor a lease.
+
+    def plan(stored: bytes | None) -> Steps[Update | None]:
+        yield []
+        return update if holds(condition, stored) else None
+
+    return (yield from rewrite(session, key, plan))
+
+
+def holds(condition: Condition, stored: bytes | None) -> bool:
+    """Return whether a key with these stored bytes meets the condition ABSENT, PRESENT or NONE."""
+    return condition is Condition.NONE or (stored is None) == (condition is Condition.ABSENT)
+
+
+def rewrite(session: Session, key: bytes, plan: Plan) -> Steps[bool]:
+    """Apply the update that `plan` computes from a key's latest value.
+
+    Returns:
+        Whether `plan` asked for an update.
+
+    Raises:
+        CommandError: `plan` raised it, the update failed, or its outcome is unknown.
+    """
+    require(session, Role.READ, key)
+    # A command must be able to outlast the lease of a node that has died.
+    deadline_us = now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
+    with session.host.key_queues.join((session.keyspace, key)) as turn:
+        if not turn.is_set():
+            yield from wait(_await_turn(turn, deadline_us))
+        seen, backoff_s = None, _FIRST_BACKOFF_S
+        while now_us() < deadline_us:
+            seen = seen or (yield from _call(session, key, _READ))
+            if seen.verdict is not Verdict.UNSUITABLE:
+                if (update := (yield from plan(seen.value))) is None:
+                    return False
+                if _changes_nothing(seen, update):
+                    return True
+                seen = yield from _compare_and_set(session, key, seen, update)
+                if seen.verdict is Verdict.WON:
+                    return True
+                if seen.value is None and seen.version:
+                    seen = None  # A failure that is answered from its receipt has no value.
+            elif (lease := (yield from leases.acquire(session, key))) is None:
+                yield from wait(asyncio.sleep(random.uniform(0, backoff_s)))
+                backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
+            elif (is_updated := (yield from _with_lease(session, key, plan, lease))) is not None:
+                return is_updated
+            else:
+                seen = None
+    raise _contended()
+
+
+async def _await_turn(turn: asyncio.Event, deadline_us: int) -> None:
+    try:
+        await asyncio.wait_for(turn.wait(), (deadline_us - now_us()) / 1e6)
+    except TimeoutError:
+        raise _contended() from None
+
+
+def _contended() -> CommandError:
+    return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
+
+
+def _changes_nothing(seen: Decision, update: Update) -> bool:
+    return seen.value is None and update.stored is None
+
+
+# ---- by Paxos --------------------------------------------------------------------------------
+
+
+def _compare_and_set(
+    session: Session, key: bytes, seen: Decision, update: Update
+) -> Steps[Decision]:
+    condition = Condition.ABSENT if seen.value is None else Condition.VERSION
+    version = 0 if seen.value is None else seen.version
+    return _call(session, key, _request(update)._replace(condition=condition, version=version))
+
+
+def _request(update: Update) -> ConditionalRequest:
+    if update.stored is None:
+        return ConditionalRequest(Action.DELETE, is_raw=True)
+    return ConditionalRequest(
+        Action.PUT,
+        value=update.stored,
+        ttl_ms=update.expires_ms,
+        is_ttl_absolute=True,
+        keep_ttl=update.keeps_ttl,
+        is_raw=True,
+    )
+
+
+def _call(session: Session, key: bytes, request: ConditionalRequest) -> Steps[Decision]:
+    return execute(ConditionalCall(session.keyspace, key, request))
+
+
+# ---- under a lease ---------------------------------------------------------------------------
+
+
+def _with_lease(
+    session: Session, key: bytes, plan: Plan, lease: leases.Lease
+) -> Steps[bool | None]:
+    """Rewrite a key as `rewrite` does, and release its lease. Return None to start over."""
+    try:
+        seen = yield from _call(session, key, _READ)
+        is_leased_key = seen.verdict is Verdict.UNSUITABLE
+        update = (yield from plan(seen.value)) if is_leased_key else None
+        is_written = update is not None and not _changes_nothing(seen, update)
+        if update is not None and is_written:
+            if now_us() >= lease.ends_us:
+                raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
+            yield from _write(session, key, seen, update, max(lease.version, seen.version + 1))
+    except CommandError:
+        yield from leases.release(session, lease)
+        raise
+    if not (yield from leases.release(session, lease)) and is_written:
+        text = "the write was stored after the key's lease had ended, so another may overlap it"
+        raise CommandError(text, "UNCERTAIN")
+    return update is not None if is_leased_key else None
+
+
+def _write(
+    session: Session, key: bytes, seen: Decision, update: Update, timestamp: int
+) -> Steps[None]:
+    """Store an update with a plain write, on a majority of the key's replicas."""
+    topology = session.host.node.topology
+    if (keyspace := topology.keyspace(session.keyspace)) is None:
+        raise CommandError(f"keyspace {session.keyspace!r} does not exist")
+    if update.keeps_ttl and seen.value is not None:
+        update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
+    w = max(keyspace.w, keyspace.n // 2 + 1)
+    if (amount := _as_increment(keyspace, seen, update)) is not None:
+        write = Write(keyspace.name, key, Increment(b"%d" % amount, update.expires_ms), w=w)
+        again = write._replace(operation=Increment(b"0", update.expires_ms))
+    else:
+        operation = Delete() if update.stored is None else Put(update.stored, update.expires_ms)
+        write_id = os.urandom(WRITE_ID_BYTES)
+        write = Write(keyspace.name, key, operation, w=w, write_id=write_id, timestamp=timestamp)
+        again = write
+    partition = partition_of(token(keyspace.name, key), topology.partition_bits)
+    replicas = topology.current_replicas(partition, keyspace.n)
+    acked = {*(yield from execute(write)).acked}
+    if 2 * len(acked.intersection(replicas)) > len(replicas):
+        return
+    # A fallback node was faster than a replica, but the next holder reads only the replicas.
+    result: WriteResult | Failure
+    (result,) = yield [again._replace(w=keyspace.n)]
+    acked.update(() if isinstance(result, Failure) else result.acked)
+    if 2 * len(acked.intersection(replicas)) <= len(replicas):
+        text = "the write was stored, but a majority of the key's replicas have not confirmed it"
+        raise CommandError(text, "UNCERTAIN")
+
+
+def _as_increment(keyspace: Keyspace, seen: Decision, update: Update) -> int | None:
+    """Return the amount that turns a counter into its new value, or None if it needs a put.
+
+    A put would cancel the increments that arrive between the read and the write, which `GETSET key
+    0` is meant to keep. With an expiry an increment is unsafe, because it could restart the counter
+    from zero.
+    """
+    if seen.value is None or update.stored is None or keyspace.resolve is Resolve.SIBLINGS:
+        return None
+    has_default_ttl = not update.expires_ms and keyspace.ttl_s
+    if stored_expiry(seen.expires_ms) or stored_expiry(update.expires_ms) or has_default_ttl:
+        return None
+    old, new = integer_or_none(seen.value), integer_or_none(update.stored)
+    return None if old is None or new is None or abs(new - old) > TOTAL_MAX else new - old
