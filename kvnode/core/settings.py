@@ -167,6 +167,14 @@ class Limits:
         high=65_536,
         doc="Maximum number of client Pipeline streams on one node. Further streams are refused.",
     )
+    redis_connections: int = _limit(
+        10_000,
+        unit="connections",
+        low=1,
+        high=1 << 20,
+        doc="Maximum number of Redis connections on one node. Further connections are refused, "
+        "as they are when the process is near its limit on open files.",
+    )
     outbox_bytes: int = _limit(
         64 << 20,
         unit="bytes",

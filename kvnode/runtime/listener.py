@@ -33,8 +33,9 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
+from kvnode.runtime.redis.rejections import TOO_MANY_CLIENTS, plaintext_error
 from kvnode.runtime.relay import Relay
-from kvnode.runtime.sockets import listen
+from kvnode.runtime.sockets import host_of, listen
 from kvproto import frames
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ServerEnd
@@ -84,7 +85,8 @@ class Listener:
         on_crash: Called with an unexpected exception from a method, which is always a bug.
         gate: Requires TLS and authorizes callers. None admits everyone in plaintext.
         unauthenticated: The node's account of connections that have not authenticated.
-        limits: `clients_bytes` bounds the incomplete messages of all clients together.
+        partial_messages: Bounds the incomplete messages of all clients together.
+        web_port: The node's HTTP port, for the error that an HTTP request gets.
     """
 
     def __init__(
@@ -97,11 +99,13 @@ class Listener:
         on_crash: Callable[[BaseException], None],
         gate: Gate | None = None,
         unauthenticated: Unauthenticated | None = None,
-        limits: Limits | None = None,
+        partial_messages: PartialMessages | None = None,
+        web_port: int = 0,
     ) -> None:
         self.gate = gate
         self.unauthenticated = unauthenticated or Unauthenticated()
-        self.partial_messages = PartialMessages((limits or Limits()).clients_bytes)
+        self.partial_messages = partial_messages or PartialMessages(Limits().clients_bytes)
+        self.web_port = web_port
         self._streams = streams
         self._accept_redis = accept_redis
         self._behind = behind
@@ -185,13 +189,19 @@ class Listener:
         self._has_less.set()
 
     def turn_away(
-        self, transport: asyncio.Transport, ticket: Ticket, *, spare: int, files: int = 1
+        self,
+        transport: asyncio.Transport,
+        ticket: Ticket,
+        *,
+        spare: int,
+        files: int = 1,
+        error: bytes = b"",
     ) -> bool:
         """Abort a new connection if fewer than `spare` file descriptors remain; return True if
         aborted.
 
         If evicting unauthenticated connections can free the `files` descriptors that it needs,
-        those connections are evicted instead.
+        those connections are evicted instead. `error` is sent before the connection is aborted.
         """
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Estimate the descriptors in use. A new descriptor is the lowest free one, so all below it
@@ -204,6 +214,8 @@ class Listener:
         evict, reason = self.unauthenticated.evict_oldest, "the node is short of open files"
         if all(evict(reason, keep=ticket) for _ in range(files)):
             return False
+        if error:
+            transport.write(error)
         transport.abort()
         self._open.pop(transport, None)  # free its share for the next connection
         if self._loop.time() - self._logged_at >= _LOG_REPEAT_S:
@@ -257,7 +269,9 @@ class Listener:
 
     def serve_redis(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Serve a connection that speaks the Redis protocol."""
-        if not self.turn_away(transport, ticket, spare=_SPARE_FILES + _OWN_FILES):
+        spare = _SPARE_FILES + _OWN_FILES
+        if not self.turn_away(transport, ticket, spare=spare, error=TOO_MANY_CLIENTS):
+            self.part(transport)  # A stopping node closes it, and then waits for its last replies.
             self._accept_redis(transport, first, ticket, partial(self.leave, transport))
 
     def relay_to_grpc(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
@@ -363,6 +377,7 @@ class _NewConnection(asyncio.Protocol):
         self._ticket.close = self._evict
         self._received = b""
         self._reason = ""
+        self._is_refused = False
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -376,6 +391,8 @@ class _NewConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         listener, transport = self._listener, self._transport
         assert transport is not None
+        if self._is_refused:
+            return
         self._received += data
         if not self._ticket.hold(len(self._received)):
             self._received = b""
@@ -419,12 +436,15 @@ class _NewConnection(asyncio.Protocol):
         transport.close()
 
     def _refuse_plain(self, transport: asyncio.Transport, first: bytes) -> None:
-        """Reject a plaintext connection. An HTTP/2 client gets an error that asks for TLS."""
+        """Reject a plaintext connection. Its client gets an error in its own protocol."""
         self._listener.note_refusal(transport, "the client does not use TLS")
         if first.startswith(frames.PREFACE):
             self._listener.serve(transport, first, self._ticket)
-        else:
-            transport.close()
+            return
+        self._is_refused = True
+        transport.write(plaintext_error(first, self._listener.web_port))
+        # Closing at once could reset the connection, and discard the error.
+        asyncio.get_running_loop().call_later(_PLAINTEXT_CLOSE_S, transport.close)
 
 
 class _Stream(ServerEnd):
@@ -520,11 +540,6 @@ class _WaitingStream(asyncio.Protocol):
         if not self._transport.is_closing():
             self._listener.note_refusal(self._transport, reason)
         self._transport.abort()
-
-
-def host_of(transport: asyncio.Transport) -> str:
-    """Return the remote host of a connection, for messages."""
-    return str((transport.get_extra_info("peername") or ("somewhere",))[0])
 
 
 def connection_of(transport: asyncio.Transport, ticket: Ticket) -> CallerConnection:

@@ -75,3 +75,45 @@ class PartialMessages:
             self.buffered_bytes -= self._held.pop(oldest)
             self.evictions += 1
             oldest.evict()
+
+
+class Reader(Evictable, Protocol):
+    """A connection whose client may be slow to read."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that wait for the client to read them."""
+
+
+class UnreadOutput:
+    """Limits the total bytes that wait in the send buffers of connections.
+
+    Above the limit a connection is closed: the one that has been behind for longest among those
+    that buffer at least the average. A single connection may hold a reply of any size.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._held: dict[Reader, int] = {}
+        """The unsent bytes of each connection after its latest write, oldest backlog first."""
+        self._total = 0
+
+    def update(self, connection: Reader) -> None:
+        """Record that a connection has written more than its socket took."""
+        size = connection.unsent_bytes
+        self._total += size - self._held.get(connection, 0)
+        self._held[connection] = size
+        if self._total <= self._size:
+            return
+        # The other clients may have read their output since it was recorded.
+        self._held = {each: held for each in self._held if (held := each.unsent_bytes)}
+        self._total = sum(self._held.values())
+        while self._total > self._size and len(self._held) > 1:
+            average = self._total // len(self._held)
+            oldest = next(each for each, held in self._held.items() if held >= average)
+            self.forget(oldest)
+            oldest.evict()
+
+    def forget(self, connection: Reader) -> None:
+        """Record that a connection has caught up or ended."""
+        self._total -= self._held.pop(connection, 0)

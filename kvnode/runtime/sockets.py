@@ -1,4 +1,4 @@
-"""Opens the listening sockets for a node's ports.
+"""Opens the listening sockets for a node's ports, and sets up the accepted ones.
 
 A host name is bound on every local address that it resolves to, and one success is enough. A hosts
 file maps localhost to `::1` even where IPv6 is disabled, as in most containers.
@@ -6,10 +6,20 @@ file maps localhost to `::1` even where IPv6 is disabled, as in most containers.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import socket
+from contextlib import suppress
 
+KEEPALIVE_IDLE_S = 60
+"""The kernel probes a connection that has been silent for this long."""
+_KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": KEEPALIVE_IDLE_S,
+    "TCP_KEEPALIVE": KEEPALIVE_IDLE_S,  # the name on macOS
+    "TCP_KEEPINTVL": 10,
+    "TCP_KEEPCNT": 6,
+}
 _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors for an address, or an address family, that this machine does not have."""
 
@@ -48,3 +58,19 @@ def listen(address: str, *, backlog: int) -> list[socket.socket]:
             one.close()
         raise
     return opened
+
+
+def keep_alive(transport: asyncio.Transport) -> None:
+    """Have the kernel close a connection about two minutes after its client has vanished."""
+    if (own := transport.get_extra_info("socket")) is None:
+        return
+    with suppress(OSError):  # The client has already reset the connection.
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE_OPTIONS.items():
+            if hasattr(socket, name):
+                own.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def host_of(transport: asyncio.Transport) -> str:
+    """Return the remote host of a connection, for messages."""
+    return str((transport.get_extra_info("peername") or ("somewhere",))[0])

@@ -141,6 +141,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._flush()
         self._below.close()
 
+    def write_eof(self) -> None:
+        """Send close_notify and close the sending half. Further input is discarded."""
+        if self._early_data is None and not self._is_over and not self._below.is_closing():
+            with suppress(ssl.SSLError):  # do not wait for the peer's close_notify
+                self._tls.unwrap()
+            self._flush()
+        self._is_over = True
+        self._below.write_eof()
+
     def abort(self) -> None:
         """Close the connection at once."""
         self._below.abort()

@@ -197,6 +197,21 @@ class Gate:
             connection.ticket = None
         return caller
 
+    async def log_in(self, connection: CallerConnection, name: str, password: str) -> Principal:
+        """Return the user with these credentials, waiting for new users as `authenticate` does.
+
+        Raises:
+            StreamEnded: The credentials were rejected.
+        """
+        await self._is_open.wait()
+        try:
+            user = await self._log_in(connection, name, password)
+        except StreamEnded:
+            if not await self._fetch_newer_topology():
+                raise
+            user = await self._log_in(connection, name, password)
+        return self._principal(user, connection)
+
     async def _log_in(self, connection: CallerConnection, name: str, password: str) -> User:
         """Check a password, unless it was already accepted on this connection.
 
@@ -236,11 +251,17 @@ class Gate:
             else self._principal(user, connection)
         )
 
-    def _principal(self, user: User, connection: CallerConnection) -> Principal:
-        def find() -> User | None:
-            found = self._user(user.name)
-            return found if found is not None and found.since == user.since else None
+    def finder(self, name: str, since: int) -> Callable[[], User | None]:
+        """Return the `find` of a principal. It never finds a later user with the same name."""
 
+        def find() -> User | None:
+            found = self._user(name)
+            return found if found is not None and found.since == since else None
+
+        return find
+
+    def _principal(self, user: User, connection: CallerConnection) -> Principal:
+        find = self.finder(user.name, user.since)
         return Principal(user.name, address=connection.host, find=find, hang_up=connection.hang_up)
 
     def metrics(self) -> Iterable[tuple[str, str, str, float]]:
@@ -275,19 +296,26 @@ class Gate:
         """
         if need is not None and is_met(caller, need):
             return
-        self.denied += 1
-        if not caller.is_known:
-            self._log_denial("unknown_caller", caller.address, path)
+        if need is None and caller.is_known:
+            self.denied += 1
+            raise StreamEnded(Code.UNIMPLEMENTED, f"unknown method or path {path!r}")
+        self.note_denial(caller, path)
+        if need is None or not caller.is_known:
             text = login_failed(caller.name, "no such user") if caller.name else UNKNOWN
             raise StreamEnded(Code.UNAUTHENTICATED, text)
-        if need is None:
-            raise StreamEnded(Code.UNIMPLEMENTED, f"unknown method or path {path!r}")
-        self._log_denial("denied", f"{caller.name}@{caller.address}", path)
         if path in AUDITED:
             note(AUDITED[path], "denied", caller=caller)
         action, user = f"use {path}, which requires {need.value}", caller.find()
         text = f"node {caller.name} may not {action}" if user is None else denial(user, action)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
+
+    def note_denial(self, caller: Principal, what: str) -> None:
+        """Count and log a denied call. `what` names the call, and must not hold a key."""
+        self.denied += 1
+        if caller.is_known:
+            self._log_denial("denied", f"{caller.name}@{caller.address}", what)
+        else:
+            self._log_denial("unknown_caller", caller.address, what)
 
     def _user(self, name: str) -> User | None:
         return None if self._find is None else self._find(name)

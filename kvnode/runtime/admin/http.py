@@ -112,6 +112,7 @@ class HttpServer(Collector):
         }
         """The handlers by path. kvnode.runtime.access.route_permissions has their permissions."""
         place = http_address(address)
+        self.port = int(place.rpartition(":")[2])
         try:
             self._port = HttpPort(place, Site(self._answer, gate, self.unauthenticated))
         except OSError as exc:

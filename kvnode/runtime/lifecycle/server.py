@@ -52,6 +52,7 @@ from kvnode.runtime.lifecycle.termination import end_if_removed, watch_for_the_e
 from kvnode.runtime.lifecycle.warm_start import WarmStart
 from kvnode.runtime.listener import Listener
 from kvnode.runtime.load import waited_seconds
+from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.inbound import InboundLinks
@@ -110,6 +111,7 @@ class Server:
         """
         self._folder = folder
         self._limits = limits
+        self._partial_messages = PartialMessages(limits.clients_bytes)
         self._listen = listen
         self._overrides = overrides
         self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
@@ -247,6 +249,9 @@ class Server:
                 request_topology=lambda: self._links.beat(),  # noqa: PLW0108
                 wake=pump.wake,
             ),
+            partial_messages=self._partial_messages,
+            check_pause=self._watchdog.check,
+            web_port=self._site.port,
             on_alarm=self._on_alarm,
             fail=pump.fail,
         )
@@ -342,7 +347,8 @@ class Server:
             on_crash=self._pump.fail,
             gate=self._gate,
             unauthenticated=self._site.unauthenticated,
-            limits=self._limits,
+            partial_messages=self._partial_messages,
+            web_port=self._site.port,
         )
         try:
             await server.start()

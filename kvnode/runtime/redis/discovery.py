@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 from collections.abc import Callable
@@ -25,8 +24,6 @@ from kvnode.core.ring.topology import Member
 from kvnode.runtime.redis.replies import CommandError
 
 log = logging.getLogger(__name__)
-
-_POLL_S = 0.25
 
 
 class Health(Enum):
@@ -113,12 +110,6 @@ class Discovery:
             self._has_named_itself = False
             log.warning("redis_connections_closed note=Sentinel clients should use another node")
             end_connections()
-
-    async def watch(self, end_connections: Callable[[], None]) -> None:
-        """Call `check` periodically, until the task is cancelled."""
-        while True:
-            await asyncio.sleep(_POLL_S)
-            self.check(end_connections)
 
     def endpoint(self, member: Member) -> Endpoint:
         """Describe a member."""

@@ -17,6 +17,7 @@ from types import GeneratorType
 from typing import Any, NamedTuple
 
 from kvnode.runtime.access.principals import denial
+from kvnode.runtime.redis.logins import Login
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, shown
@@ -27,6 +28,7 @@ from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Command, 
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
 _NAME_BYTES_MAX = 32
+_DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
 _QUEUED = Status("QUEUED")
 
 
@@ -80,19 +82,23 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
     transaction = session.transaction
     try:
         command = _find(arguments)
-        if not session.is_authenticated and Allowed.BEFORE_AUTH not in command.allowed:
-            raise CommandError("Authentication required.", "NOAUTH")
+        session.last_command = command.name
+        keys = command.keys.of(arguments)
+        if session.login is not None and Allowed.BEFORE_AUTH not in command.allowed:
+            _require_rights(session, session.login, command, keys)
         if session.is_subscribed and session.protocol == 2:
             _require_allowed_while_subscribed(command)
-        keys = command.keys.of(arguments)
-        if session.host.gate is not None:
-            _require_rights(session, command, keys)
         if transaction is not None and Allowed.IN_MULTI not in command.allowed:
             _queue(transaction, arguments, session.host.limits.client_bytes)
             return Call(None, arguments, reply=_QUEUED)
     except CommandError as error:
+        _note_denial(session, session.last_command, error)
         if transaction is not None:
             transaction.has_error = True
+            if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
+                session.transaction = None
+                why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
+                return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
     order = command.order
     return Call(command, arguments, order if isinstance(order, Order) else order(arguments), keys)
@@ -123,6 +129,7 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
         if type(reply) is GeneratorType:
             reply = yield from reply
     except CommandError as error:
+        _note_denial(session, command.name, error)
         return error.with_traceback(None)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         session.host.on_bug(command.name, bug)
@@ -166,11 +173,19 @@ def _require_allowed_while_subscribed(command: Command) -> None:
         )
 
 
-def _require_rights(session: Session, command: Command, keys: Sequence[bytes]) -> None:
+def _note_denial(session: Session, name: str, error: CommandError) -> None:
+    if session.login is not None and error.code in _DENIALS:
+        session.login.note_denial(session.caller, name)
+
+
+def _require_rights(
+    session: Session, login: Login, command: Command, keys: Sequence[bytes]
+) -> None:
     """Check the rights for all keys first, so that a command is never denied halfway."""
-    if not command.roles:
-        return
+    if not session.is_authenticated:
+        raise login.required()
     if (user := session.caller.principal.find()) is None:
+        session.client.close()
         raise CommandError("the user was removed after this connection was opened", "NOAUTH")
     for role in command.roles:
         for key in keys:

@@ -11,22 +11,23 @@ from itertools import count
 import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvnode.core.node import Node
 from kvnode.core.settings import Limits
-from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.access.principals import ANYBODY, Principal
+from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import Ticket
 from kvnode.runtime.clients.executor import Executor
-from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.clock import wall_ms
-from kvnode.runtime.redis.connection import RedisConnection
+from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
+from kvnode.runtime.redis.connection import RedisConnection, Shared
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import Driver
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.logins import EVERYBODY, NOBODY, Callers, Login
+from kvnode.runtime.redis.rejections import TOO_MANY_CLIENTS, error_line
 from kvnode.runtime.redis.session import Host, Session
+from kvnode.runtime.sockets import host_of, keep_alive
 
 log = logging.getLogger(__name__)
 
-_ANYBODY = Caller(ANYBODY, share="redis")
-_UNKNOWN = Caller(Principal(""), share="redis, not authenticated")
+_POLL_S = 0.25
 
 
 class RedisService:
@@ -39,6 +40,9 @@ class RedisService:
         why_closed: Returns why the node rejects all requests, or "" if it accepts them.
         gate: Authenticates users. None admits everyone.
         keyspaces: Creates and flushes keyspaces.
+        partial_messages: Limits the unfinished input of all the node's clients together.
+        check_pause: Calls `end_connections` if the process has just been suspended.
+        web_port: The node's HTTP port, for the error that an HTTP request gets.
         on_alarm: Reports a fault that needs an operator's attention.
         fail: Stops the node because of a bug.
     """
@@ -52,12 +56,25 @@ class RedisService:
         why_closed: Callable[[], str] = lambda: "",
         gate: Gate | None,
         keyspaces: KeyspaceChanges,
+        partial_messages: PartialMessages | None = None,
+        check_pause: Callable[[], None] = lambda: None,
+        web_port: int = 0,
         on_alarm: Callable[[str], None],
         fail: Callable[[BaseException], None],
     ) -> None:
         self._on_alarm = on_alarm
         self._driver = Driver(executor, fail)
         self._ids = count(1)
+        self._why_closed = why_closed
+        self._callers = None if gate is None else Callers(gate)
+        self._checked_epoch = -1
+        self._shared = Shared(
+            self._driver,
+            partial_messages or PartialMessages(limits.clients_bytes),
+            UnreadOutput(limits.clients_bytes),
+            check_pause,
+            web_port,
+        )
         self.host = Host(
             node=node,
             discovery=Discovery(node, why_closed),
@@ -81,14 +98,32 @@ class RedisService:
         on_closed: Callable[[], None],
     ) -> None:
         """Take over a connection. `first` holds the bytes that were already read from it."""
+        if rejection := self._rejection():
+            self.host.totals.rejected_connections += 1
+        else:
+            self.host.totals.connections += 1
         connection = RedisConnection(
-            self._open_session, self._driver, ticket, partial(self._close_session, on_closed)
+            transport,
+            partial(self._open_session, transport),
+            self._shared,
+            ticket,
+            partial(self._close_session, on_closed),
         )
-        transport.set_protocol(connection)
-        connection.connection_made(transport)
-        if connection.session.is_authenticated:
-            ticket.release()
-        connection.data_received(first)
+        if rejection:
+            connection.reject(rejection)
+        else:
+            keep_alive(transport)
+            connection.start(first)
+
+    def check(self) -> None:
+        """Close the connections that would otherwise get errors for as long as they stay open."""
+        if self._why_closed():
+            self.end_connections()
+        elif self._callers is not None and self._checked_epoch != self.host.node.topology.epoch:
+            self._checked_epoch = self.host.node.topology.epoch
+            for session in list(self.host.sessions.values()):
+                if session.is_authenticated and not session.caller.principal.is_known:
+                    session.client.close()
 
     def end_connections(self) -> None:
         """Close each connection after its running commands, so that its client moves on."""
@@ -96,21 +131,39 @@ class RedisService:
             session.client.close()
 
     async def watch(self) -> None:
-        """Move Sentinel clients away whenever this node can no longer serve them."""
-        await self.host.discovery.watch(self.end_connections)
+        """Send clients away whenever this node can no longer serve them."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self.check()
+            self.host.discovery.check(self.end_connections)
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
         self._driver.close()
 
-    def _open_session(self, connection: RedisConnection) -> Session:
-        is_open = self.host.gate is None
+    def _rejection(self) -> bytes:
+        """Return the error for a new connection, or b"" if it is served."""
+        if why := self._why_closed():
+            # Clients treat this code as a failed connection, and try again or elsewhere.
+            return error_line(why, "LOADING")
+        sessions, most = self.host.sessions.values(), self.host.limits.redis_connections
+        # Callers without credentials have a limit of their own, and cannot lock users out.
+        is_full = len(sessions) >= most and sum(each.is_authenticated for each in sessions) >= most
+        return TOO_MANY_CLIENTS if is_full else b""
+
+    def _open_session(self, transport: asyncio.Transport, connection: RedisConnection) -> Session:
+        gate, login = self.host.gate, None
+        if gate is not None and self._callers is not None:
+            certificate = transport.get_extra_info("peercert")
+            caller = CallerConnection(certificate, host_of(transport), connection.close)
+            login = Login(gate, caller, self._callers)
         session = Session(
             id=next(self._ids),
             host=self.host,
             client=connection,
-            caller=_ANYBODY if is_open else _UNKNOWN,
-            is_authenticated=is_open,
+            caller=EVERYBODY if login is None else NOBODY,
+            is_authenticated=login is None,
+            login=login,
         )
         self.host.sessions[session.id] = session
         return session

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from time import monotonic
 from typing import Protocol
 
 from kvnode.core.node import Node
@@ -16,8 +18,18 @@ from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.logins import NOBODY, Login
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
+
+
+@dataclass(slots=True)
+class Totals:
+    """What a node's Redis front end has counted since it started."""
+
+    connections: int = 0
+    rejected_connections: int = 0
+    commands: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -37,6 +49,10 @@ class Host:
     """Orders the commands that rewrite the same key."""
     large_bytes: int = 0
     """The total size of the large values that commands are reading or building."""
+    started_at: float = field(default_factory=monotonic)
+    run_id: str = field(default_factory=lambda: secrets.token_hex(20))
+    """Identifies this run of the node's process."""
+    totals: Totals = field(default_factory=Totals)
     sessions: dict[int, Session] = field(default_factory=dict)
     """The sessions of all open connections, by id."""
     relay: Relay = field(default_factory=Relay)
@@ -50,6 +66,20 @@ class Host:
 
 class Client(Output, Protocol):
     """The connection of a session."""
+
+    is_closing: bool
+    address: str
+    local_address: str
+    opened_at: float
+    active_at: float
+    """When the connection last received input or ran a command, by the monotonic clock."""
+
+    @property
+    def input_bytes(self) -> int:
+        """The memory held by input that has not become a command yet."""
+
+    def hold(self, size: int) -> None:
+        """Count `size` bytes towards the limits on memory, until the running command ends."""
 
     def close(self) -> None:
         """Close the connection once the commands that are running have been answered."""
@@ -76,12 +106,22 @@ class Session:
     caller: Caller
     """Connections that share this object also share batches of requests."""
     is_authenticated: bool
+    login: Login | None = None
+    """Authenticates the connection. It is None in a cluster without certificates."""
+    name: str = ""
+    library: str = ""
+    library_version: str = ""
+    last_command: str = ""
     keyspace: str = DEFAULT_KEYSPACE
     protocol: int = 2
     """The RESP version of the replies."""
     transaction: Transaction | None = None
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
+
+    def become(self, caller: Caller) -> None:
+        """Run the following commands as another caller."""
+        self.caller, self.is_authenticated = caller, caller is not NOBODY
 
     def user(self) -> User:
         """Return the connection's user, with its current rights.

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from kvnode.runtime.redis.commands import (
+    client,
     cluster,
     connection,
     counters,
     databases,
     expiry,
+    introspection,
     keys,
     pubsub,
     scans,
     sentinel,
+    server,
     strings,
     transactions,
 )
@@ -26,6 +29,9 @@ GROUPS = {
     "Transactions": transactions,
     "Publish and subscribe": pubsub,
     "Connections": connection,
+    "Clients": client,
+    "Server": server,
+    "Command table": introspection,
     "Sentinel": sentinel,
     "Cluster": cluster,
 }

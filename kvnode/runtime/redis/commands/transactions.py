@@ -44,3 +44,9 @@ def discard(session: Session, _: list[bytes]) -> Reply:
         raise CommandError("DISCARD without MULTI")
     session.transaction = None
     return OK
+
+
+@command("UNWATCH", 1, differences="It has no effect, because WATCH is refused.")
+def unwatch(_: Session, __: list[bytes]) -> Reply:
+    """Forget the watched keys."""
+    return OK

@@ -169,7 +169,7 @@ def test_plaintext_caller_gets_an_error_that_asks_for_tls(authority):
             assert "requires TLS" in (await refused(talk.read()))[1]
             reader, writer = await asyncio.open_connection(*house.address.split(":"))
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
-            assert await reader.read() == b""
+            assert (await reader.read()).startswith(b"HTTP/1.1 400 ")
             writer.close()
             async with grpc.aio.insecure_channel(house.address) as channel:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -63,7 +63,7 @@ class FakeConnection(asyncio.Transport):
             self._has_news.set()
             asyncio.get_running_loop().call_soon(self.protocol.connection_lost, None)
 
-    abort = close
+    abort = write_eof = close
 
     def is_closing(self) -> bool:
         return self.is_closed
