@@ -97,6 +97,7 @@ JOBS = (
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
+    Job("rate limiter", ("tests/cluster/test_rate_limiter.py",)),
     Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_of_one_node",)),
     Job("sequence", (
         f"{CONDITIONAL}::test_no_number_is_given_twice_while_nodes_are_killed_in_turn",
