@@ -1,9 +1,11 @@
 """SELECT, the flushes and the scans of the Redis protocol, on real processes."""
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 
 import pytest
 
+from tests.support.nodes import NO_SUSPICION, until
 from tests.support.resp import RespClient
 
 pytestmark = pytest.mark.slow
@@ -34,3 +36,42 @@ def test_concurrent_flushes_all_succeed(trio):
     with ThreadPoolExecutor(6) as threads:
         replies = threads.map(lambda name: call(trio, name, "FLUSHALL", "FLUSHDB"), trio.ids * 2)
         assert list(replies) == [[b"OK", b"OK"]] * 6
+
+
+def test_counters_conditional_writes_and_open_sessions_start_afresh_after_flushes(trio):
+    call(trio, "n1", "SELECT 3")
+    with trio.client(timeout=60) as client:
+        db = client.keyspace("db3")
+        for flushes in (1, 3, 0):
+            assert (db.get("a"), list(db.collection("room").keys())) == (None, [])
+            db.put("a", b"1")
+            db.collection("room").put("entry", b"1")
+            assert (db.incr("n", 5), db.next_number("id")) == (5, 1)
+            replies = call(trio, "n2", "SELECT 3", "INCR n", "SET lock 1 NX", "DBSIZE")
+            assert replies == [b"OK", 6, b"OK", 4]
+            assert {*call(trio, "n3", "SELECT 3", *["FLUSHDB"] * flushes)} == {b"OK"}
+
+
+def test_each_node_continues_the_scans_of_the_others(trio):
+    keys = sorted(b"key:%d" % number for number in range(300))
+    call(trio, "n1", "SELECT 4", ["MSET", *(word for key in keys for word in (key, "v"))])
+    found, cursor = [], b"0"
+    for name in cycle(trio.ids):
+        _, (cursor, page) = call(trio, name, "SELECT 4", ["SCAN", cursor, "COUNT", 40])
+        found += page
+        if cursor == b"0":
+            break
+    assert sorted(found) == keys
+
+
+def test_node_that_missed_flushes_removes_the_flushed_records(cluster):
+    nodes = cluster(settings=NO_SUSPICION)
+    call(nodes, "n1", *(f"SET old{number} v" for number in range(50)))
+    until(lambda: nodes.metric("n3", "records") == 50, what="replication to n3")
+    nodes.kill("n3")
+    until(lambda: nodes.peers_up("n1") == {"n2"}, what="the detection of n3's death")
+    assert call(nodes, "n1", *["FLUSHDB", "SET new v"] * 5) == [b"OK"] * 10
+    nodes.start("n3")
+    nodes.wait_linked()
+    assert call(nodes, "n3", "KEYS *") == [[b"new"]]
+    until(lambda: all(nodes.metric(name, "records") == 1 for name in nodes.ids), what="cleanup")

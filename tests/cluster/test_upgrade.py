@@ -25,6 +25,7 @@ from kvproto import kv_pb2
 from tests.support import upgrade_client
 from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
+from tests.support.resp import RespClient
 from tests.support.upgrade_client import KEYS
 from tests.support.wire import call, conditional
 
@@ -485,3 +486,42 @@ def test_cursors_work_on_every_node_before_during_and_after_an_upgrade(released:
     while request.cursor:
         list_one_page_on_each_node()
     assert sorted(found) == sorted(keys)
+
+
+SESSION_ACROSS_FLUSHES = """
+import kvclient
+from tests.support.resp import RespClient
+seeds, address = sys.argv[1:]
+with kvclient.Client(seeds, timeout=60) as db, RespClient(address) as redis:
+    for flushes in (1, 3, 0):
+        assert db.get("a") is None
+        db.put("a", b"1")
+        assert (db.get("a"), db.incr("n", 5), db.incr("n")) == (b"1", 5, 6)
+        assert [redis("FLUSHDB") for _ in range(flushes)] == [b"OK"] * flushes
+"""
+
+
+@pytest.mark.slow
+def test_flush_waits_for_the_upgrade_and_then_works_with_clients_of_0_2_0(
+    released: Released, trees: Trees
+) -> None:
+    nodes = released("0.2.0", settings=NO_SUSPICION, start=False)
+    old, address = nodes.local, nodes.node("n1").address
+    old.start(["n3"])
+    nodes.local = LocalCluster(old.directory)
+    nodes.start("n1", "n2")
+    assert not old.wait_ready(["n3"])
+    nodes.wait_linked()
+    with RespClient(address) as redis:
+        assert "0.3.0 or later, which is missing for n3" in redis("FLUSHDB").text
+
+    upgrade(nodes, "n3")
+    code = f"sys.path.append({str(TODAY.path)!r})" + SESSION_ACROSS_FLUSHES
+    run(trees("0.2.0").python(code, nodes.seeds, address))
+
+    nodes.stop("n3")
+    nodes.local = old
+    old.start(["n3"])
+    until(lambda: "n3" not in nodes.local.running(), what="the exit of the downgraded node")
+    assert "in which a keyspace was flushed" in nodes.log("n3")
+    assert_no_node_crashed(nodes, ["n1", "n2"])

@@ -11,7 +11,14 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode
 from kvnode.core.paxos.proposal import ProposalResult
-from kvnode.core.ring.changes import AlterKeyspace, Change, CreateKeyspace, DropKeyspace
+from kvnode.core.ring.changes import (
+    AlterKeyspace,
+    Change,
+    CreateKeyspace,
+    DropKeyspace,
+    FlushKeyspaces,
+    SetNode,
+)
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
 from tests.sim.bugs import MUTANTS
@@ -95,6 +102,29 @@ def test_hash_trees_stay_correct_on_a_node_that_learns_of_an_alter_and_a_drop_at
     cluster.heal()
     end_well(cluster, [("default", b"k")])
     assert remains(cluster) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "meanwhile", [SetNode("n4", None, None, 0.0), AlterKeyspace(EXTRA, {"n": 4})]
+)
+def test_flushes_while_data_moves_and_a_node_is_down_leave_nothing_behind(seed, meanwhile) -> None:
+    cluster = cluster_of(seed)
+    change(cluster, 1, MADE)
+    use(cluster)
+    assert not cluster.change(1, b"meanwhile", meanwhile)
+    assert cluster.run(
+        5 * S, until=lambda: bool(cluster.topology.transfers or cluster.topology.altering)
+    )
+    cluster.hosts[3].kill()
+    for node in (1, 2, 4):
+        cluster.passing.use(30)
+        change(cluster, node, FlushKeyspaces((EXTRA,)))
+    cluster.hosts[3].start()
+    use(cluster)
+    end_well(cluster, [("default", b"k")])
+    assert remains(cluster) == ""
+    assert entries(cluster, Family.RECORDS)  # of the current generation
 
 
 @pytest.mark.slow

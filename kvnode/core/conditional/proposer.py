@@ -191,7 +191,8 @@ class KeyProposer:
         if not round_.calls:
             self.queues.close(round_)
         elif keyspace is None:
-            self.queues.give_up(round_, (ErrorCode.UNKNOWN_KEYSPACE, "the keyspace was dropped"))
+            why = "the keyspace was dropped or flushed"
+            self.queues.give_up(round_, (ErrorCode.UNKNOWN_KEYSPACE, why))
         elif not self._may_propose(round_.key, keyspace) or not replica.has_reserve:
             self._hand_back(round_)
         elif not replica.topology.has_conditional_writes:

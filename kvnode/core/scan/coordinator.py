@@ -64,7 +64,7 @@ fail in the same way.
 """
 _ENDS_AT = attrgetter("ends_at")
 _new = tuple.__new__  # builds a named tuple twice as fast as its constructor
-_DROPPED = "the keyspace was dropped during the scan"
+_DROPPED = "the keyspace was dropped or flushed during the scan"
 _OLD = "runs an older version that does not support scans"
 
 

@@ -59,14 +59,36 @@ class Increment(Operation):
     """The expiry, in ms since 1970, that the counter gets unless it already has one. 0 sets
     none.
     """
+    suspect_writer: int = 0
+    """The writer, if its total may include increments from before a flush of the keyspace.
+
+    Clients of release 0.2.0 keep their totals across a flush. If r replicas do not know such a
+    writer, its client is told that the id is taken, and repeats the increment as a new writer.
+    """
 
     reveals_value = True
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
+
+    def suspect(self, write_id: bytes) -> None:
+        """Set `suspect_writer`, unless this is the writer's first increment."""
+        writer, number = _split(write_id)
+        self.suspect_writer = writer if number > 1 else 0
+
+    def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
+        """Make a writer from before a flush start again under a new id."""
+        return WriteOutcome(latest=1, number=b"0") if self._lacks_suspect(remote) else None
+
+    def _lacks_suspect(self, record: Record) -> bool:
+        if not self.suspect_writer or type_of(record) is not COUNTER:
+            return bool(self.suspect_writer)
+        return self.suspect_writer not in COUNTER.state_of(record.versions).totals.of
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
         """Return whether r replicas must be read first, which is the case if the increment restarts
         an expired or deleted counter, or sets the counter's expiry.
         """
+        if self.suspect_writer and self._lacks_suspect(record):
+            return True
         if type_of(record) is not COUNTER:
             return self.expires_ms > 0  # Other replicas may hold a counter that has expired.
         count = COUNTER.state_of(record.versions)

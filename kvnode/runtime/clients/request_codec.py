@@ -181,6 +181,8 @@ def decode_puts(
                 raise InvalidOperation(f"a write cannot combine the flags {flags & _WRITE_FLAGS}")
             is_final = is_forwarded and not flags & _CONDITIONAL
             operation = build(value, requested_expiry(expires_ms) if is_final else expires_ms)
+            if spaces[space].flushed and not generation and type(operation) is Increment:
+                operation.suspect(write_id)
             writes.append(
                 validator.build_write(
                     op_id, spaces[space], key, collection, w, deadline, context, write_id,
@@ -234,7 +236,13 @@ def encode_forwards(
         columns.collection.extend(collections)
     # A counter writer's total is valid in only one generation of its keyspace.
     if any(type(write.operation) is Increment for write in writes):
-        columns.generation.extend([write.keyspace.generation + 1 for write in writes])
+        columns.generation.extend(map(_generation_of, writes))
+
+
+def _generation_of(write: ClientWrite) -> int:
+    """Return a write's `generation` column, which is 0 if its writer's generation is unknown."""
+    is_unknown = type(write.operation) is Increment and write.operation.suspect_writer
+    return 0 if is_unknown else write.keyspace.generation + 1
 
 
 def encode_failure(failure: Failure, validator: Validator) -> kv_pb2.Failure:

@@ -148,7 +148,8 @@ def _after_cursor(
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
         raise InvalidOperation(NO_CURSOR)
     if _GENERATION.unpack_from(position)[0] != keyspace.generation:
-        text = f"keyspace {keyspace.name!r} was dropped since this scan began; restart the scan"
+        event = "flushed" if keyspace.flushed else "dropped"
+        text = f"keyspace {keyspace.name!r} was {event} since this scan began; restart the scan"
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
         raise InvalidOperation("the cursor belongs to a different scan")

@@ -151,8 +151,9 @@ class Validator:
             InvalidOperation: A field is invalid.
         """
         if generation and generation != keyspace.generation + 1:
+            event = "flushed" if keyspace.flushed else "dropped and created again"
             raise InvalidOperation(
-                f"keyspace {keyspace.name!r} was dropped and created again since this write began",
+                f"keyspace {keyspace.name!r} was {event} since this write began",
                 ErrorCode.UNKNOWN_KEYSPACE,
             )
         stored_key = storage_key(keyspace, key, collection)

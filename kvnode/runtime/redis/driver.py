@@ -14,12 +14,15 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
+from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Request, Response
 from kvnode.runtime.redis.steps import AsNode, Steps
 
 _THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
+_REPEATS_MAX = 16
+"""The most flushes after which one request is started again."""
 
 
 class _Run:
@@ -36,10 +39,10 @@ class _Run:
 class _Batch:
     """The requests of one caller, and for each the run and the position that it belongs to."""
 
-    __slots__ = ("caller", "owners", "requests")
+    __slots__ = ("caller", "owners", "repeats", "requests")
 
-    def __init__(self, caller: Caller) -> None:
-        self.caller = caller
+    def __init__(self, caller: Caller, repeats: int = 0) -> None:
+        self.caller, self.repeats = caller, repeats
         self.requests: list[Request] = []
         self.owners: list[tuple[_Run, int]] = []
 
@@ -107,19 +110,32 @@ class Driver:
             for batch in batches.values():
                 for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
                     end = start + FRAME_OPERATIONS_MAX
-                    on_response = partial(self._on_response, batch.owners[start:end])
+                    on_response = partial(self._on_response, batch, start)
                     self._executor.start(batch.requests[start:end], batch.caller, on_response)
         except Exception as exc:  # noqa: BLE001 (passed on: it stops the node)
             self._fail(exc)
 
-    def _on_response(
-        self, owners: list[tuple[_Run, int]], position: int, response: Response
-    ) -> None:
-        run, place = owners[position]
+    def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:
+        if type(response) is Failure and self._repeat_if_flushed(batch, start + position, response):
+            return
+        run, place = batch.owners[start + position]
         run.responses[place] = response
         run.missing -= 1
         if not run.missing:
             self._resume(run, run.steps.send, run.responses)
+
+    def _repeat_if_flushed(self, batch: _Batch, position: int, failure: Failure) -> bool:
+        """Start a request again if a flush has ended its generation. Return whether it did."""
+        request = batch.requests[position]
+        if failure.code is not ErrorCode.UNKNOWN_KEYSPACE or failure.outcome is Outcome.UNCERTAIN:
+            return False
+        keyspace = self._executor.validator.topology.keyspace(request.keyspace)
+        if keyspace is None or not keyspace.flushed or batch.repeats >= _REPEATS_MAX:
+            return False
+        again = _Batch(batch.caller, batch.repeats + 1)
+        again.requests, again.owners = [request], [batch.owners[position]]
+        self._executor.start(again.requests, again.caller, partial(self._on_response, again, 0))
+        return True
 
     def _await(self, run: _Run, work: Coroutine[Any, Any, Any]) -> None:
         context = Context()

@@ -15,7 +15,7 @@ from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.changes import DropKeyspace, changed
+from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, FlushKeyspaces, changed
 from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
@@ -384,3 +384,41 @@ def test_a_keyspace_is_cleaned_although_later_drops_pushed_it_out_of_the_topolog
     ]
     # A keyspace that a newer topology creates is unknown here too, but it is not dropped.
     assert not store.replica.is_dropped(encode_key("new", b"key", generation=later[-1].epoch + 1))
+
+
+def flushed(topology: Topology, *names: str, times: int = 1) -> Topology:
+    for _ in range(times):
+        topology = changed(topology, [FlushKeyspaces(names)], b"flush")
+    return topology
+
+
+@pytest.mark.parametrize("times", [1, DROPPED_MAX + 1])
+@pytest.mark.parametrize("name", ["default", "carts"])
+def test_cleanup_removes_the_data_of_flushes_that_the_node_missed(name: str, times: int) -> None:
+    store, later = filled(), flushed(MADE, name, times=times)
+    store.replica.follow(later)
+    assert not store.replica.trees.is_incomplete
+    new = encode_key(name, b"a", generation=later.epoch)
+    store.hold(new, record(version("a3", key=new)))
+    store.clean()
+    for family in (Family.RECORDS, Family.CONFLICTS, Family.TOMBSTONES, Family.CONFLICT_LOG):
+        assert [each for each in store.names(family) if name.encode() in each] in ([], [new])
+    other = key("a", MADE if name == "default" else None)
+    assert {new, other} <= {*store.names(Family.RECORDS)}
+    store.check()
+
+
+def test_cleanup_removes_flushed_data_of_a_keyspace_that_was_then_dropped_and_recreated() -> None:
+    store = filled()
+    changes = [DropKeyspace("carts"), CreateKeyspace("carts", {})]
+    store.replica.follow(changed(flushed(MADE, "carts"), changes, b"again"))
+    assert not store.replica.trees.is_incomplete
+    store.clean()
+    assert store.cleanup.cleaned == 2
+    store.check()
+
+
+def test_generation_of_a_flush_that_the_node_has_not_received_is_not_obsolete() -> None:
+    store = Store(at=flushed(MADE, "carts"))
+    assert store.replica.is_dropped(key("a", MADE))
+    assert not store.replica.is_dropped(key("a", flushed(MADE, "carts", times=2)))

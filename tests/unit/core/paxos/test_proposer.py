@@ -12,11 +12,13 @@ from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import (
+    FLUSH_ID_PREFIX,
     AddNode,
     Change,
     CreateKeyspace,
     DropKeyspace,
     EnableConditionalWrites,
+    FlushKeyspaces,
     Recover,
     RemoveNode,
 )
@@ -182,6 +184,15 @@ def test_plan_stays_valid_when_conditional_writes_are_enabled():
     group.settle(1)
     assert [(one.result, one.epoch) for one in planned] == [(ProposalResult.MADE, 3)]
     assert group.members[1].topology.has_conditional_writes
+
+
+def test_plan_stays_valid_after_a_flush():
+    group = PaxosGroup(3)
+    group.propose(1, FLUSH_ID_PREFIX + b"1", FlushKeyspaces(("default",)))
+    group.settle(1)
+    planned = group.propose(1, b"one", CARTS, epoch=1)
+    group.settle(1)
+    assert [(one.result, one.epoch) for one in planned] == [(ProposalResult.MADE, 3)]
 
 
 def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> None:

@@ -21,6 +21,7 @@ from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.changes import FlushKeyspaces, changed
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
 from kvnode.core.ring.types import VACANT
@@ -192,6 +193,13 @@ def test_request_is_adjusted_to_the_current_replication_settings() -> None:
         1,
     )
     assert [ops.with_current_keyspace(get(r=r)).r for r in (1, 2, 3)] == [1, 1, 1]
+
+
+def test_request_does_not_move_to_the_generation_after_a_flush() -> None:
+    """A forwarded increment would otherwise carry its writer's total across the flush."""
+    ops = operations()
+    ops._replica.follow(changed(CLUSTER, [FlushKeyspaces(("default",))], b"flush"))
+    assert ops.with_current_keyspace(old := put()) is old
 
 
 def test_acknowledgements_from_before_a_replication_change_do_not_count() -> None:

@@ -453,3 +453,17 @@ def test_dropping_a_keyspace_rebuilds_no_tree_even_after_a_restart() -> None:
     again.load(sorted(disk.items()))
     again.follow(later)
     assert trees.unknown == again.unknown == ()
+
+
+@pytest.mark.parametrize("n", [1, 3])
+def test_flush_rebuilds_trees_only_if_the_node_also_missed_a_change_of_n(n: int) -> None:
+    topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
+    (default, one) = topology.keyspaces
+    later = replace(topology, keyspaces=(default, replace(one, n=n, generation=9, flushed=True)))
+    trees = trees_of(topology)
+    trees.follow(topology)
+    key = key_of("x", "one")
+    trees.note(key, None, state(key, "a1"))
+    trees.follow(later)
+    assert (trees.n_of(key), trees.is_incomplete) == (n, n != 1)
+    assert not trees.is_shown(key, 1)

@@ -11,6 +11,7 @@ import pytest
 from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_OPERATIONS_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyReport
+from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace, FlushKeyspaces, changed
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Context
@@ -216,6 +217,21 @@ def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
     assert failure.code is ErrorCode.UNKNOWN_KEYSPACE
 
 
+def test_context_from_before_any_number_of_flushes_is_treated_as_empty() -> None:
+    known, *_ = generations_of_carts()
+    sealed = sign_context(CLUSTER_KEY, cart(known), context("a3"))
+    flush, recreate = (
+        [FlushKeyspaces(("carts",))],
+        [DropKeyspace("carts"), CreateKeyspace("carts", {})],
+    )
+    for changes in (flush, flush, recreate):
+        known = changed(known, changes, b"id")
+        (put,), _ = decode_puts(validator(known), puts(keyspace=[0], context=[sealed]), ["carts"])
+        assert put.seen == Context({})
+        _, (failure,) = decode_gets(validator(known), gets(context=[b"junk"]), ["carts"])
+        assert failure.message == "invalid context"
+
+
 def test_a_context_of_another_key_or_cluster_is_refused() -> None:
     foreign = sign_context(b"x" * 32, KEY, context("a3"))
     other = sign_context(CLUSTER_KEY, encode_key("default", b"other"), context("a3"))
@@ -363,6 +379,18 @@ def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
     assert {(one.code, one.outcome) for one in failures} == {
         (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NOT_APPLIED)
     }
+
+
+@pytest.mark.parametrize("writer", [0, 7])
+def test_a_writer_that_may_predate_a_flush_is_still_suspect_when_forwarded(writer):
+    flushed = validator(changed(topology(), [FlushKeyspaces(("default",))], b"id"))
+    write_id = (7).to_bytes(8) + (2).to_bytes(8)
+    increment = Increment(b"51", suspect_writer=writer)
+    write = put(operation=increment, write_id=write_id, keyspace=flushed.keyspace(""))
+    message = peer_pb2.Forwards()
+    encode_forwards(flushed, message, [write])
+    (found,), _ = decode_puts(flushed, message.puts, ["default"], is_forwarded=True)
+    assert found.operation.suspect_writer == writer
 
 
 def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
