@@ -31,11 +31,11 @@ groups:
 
       - alert: KvnodeSlow
         expr: |
-          histogram_quantile(0.99, sum by (job, le) (rate(kvnode_operation_duration_seconds_bucket{operation=~"get|put"}[5m]))) > 0.5
+          histogram_quantile(0.99, sum by (job, le) (rate(kvnode_operation_duration_seconds_bucket{operation=~"get|put|redis_read|redis_write"}[5m]))) > 0.5
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "The p99 latency of gets and puts is {{ $value | humanizeDuration }}"
+          summary: "The p99 latency of reads and writes is {{ $value | humanizeDuration }}"
           action: Check the web UI of any node for a node with unusually high load or disk usage.
 
       # The cluster must be able to carry its total load with one node down.
@@ -65,6 +65,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has had undelivered hints or partitions awaiting repair for an hour"
           action: A node is probably down. `kvnode hints` shows which nodes the hints are for.
+
+      - alert: KvnodeLosesMessages
+        expr: increase(kvnode_redis_messages_dropped_total[15m]) > 0 or increase(kvnode_redis_slow_subscribers_total[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "Redis subscribers have missed messages, because {{ $labels.instance }} could not send them fast enough"
+          action: If its log has `slow_subscriber_disconnected`, make that client read faster. Otherwise look for a stalled node.
 
       - alert: KvnodeCertificateEnds
         expr: kvnode_certificate_seconds_left < 14 * 86400

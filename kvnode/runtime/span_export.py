@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Mapping
 from typing import Any, Final
 
 import kvnode
@@ -20,6 +21,7 @@ log = logging.getLogger(__name__)
 _ENDPOINT_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 _FLUSH_S: Final = 3.0
 """How long a node that stops waits for the collector to accept its last spans."""
+_NO_PARENT: Final = Trace(bytes(16), bytes(8), 0, "")
 
 
 class ExportedSpan:
@@ -63,6 +65,13 @@ class SpanExporter:
         )
         within = api.set_span_in_context(api.NonRecordingSpan(parent))
         return ExportedSpan(self._tracer.start_span(name, within, api.SpanKind.SERVER), trace)
+
+    def begin_trace(self, name: str, attributes: Mapping[str, str]) -> ExportedSpan | None:
+        """Start a server span without a parent. Return None if the sampler drops it."""
+        from opentelemetry import trace as api  # noqa: PLC0415 (optional)
+
+        span = self._tracer.start_span(name, kind=api.SpanKind.SERVER, attributes=attributes)
+        return ExportedSpan(span, _NO_PARENT) if span.is_recording() else None
 
     def close(self) -> None:
         """Send the spans that are still queued. Blocks for a few seconds at most."""

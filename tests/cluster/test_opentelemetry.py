@@ -11,6 +11,7 @@ from opentelemetry import trace as api
 from kvproto import kv_pb2
 from tests.support.collector import attributes, collecting
 from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.resp import RespClient
 from tests.support.wire import conditional
 
 pytestmark = pytest.mark.slow
@@ -57,6 +58,8 @@ def exported(tmp_path_factory):
                 db.put("other", b"v", w=2)
                 assert len(list(db.keys())) == 2
             add_by_grpc(nodes, CONDITIONAL)
+            with RespClient(nodes.node("n1").address) as redis:
+                assert redis("SET k v") == b"OK"
             nodes.stop("n2")
             with pytest.raises(grpc.RpcError):
                 put_by_grpc(nodes, FAILED)
@@ -89,6 +92,13 @@ def test_tracestate_reaches_the_spans_of_every_node(exported, trace_id, names):
 def test_the_trace_of_a_conditional_call_reaches_the_other_replica(exported):
     names = {span.name for span in spans_of(exported, CONDITIONAL)}
     assert names >= {"conditional", "replica prepare", "replica accept"}
+
+
+def test_a_redis_command_begins_a_trace_that_reaches_the_other_replica(exported):
+    (root,) = [span for _, span in exported if span.name == "redis SET"]
+    assert root.parent_span_id == b""
+    names = {span.name for span in spans_of(exported, int.from_bytes(root.trace_id))}
+    assert names == {"redis SET", "put", "replica put"}
 
 
 def test_only_a_failed_span_has_the_error_status(exported):

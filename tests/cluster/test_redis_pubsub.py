@@ -1,12 +1,14 @@
-"""Publish and subscribe across real nodes."""
+"""Publish and subscribe across real nodes, and the monitoring of Redis traffic."""
 
 from __future__ import annotations
+
+import json
 
 import pytest
 
 from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
 from kvnode.runtime.redis.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
-from tests.support.nodes import NO_SUSPICION, Nodes
+from tests.support.nodes import NO_SUSPICION, Nodes, until
 from tests.support.resp import RespClient
 
 pytestmark = pytest.mark.slow
@@ -75,3 +77,14 @@ def test_messages_flow_while_a_node_is_dead_and_reach_it_again_after_its_restart
             returned("SUBSCRIBE news")
             publisher("PUBLISH news back")
             assert returned.receive()[2] == subscriber.receive()[2] == b"back"
+
+
+def test_redis_traffic_appears_in_the_metrics_and_the_web_ui(trio):
+    def has_redis_writes():
+        operations = json.loads(trio.page("n2", "/cluster.json")[1])["work"]["operations"]
+        return any(each["operation"] == "redis_write" for each in operations)
+
+    with connect(trio, "n1") as client:
+        until(lambda: client("SET counted v") == b"OK" and has_redis_writes())
+        assert trio.metric("n1", "redis_connections") >= 1
+    assert 'redis_commands_total{command="set",outcome="ok"}' in trio.page("n1", "/metrics")[1]

@@ -78,6 +78,10 @@ PLAYS = {
         [counted("ok", "0+1x60"), counted("invalid_request", "0+9x60")],
         set(),
     ),
+    "a subscriber is too slow": (
+        [series("kvnode_redis_slow_subscribers_total", "0+1x60", instance="n1")],
+        {"KvnodeLosesMessages"},
+    ),
     "two cannot do the work of three": (busy(0.6), {"KvnodeNoHeadroom"}),
     "two can": (busy(0.5), set()),
     "a node alone has no others": (busy(0.9)[:2], set()),

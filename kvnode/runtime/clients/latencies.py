@@ -29,6 +29,7 @@ One more bucket holds all slower operations.
 """
 OPERATIONS = (
     "get", "put", "delete", "increment", "touch", "conditional", "get_latest", "list", "restore",
+    "redis_read", "redis_write", "redis_other",
 )  # fmt: skip
 OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
 """Outcome labels, indexed by error code. Index 0 is success."""

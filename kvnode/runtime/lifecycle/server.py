@@ -62,6 +62,7 @@ from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.metrics import RedisMetrics
 from kvnode.runtime.redis.service import RedisService
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
@@ -252,6 +253,8 @@ class Server:
             partial_messages=self._partial_messages,
             check_pause=self._watchdog.check,
             web_port=self._site.port,
+            latencies=self._clients.latencies,
+            begin_trace=None if self._exporter is None else self._exporter.begin_trace,
             on_alarm=self._on_alarm,
             fail=pump.fail,
         )
@@ -385,6 +388,7 @@ class Server:
         self.readiness.add_check(lambda: self._pump.why_late)
         self._site.metrics = self._metrics
         self._site.registry.register(Timings(self._clients.latencies))
+        self._site.registry.register(RedisMetrics(self._redis.host))
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
 
     async def _become_ready(self, stop: asyncio.Event) -> None:

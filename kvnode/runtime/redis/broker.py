@@ -34,8 +34,6 @@ NODE_PATTERNS_MAX = 4_096
 """The most distinct patterns on a node. Every message is compared with each of them."""
 SUBSCRIBER_BACKLOG_BYTES = 32 << 20
 """A subscriber is disconnected when more than this many bytes wait to be sent to it."""
-NODE_BACKLOG_BYTES = 128 << 20
-"""The slowest subscribers are disconnected when more than this waits for all of them together."""
 
 
 class Kind(IntEnum):
@@ -92,9 +90,6 @@ class Broker:
         self._names: dict[Subscriber, list[dict[bytes, None]]] = {}
         self._matchers: dict[bytes, tuple[bytes, Callable[[bytes], bool]]] = {}
         """For each pattern, the prefix of all channels that it matches, and its test."""
-        self._backlogs: dict[Subscriber, int] = {}
-        """The unsent bytes of each subscriber after its latest message, unless there were none."""
-        self._backlog_bytes = 0
 
     @property
     def subscriber_count(self) -> int:
@@ -157,7 +152,6 @@ class Broker:
                 del self._matchers[name]
         if not any(self._names[subscriber]):
             del self._names[subscriber]
-            self._backlog_bytes -= self._backlogs.pop(subscriber, 0)
             subscriber.is_subscribed = False
 
     def unsubscribe_all(self, subscriber: Subscriber) -> None:
@@ -218,28 +212,16 @@ class Broker:
                 data = encodings[subscriber.protocol] = b"".join(parts)
             subscriber.client.push(data)
             count += 1
-            if (unsent := subscriber.client.unsent_bytes) or subscriber in self._backlogs:
-                self._limit_backlog(subscriber, unsent)
+            if subscriber.client.unsent_bytes > SUBSCRIBER_BACKLOG_BYTES:
+                self.disconnect_slow(subscriber)
         return count
 
-    def _limit_backlog(self, subscriber: Subscriber, unsent: int) -> None:
-        self._backlog_bytes += unsent - self._backlogs.pop(subscriber, 0)
-        if unsent:
-            self._backlogs[subscriber] = unsent
-        if unsent > SUBSCRIBER_BACKLOG_BYTES:
-            self._disconnect(subscriber)
-        if self._backlog_bytes > NODE_BACKLOG_BYTES:
-            # The other subscribers may have caught up since their latest messages.
-            self._backlogs = {each: each.client.unsent_bytes for each in self._backlogs}
-            self._backlog_bytes = sum(self._backlogs.values())
-            while self._backlog_bytes > NODE_BACKLOG_BYTES:
-                self._disconnect(max(self._backlogs, key=self._backlogs.__getitem__))
-
-    def _disconnect(self, subscriber: Subscriber) -> None:
+    def disconnect_slow(self, subscriber: Subscriber) -> None:
+        """Disconnect a subscriber that does not read its messages."""
         log.warning(
             "slow_subscriber_disconnected client=%d unsent_bytes=%d",
             subscriber.id,
-            self._backlogs[subscriber],
+            subscriber.client.unsent_bytes,
         )
         self.disconnected += 1
         self.unsubscribe_all(subscriber)

@@ -192,9 +192,8 @@ class RedisConnection(asyncio.Protocol):
 
     def push(self, data: bytes) -> None:
         """Send an encoded message that is not the reply to a command."""
+        self._out.append(data)
         self._flush()
-        if not (self._is_finished or self._transport.is_closing()):
-            self._transport.write(data)
 
     def hold(self, size: int) -> None:
         """Count `size` bytes towards the limits on memory, until the running command ends."""
@@ -213,6 +212,8 @@ class RedisConnection(asyncio.Protocol):
 
     def evict(self) -> None:
         """Close the connection at once, because the node's clients hold too much memory."""
+        if self.session.is_subscribed and self.unsent_bytes:
+            self.session.host.broker.disconnect_slow(self.session)
         self._give_up("the clients together exceed clients_bytes")
 
     # ---- running commands ----------------------------------------------------------------

@@ -13,17 +13,21 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from time import monotonic_ns
 from types import GeneratorType
 from typing import Any, NamedTuple
 
+from kvnode.core.messages import ErrorCode
 from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.logins import Login
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, shown
 from kvnode.runtime.redis.session import Session, Transaction
+from kvnode.runtime.redis.spans import with_span
+from kvnode.runtime.redis.stats import UNKNOWN, outcome_of
 from kvnode.runtime.redis.steps import Steps, together
-from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Command, Order
+from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Availability, Command, Order
 
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
@@ -69,9 +73,18 @@ class Wave:
 
     def run(self, session: Session) -> Steps[list[Reply]]:
         """Run the calls, and return their replies."""
+        run = _run_call if session.host.begin_trace is None else self._run_with_span
         if len(self.calls) == 1:
-            return [(yield from _run_call(session, self.calls[0]))]
-        return (yield from together([_run_call(session, call) for call in self.calls]))
+            return [(yield from run(session, self.calls[0]))]
+        return (yield from together([run(session, call) for call in self.calls]))
+
+    def _run_with_span(self, session: Session, call: Call) -> Steps[Reply]:
+        steps, command, begin = _run_call(session, call), call.command, session.host.begin_trace
+        if begin is None or command is None or command.availability is Availability.LOCAL:
+            return steps
+        return with_span(
+            steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
+        )
 
 
 def prepare(session: Session, arguments: list[bytes]) -> Call:
@@ -79,10 +92,10 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
 
     After MULTI, this queues the command.
     """
-    transaction = session.transaction
+    transaction, name = session.transaction, UNKNOWN
     try:
         command = _find(arguments)
-        session.last_command = command.name
+        name = session.last_command = command.name
         keys = command.keys.of(arguments)
         if session.login is not None and Allowed.BEFORE_AUTH not in command.allowed:
             _require_rights(session, session.login, command, keys)
@@ -92,6 +105,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
             _queue(transaction, arguments, session.host.limits.client_bytes)
             return Call(None, arguments, reply=_QUEUED)
     except CommandError as error:
+        session.host.stats.note(name, monotonic_ns(), outcome_of(error))
         _note_denial(session, session.last_command, error)
         if transaction is not None:
             transaction.has_error = True
@@ -124,16 +138,21 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
     command = call.command
     if command is None:
         return call.reply
+    stats, began_ns = session.host.stats, monotonic_ns()
     try:
         reply: Any = command.handler(session, call.arguments)
         if type(reply) is GeneratorType:
             reply = yield from reply
     except CommandError as error:
+        stats.note(command.name, began_ns, outcome_of(error))
         _note_denial(session, command.name, error)
         return error.with_traceback(None)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         session.host.on_bug(command.name, bug)
-        return CommandError("internal error in the node; see its log", "UNCERTAIN")
+        stats.note(command.name, began_ns, ErrorCode.INTERNAL)
+        text = "internal error in the node; see its log"
+        return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
+    stats.note(command.name, began_ns)
     result: Reply = reply
     return result
 

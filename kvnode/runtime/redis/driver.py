@@ -18,7 +18,7 @@ from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Request, Response
-from kvnode.runtime.redis.steps import AsNode, Steps
+from kvnode.runtime.redis.steps import AsNode, Steps, Traced
 
 _THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
 _REPEATS_MAX = 16
@@ -87,6 +87,8 @@ class Driver:
                 self._enqueue(run, step, run.caller)
             elif type(step) is AsNode:
                 self._enqueue(run, step.requests, _THIS_NODE)
+            elif type(step) is Traced:
+                self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
             else:
                 self._await(run, step)
             return

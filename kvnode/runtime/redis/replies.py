@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from kvnode.core.messages import ErrorCode
+
 _SHOWN_CHARS = 128
 
 
@@ -56,11 +58,12 @@ class CommandError(Exception):
     Args:
         message: What failed. Quote a client's input with `shown`.
         code: The first word of the reply, by which clients choose an exception class.
+        cause: The outcome for the node's metrics, if `code` does not determine it.
     """
 
-    def __init__(self, message: str, code: str = "ERR") -> None:
+    def __init__(self, message: str, code: str = "ERR", cause: ErrorCode | None = None) -> None:
         super().__init__(f"{code} {message}")
-        self.code = code
+        self.code, self.cause = code, cause
 
 
 Reply: TypeAlias = (

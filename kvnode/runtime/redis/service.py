@@ -14,6 +14,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import Ticket
 from kvnode.runtime.clients.executor import Executor
+from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.redis.connection import RedisConnection, Shared
@@ -21,8 +22,10 @@ from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import Driver
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import EVERYBODY, NOBODY, Callers, Login
+from kvnode.runtime.redis.metrics import new_stats
 from kvnode.runtime.redis.rejections import TOO_MANY_CLIENTS, error_line
 from kvnode.runtime.redis.session import Host, Session
+from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.sockets import host_of, keep_alive
 
 log = logging.getLogger(__name__)
@@ -43,6 +46,8 @@ class RedisService:
         partial_messages: Limits the unfinished input of all the node's clients together.
         check_pause: Calls `end_connections` if the process has just been suspended.
         web_port: The node's HTTP port, for the error that an HTTP request gets.
+        latencies: The node's latency histograms, in which the commands count.
+        begin_trace: Starts the span of a command, if spans are exported.
         on_alarm: Reports a fault that needs an operator's attention.
         fail: Stops the node because of a bug.
     """
@@ -59,6 +64,8 @@ class RedisService:
         partial_messages: PartialMessages | None = None,
         check_pause: Callable[[], None] = lambda: None,
         web_port: int = 0,
+        latencies: Latencies | None = None,
+        begin_trace: BeginTrace | None = None,
         on_alarm: Callable[[str], None],
         fail: Callable[[BaseException], None],
     ) -> None:
@@ -83,6 +90,8 @@ class RedisService:
             keyspaces=keyspaces,
             wall_ms=wall_ms,
             on_bug=self._on_bug,
+            stats=new_stats(latencies or Latencies()),
+            begin_trace=begin_trace,
         )
 
     @property

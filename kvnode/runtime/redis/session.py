@@ -21,6 +21,8 @@ from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import NOBODY, Login
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.spans import BeginTrace
+from kvnode.runtime.redis.stats import CommandStats
 
 
 @dataclass(slots=True)
@@ -49,6 +51,9 @@ class Host:
     """Orders the commands that rewrite the same key."""
     large_bytes: int = 0
     """The total size of the large values that commands are reading or building."""
+    stats: CommandStats
+    begin_trace: BeginTrace | None = None
+    """Starts the span of a command. It is None unless spans are exported."""
     started_at: float = field(default_factory=monotonic)
     run_id: str = field(default_factory=lambda: secrets.token_hex(20))
     """Identifies this run of the node's process."""

@@ -8,6 +8,7 @@ batch of the executor, without a task for each.
 |---|---|
 | a list of requests, to run with its caller's permissions | a list of their responses |
 | `AsNode(requests)`, to run with all permissions | a list of their responses |
+| `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
 | a coroutine, for work other than reads and writes | its result, or its exception |
 """
 
@@ -19,6 +20,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.clients.requests import Request
 from kvnode.runtime.redis.replies import CommandError
+from kvproto.traces import Trace
 
 T = TypeVar("T")
 
@@ -32,7 +34,14 @@ class AsNode(NamedTuple):
     requests: list[Request]
 
 
-Step: TypeAlias = list[Request] | AsNode | Coroutine[Any, Any, Any]
+class Traced(NamedTuple):
+    """A command's requests, to which kvnode.runtime.redis.spans has attached its span."""
+
+    requests: list[Request]
+    trace: Trace
+
+
+Step: TypeAlias = list[Request] | AsNode | Traced | Coroutine[Any, Any, Any]
 Steps: TypeAlias = Generator[Step, Any, T]
 
 _ERROR_CODES = {
@@ -50,7 +59,7 @@ def error_of(failure: Failure) -> CommandError:
     """Return the error reply for a failed request."""
     if failure.outcome is Outcome.UNCERTAIN:
         return CommandError(failure.message, "UNCERTAIN")
-    return CommandError(failure.message, _ERROR_CODES.get(failure.code, "ERR"))
+    return CommandError(failure.message, _ERROR_CODES.get(failure.code, "ERR"), failure.code)
 
 
 def execute(request: Request) -> Steps[Any]:

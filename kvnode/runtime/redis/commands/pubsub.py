@@ -17,6 +17,7 @@ from kvnode.runtime.redis.broker import (
     CONNECTION_SUBSCRIPTIONS_MAX,
     MESSAGE_BYTES_MAX,
     PATTERN_BYTES_MAX,
+    SUBSCRIBER_BACKLOG_BYTES,
     Kind,
 )
 from kvnode.runtime.redis.dispatch import wrong_arity
@@ -39,7 +40,8 @@ _CHANGES_SUBSCRIPTIONS = Allowed.WHILE_SUBSCRIBED | Allowed.IN_MULTI  # MULTI re
 _NOT_IN_MULTI = "The command is refused inside MULTI."
 _SUBSCRIBING = (
     f"{_NOT_IN_MULTI} A connection can have {CONNECTION_SUBSCRIPTIONS_MAX:,} subscriptions. It "
-    "gets only the messages whose channel its user may read, as a key in the publisher's keyspace."
+    "gets only the messages whose channel its user may read, as a key in the publisher's keyspace. "
+    f"It is disconnected if it leaves {SUBSCRIBER_BACKLOG_BYTES >> 20} MiB unread."
 )
 _PUBLISHING = (
     "The message goes to every node that is reachable, at most once. The reply counts only the "

@@ -25,7 +25,8 @@ from kvnode.runtime.sockets import KEEPALIVE_IDLE_S
 
 _PATTERNS_BYTES_MAX = 4_096
 """The total length of the patterns of one CONFIG GET, all of which are compiled at once."""
-_ALL_SECTIONS = (b"default", b"all", b"everything")
+_ALL_SECTIONS = (b"all", b"everything")
+_NOT_BY_DEFAULT = ("Commandstats",)
 
 
 @command("TIME", 1, differences="It reads the node's own clock, which has millisecond precision.")
@@ -40,16 +41,19 @@ def time(session: Session, _: list[bytes]) -> Reply:
     -1,
     differences="It describes one node, and has only the fields that apply to kvnode. Every node "
     "reports itself as a standalone master without replicas. There is no keyspace section, because "
-    "keys are counted by a scan: use DBSIZE. The section `kvnode` is added.",
+    "keys are counted by a scan: use DBSIZE. The section `kvnode` is added. In `commandstats`, "
+    "rejected calls count as failed calls, and times include the wait for replicas.",
 )
 def info(session: Session, arguments: list[bytes]) -> Reply:
     """Describe the node."""
     wanted = {each.lower() for each in arguments[1:]}
-    is_all = not wanted or not wanted.isdisjoint(_ALL_SECTIONS)
+    is_default, is_all = not wanted or b"default" in wanted, not wanted.isdisjoint(_ALL_SECTIONS)
     sections = [
         f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in read(session).items())
         for title, read in _SECTIONS.items()
-        if is_all or title.lower().encode() in wanted
+        if is_all
+        or title.lower().encode() in wanted
+        or (is_default and title not in _NOT_BY_DEFAULT)
     ]
     return Text("\r\n".join(sections))
 
@@ -154,6 +158,15 @@ def _cpu(_: Session) -> Mapping[str, object]:
     return {"used_cpu_sys": f"{usage.ru_stime:.6f}", "used_cpu_user": f"{usage.ru_utime:.6f}"}
 
 
+def _command_stats(session: Session) -> Mapping[str, object]:
+    return {
+        f"cmdstat_{name}": f"calls={calls},usec={counts.total_us},"
+        f"usec_per_call={counts.total_us / calls:.2f},failed_calls={calls - counts.outcomes[0]}"
+        for name, counts in session.host.stats
+        if (calls := counts.calls)
+    }
+
+
 def _kvnode(session: Session) -> Mapping[str, object]:
     node = session.host.node
     return {
@@ -173,6 +186,7 @@ _SECTIONS: dict[str, Callable[[Session], Mapping[str, object]]] = {
     "Replication": lambda _: {"role": "master", "connected_slaves": 0},
     "CPU": _cpu,
     "Modules": lambda _: {},
+    "Commandstats": _command_stats,
     "Cluster": lambda _: {"cluster_enabled": 0},
     "Kvnode": _kvnode,
 }

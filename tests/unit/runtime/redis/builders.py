@@ -97,6 +97,7 @@ class RedisSite(Site):
             keyspaces=KeyspaceChanges(
                 self.node, why_isolated=str, request_topology=lambda: None, wake=self.pump.wake
             ),
+            latencies=self.clients.latencies,
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
         )

@@ -264,17 +264,14 @@ def test_slow_subscriber_is_disconnected_and_others_continue():
     on_a_node(test)
 
 
-def test_slowest_subscriber_is_disconnected_when_all_backlogs_together_are_too_large():
+def test_subscribers_share_the_nodes_budget_for_unread_output():
     async def test(site):
-        subscribers, publisher = [site.connect() for _ in range(6)], site.connect()
-        for number, subscriber in enumerate(subscribers):
-            await subscriber("SUBSCRIBE", number)
-            subscriber.unsent_bytes = broker.NODE_BACKLOG_BYTES // 5 + 10 - number
-        await publisher.pipeline(*[("PUBLISH", number, "m") for number in range(4)])
-        subscribers[0].unsent_bytes = 0
-        await publisher("PUBLISH 4 m")
-        assert not any(each.is_closed for each in subscribers)
-        await publisher("PUBLISH 5 m")
-        assert [each.is_closed for each in subscribers] == [False, True] + [False] * 4
+        subscribers, publisher = [site.connect() for _ in range(3)], site.connect()
+        for subscriber in subscribers:
+            await subscriber("SUBSCRIBE a")
+            subscriber.unsent_bytes = broker.SUBSCRIBER_BACKLOG_BYTES
+        await publisher("PUBLISH a m")
+        assert [each.is_closed for each in subscribers] == [True, False, False]
+        assert site.redis.host.broker.disconnected == 1
 
-    on_a_node(test)
+    on_a_node(test, clients_bytes=2 * broker.SUBSCRIBER_BACKLOG_BYTES)
