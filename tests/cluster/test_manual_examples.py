@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import redis
 
 from kvclient import Client
 from kvclient.testing import schedule
@@ -25,6 +26,7 @@ SCRIPT_PAGES = [
     "data-model.md",
     "from-redis-or-cassandra.md",
     "client.md",
+    "redis.md",
     "other-languages.md",
     "chaos.md",
 ]
@@ -55,6 +57,9 @@ def test_python_examples_return_the_stated_values(page, trio, tmp_path, monkeypa
     finally:
         if isinstance(names.get("db"), Client):
             names["db"].close()
+        for each in names.values():
+            if isinstance(each, redis.Redis):
+                each.close()
 
 
 @pytest.mark.slow
