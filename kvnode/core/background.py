@@ -6,7 +6,7 @@ services run in the order of their creation.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -24,10 +24,11 @@ from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.jobs.failures import JobFailures, JobName
 from kvnode.core.jobs.service import Registry, Tick
 from kvnode.core.jobs.supervisor import Supervisor
-from kvnode.core.keys import Partition
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.messages import NodeNumber
 from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.reaping.cleanup import RecordCleanup
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.replica.replica import Replica
@@ -98,12 +99,16 @@ class Background:
             hints_for=hints.pending_for, store=partial(store_streamed, replica),
             give_up=self._give_up,
         )  # fmt: skip
-        self.reaper = Reaper(registry, replica, holdings, limits)
+        self.reaper = Reaper(registry, replica, holdings, limits, has_hints=self._has_hints)
         self.pruner = Pruner(registry, replica, limits)
         self.settler = Settler(registry, replica, limits, is_healthy)
         self.log_handoff = LogHandoff(registry, replica, is_healthy)
         self.cleanup = KeyspaceCleanup(registry, replica)
         self.rebuilder = TreeRebuilder(registry, replica)
+        self.record_cleanup = RecordCleanup(
+            registry, replica, limits, is_healthy=is_healthy, has_hints=self._has_hints
+        )
+        self.integrity.on_scrubbed = self._on_scrubbed
 
     def on_topology(self, tick: Tick) -> None:
         """Notify the services that the replica has applied a new topology."""
@@ -123,6 +128,13 @@ class Background:
         busy = schedule.exchanges.in_flight + schedule.repairer.in_flight + self.responder.in_flight
         busy += replica.proofs.fences.pending
         return Convergence(replica.proofs.unproven, replica.trees.unknown, busy, roots)
+
+    def _on_scrubbed(self, records: Sequence[tuple[StorageKey, bytes]], tick: Tick) -> None:
+        cleanup = self.record_cleanup
+        self.supervisor.run(cleanup.job, cleanup.on_scrubbed, records, tick)
+
+    def _has_hints(self) -> bool:
+        return self._hints.pending > 0
 
     def _keeps(self) -> bool:
         """Return whether this node holds data that it must hand over to other nodes: hints,

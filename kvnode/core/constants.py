@@ -42,22 +42,16 @@ SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES = 8, 16 << 20
 siblings move to the conflict log (kvnode.core.replica.sibling_limit).
 """
 
-COUNTER_WRITERS_MAX = 4_096
+COUNTER_WRITERS_MAX = 32_768
 """The maximum number of writers (incrementing clients) that one counter tracks separately, at 24
-bytes each. Increments from further writers are refused.
+bytes each. Increments from further writers are refused. Ended writers are folded within minutes,
+so this only bounds a record's size while the cleanup job cannot run.
 """
-COUNTER_WRITERS_KEPT = 256
-"""When a counter tracks more writers (incrementing clients) than this, the totals of expired
-writers are merged into one sum.
-"""
-COUNTER_WRITER_MS = 24 * 3_600_000
-"""The lifetime in ms of the writer id under which a client increments counters. Clients switch to a
-new id well before it expires.
-"""
-COUNTER_GONE_MS = 3 * COUNTER_WRITER_MS
-"""The age in ms after which a counter writer's total may be merged into the counter's base sum. If
-a node was down for all that time, increments of that writer which only that node holds are no
-longer counted.
+COUNTER_WRITERS_KEPT = 8
+"""Once this many of a counter's writers have ended, their totals are folded into one sum."""
+CRDT_TOMBSTONE_MS = 10_000
+"""How much longer than other tombstones a counter's tombstone is kept, in ms. Repairs that still
+carry the counter's earlier state time out in the meantime.
 """
 
 VOTES_MAX = 1_024

@@ -42,6 +42,10 @@ class FeatureLevel(IntEnum):
     """Compares large collections during anti-entropy without crashing
     (kvnode.core.antientropy.legacy_guard).
     """
+    CLEANUP = V0_3
+    """Reads counters that were folded or closed during a concurrent write, and purges their
+    tombstones (kvnode.core.reaping.cleanup).
+    """
     CONDITIONAL_WRITES = V0_3
     """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
     FLUSHES = V0_3

@@ -301,6 +301,15 @@ class Limits:
         "The delay avoids repairing writes that are still in flight. A lower value "
         "converges sooner, but causes more needless repairs under load.",
     )
+    cleanup_grace_ms: int = _limit(
+        30_000,
+        unit="ms",
+        low=0,
+        high=86_400_000,
+        doc="How long a counter's cleanup waits for writes in flight, in addition to twice "
+        "`max_skew_ms`. A lower value removes deleted and expired counters sooner, but an "
+        "increment that is delayed for longer between nodes can be lost.",
+    )
     exchange_keys_per_s: int = _limit(
         2_000,
         unit="keys/s",

@@ -9,8 +9,12 @@ the next write. A *rider* is the caller's handle for one of those increments.
 Invariants:
 - Each total is sent under a sequence number that its writer never reuses.
 - An increment that may have been applied stays in the total, so the next write makes it certain.
-- A writer id is used for one counter and for a few hours only. Nodes fold the totals of expired
-  writers into the counter's base.
+- A writer id is used for one counter, and says when it ends. Nodes refuse it from then on, so they
+  can later fold its total into one sum, or purge the counter if that is deleted or expired.
+
+The first 27 bits of an id are minutes since 1970, and the other 37 a fraction of that minute. The
+id ends a day after that time. A writer gets a shorter life by backdating its id, which nodes of
+every release accept.
 
 The writes are sent by kvclient._routing.increments and kvnode.runtime.clients.increments.
 """
@@ -25,10 +29,21 @@ TOTAL_MAX = (1 << 62) - 1
 
 A writer whose total would exceed it switches to a new id.
 """
+FIRST_LIFE_MS = 120_000
+"""The life of a writer's first id for a counter, in ms. Most counters are used only briefly."""
 LIFE_MS = 8 * 3_600_000
-"""How long a writer keeps one writer id for new increments, in ms. Nodes accept an id for a day."""
+"""The longest life of a writer id, in ms. The write's timeout is added to each life."""
+WRITER_ID = "(its writer id)"
+"""These words are in the error with which a node of any release refuses an id that has ended."""
+_LIFE_FACTOR = 8
+"""A further id lasts this many times as long as the writer has used the counter."""
+_MARGIN_MS = 60_000
+"""A writer gives up an id this long before its end, because a node's clock may be ahead."""
+_DAY_MS = 24 * 3_600_000
 _MINUTE_MS = 60_000
-_CHANCE_BITS = 37
+_MINUTE_SHIFT = 37
+_CHANCE_BITS = 31
+"""The random part of an id, which delays the id's end by less than a second."""
 _CHANCE_BYTES = 8
 _DIGITS = len(str(TOTAL_MAX))
 
@@ -39,6 +54,16 @@ def is_total(value: bytes) -> bool:
     """Return whether `value` is a valid counter total: a decimal integer within `TOTAL_MAX`."""
     digits = value.removeprefix(b"-")
     return digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
+
+
+def writer_end_ms(writer: int) -> int:
+    """Return the time from which nodes refuse a writer id, in ms since 1970."""
+    return (writer * _MINUTE_MS >> _MINUTE_SHIFT) + _DAY_MS
+
+
+def first_writer_id(end_ms: int) -> int:
+    """Return the lowest writer id that does not end before `end_ms`."""
+    return max(0, -((_DAY_MS - end_ms << _MINUTE_SHIFT) // _MINUTE_MS))
 
 
 class PendingIncrement(NamedTuple, Generic[Rider]):
@@ -55,11 +80,14 @@ class PendingIncrement(NamedTuple, Generic[Rider]):
 class CounterWriter(Generic[Rider]):
     """Tracks this process's increments to one counter: their running total, and the unsent ones."""
 
-    __slots__ = ("_born_ms", "_name", "_number", "_total", "in_flight", "waiting")
+    __slots__ = (
+        "_began_ms", "_born_ms", "_life_ms", "_name", "_number", "_total", "in_flight", "waiting",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._name = 0
-        self._born_ms = 0
+        self._began_ms = self._born_ms = self._life_ms = 0
+        """When the writer got its first id, when it got the current one, and that one's life."""
         self._number = self._total = 0
         self.waiting: list[tuple[int, Rider]] = []
         """The increments that have not been sent yet, as (amount, the caller's handle)."""
@@ -71,31 +99,43 @@ class CounterWriter(Generic[Rider]):
         return self.in_flight is None and not self.waiting
 
     def next_write(
-        self, now_ms: int, random_bytes: Callable[[int], bytes]
+        self, now_ms: int, random_bytes: Callable[[int], bytes], timeout_ms: float = 0
     ) -> PendingIncrement[Rider] | None:
         """Combine the waiting increments into the next write, and return that write.
 
-        Return None if a write is already in flight, or if no increment is waiting.
+        Return None if a write is already in flight, or if no increment is waiting. The write's id
+        stays valid during `timeout_ms`, for which the write may be retried.
         """
         if self.in_flight is not None or not self.waiting:
             return None
         added = sum(by for by, _ in self.waiting)
         riders = tuple(rider for _, rider in self.waiting)
         self.waiting = []
-        is_old = not 0 <= now_ms - self._born_ms < LIFE_MS
-        if is_old or abs(self._total + added) > TOTAL_MAX:
-            self._begin(now_ms, random_bytes)
+        retry_ms = int(min(max(timeout_ms, 0), LIFE_MS))
+        last_ms = writer_end_ms(self._name) - min(_MARGIN_MS, self._life_ms // 2) - retry_ms
+        is_usable = self._life_ms and self._born_ms <= now_ms < last_ms
+        if not is_usable or abs(self._total + added) > TOTAL_MAX:
+            self._began_ms = self._began_ms or now_ms
+            life_ms = min(LIFE_MS, max(FIRST_LIFE_MS, _LIFE_FACTOR * (now_ms - self._began_ms)))
+            self._begin(now_ms, life_ms, retry_ms, random_bytes)
         return self._send(added, riders)
 
     def reissue(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> PendingIncrement[Rider]:
         """Reissue the write in flight under a new writer id, and return it.
 
         This is needed when the nodes already hold a later write with the current id. That means
-        that this process was rolled back or cloned, so its running total is wrong.
+        that this process was rolled back or cloned, so its running total is wrong. It is also
+        needed if `has_ended_early`. The new id has the longest life.
         """
         assert self.in_flight is not None
-        self._begin(now_ms, random_bytes)
+        self._begin(now_ms, LIFE_MS, 0, random_bytes)
         return self._send(self.in_flight.added, self.in_flight.riders)
+
+    def has_ended_early(self, refusal: str) -> bool:
+        """Return whether a node has refused the write in flight only because its id was too
+        short-lived for that node's clock. No attempt of the write may have been applied.
+        """
+        return WRITER_ID in refusal and self._life_ms < LIFE_MS
 
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
         """Finish the write in flight, and return the callers' handles (riders) of its increments.
@@ -116,10 +156,12 @@ class CounterWriter(Generic[Rider]):
         self.in_flight = PendingIncrement(write_id, b"%d" % self._total, added, riders)
         return self.in_flight
 
-    def _begin(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> None:
+    def _begin(
+        self, now_ms: int, life_ms: int, retry_ms: int, random_bytes: Callable[[int], bytes]
+    ) -> None:
         chance = int.from_bytes(random_bytes(_CHANCE_BYTES), "big") % (1 << _CHANCE_BITS)
-        self._name = now_ms // _MINUTE_MS << _CHANCE_BITS | chance
-        self._born_ms = now_ms
+        self._name = first_writer_id(now_ms + life_ms + retry_ms) + chance
+        self._born_ms, self._life_ms = now_ms, life_ms
         self._number = self._total = 0
 
 

@@ -162,8 +162,9 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     """The key is in a collection. Nodes without collections refuse this flag."""
     PUT_INCREMENT: _Flag.ValueType  # 16
     """The put is a counter increment. `value` is the total that this writer has added to the counter so far, in decimal
-    digits. `write_id` is the 8-byte writer id, whose first 27 bits are its creation time in minutes since 1970,
-    followed by a number that increases with each of the writer's increments.
+    digits. `write_id` is the 8-byte writer id, followed by a number that increases with each of the writer's
+    increments. The id's first 27 bits are minutes since 1970, and the others a random fraction of that minute. Nodes
+    refuse the id from a day after that time. Backdate it, so that a deleted or expired counter is removed sooner.
     """
     PUT_TOUCH: _Flag.ValueType  # 32
     """Keep the current value, and set its expiry to `expires_ms`."""
@@ -188,8 +189,9 @@ IN_COLLECTION: Flag.ValueType  # 8
 """The key is in a collection. Nodes without collections refuse this flag."""
 PUT_INCREMENT: Flag.ValueType  # 16
 """The put is a counter increment. `value` is the total that this writer has added to the counter so far, in decimal
-digits. `write_id` is the 8-byte writer id, whose first 27 bits are its creation time in minutes since 1970,
-followed by a number that increases with each of the writer's increments.
+digits. `write_id` is the 8-byte writer id, followed by a number that increases with each of the writer's
+increments. The id's first 27 bits are minutes since 1970, and the others a random fraction of that minute. Nodes
+refuse the id from a day after that time. Backdate it, so that a deleted or expired counter is removed sooner.
 """
 PUT_TOUCH: Flag.ValueType  # 32
 """Keep the current value, and set its expiry to `expires_ms`."""
@@ -2867,7 +2869,7 @@ class WhyNotReapedResponse(_message.Message):
     owner: _builtins.bool
     """Whether the node replicates the key. If not, it has nothing to report."""
     state: _builtins.str
-    """none | value | recent | waits | ready | unreadable"""
+    """none | value | counter | recent | waits | ready | unreadable"""
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReapObstacle]: ...
     def __init__(

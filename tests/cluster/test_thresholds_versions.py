@@ -20,14 +20,16 @@ from kvnode.core import constants
 from kvnode.core.batch import Family
 from kvnode.core.conflicts import settler
 from kvnode.core.keys import encode_key
+from kvnode.core.reaping import cleanup
 from kvnode.core.settings import Limits
 from kvnode.core.versions import duplicates, record
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.types.counter import COUNTER, first_writer_id
+from kvnode.core.versions.types.counter import COUNTER
 from kvproto import kv_pb2
+from kvproto.counter_writers import WRITER_ID, first_writer_id
 from tests.support import wire
 from tests.support.nodes import until
-from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
+from tests.support.outages import BRISK, CONVERGE_S, VICTIM, Recovery, Rig, rig_for
 from tests.support.scale import scaled
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -35,6 +37,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 LIMITS = Limits()
 EACH_RECOVERY = pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
 KEPT = '[keyspace.kept]\nresolve = "siblings"\n'
+PROMPT_CLEANUP = {"max_skew_ms": 1_000, "cleanup_grace_ms": 0}
 HOUR_MS = 3_600_000
 
 
@@ -176,38 +179,71 @@ def increment(rig: Rig, node: str, key: bytes, writers: list[int], *, number: in
     return len(failures)
 
 
+def count_briefly(rig: Rig, node: str, keys: list[bytes]) -> None:
+    """Add 1 to a counter for each entry of `keys`, each time as a new writer that ends soon."""
+    life_ms = 1_000
+    while keys:
+        first = first_writer_id(int(1000 * time.time()) + life_ms)
+        ids = [(first + at).to_bytes(8) + (1).to_bytes(8) for at in range(len(keys))]
+        failures = send_puts(rig, node, keys, b"1", flag=kv_pb2.PUT_INCREMENT, write_ids=ids)
+        assert all(WRITER_ID in str(failure) for failure in failures), failures
+        # These writers had ended before they arrived.
+        keys, life_ms = [keys[failure.id - 1] for failure in failures], 2 * life_ms
+
+
 @EACH_RECOVERY
 def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
     tmp_path: Path, recovery: Recovery
 ) -> None:
-    most, gone = constants.COUNTER_WRITERS_KEPT + 20, 100
-    lowered = {
-        "kvnode.core.constants.COUNTER_WRITERS_MAX": most,
-        "kvnode.core.constants.COUNTER_GONE_MS": HOUR_MS,
-    }
-    minute = int(time.time()) // 60
-    old = [first_writer_id(minute - 120) + number for number in range(gone)]
-    *young, late = [first_writer_id(minute) + number for number in range(most - gone + 1)]
-    with rig_for(tmp_path, recovery, lowered=lowered) as rig:
-        [key] = rig.names("visits ", 1)
-        survivor = next(node for node in rig.replicas(key) if node != VICTIM)
-        assert increment(rig, VICTIM, key, old) == 0
+    most = 100
+    lowered = {"kvnode.core.constants.COUNTER_WRITERS_MAX": most}
+    first = first_writer_id(int(1000 * time.time()) + HOUR_MS)
+    *writers, late = range(first, first + most + 1)
+    with rig_for(tmp_path, recovery, lowered=lowered, limits=BRISK | PROMPT_CLEANUP) as rig:
+        full, folded = rig.names("visits ", 2)
+        survivor = next(node for node in rig.replicas(full) if node != VICTIM)
         with rig.outage():
-            assert increment(rig, survivor, key, young) == 0
-            assert increment(rig, survivor, key, [late]) == 1
+            assert increment(rig, survivor, full, writers) == 0
+            assert increment(rig, survivor, full, [late]) == 1
         rig.check_recovered_by_its_mechanism(1)
-        assert rig.db.get_count(key, r=3) == most
+        rig.expect(full, b"%d" % most)
 
-        # All replicas are up, so the next increment folds the old writers and makes room.
+        # All replicas are up, so the cleanup job folds the ended writers and makes room.
         rig.cluster.wait_linked()
-        assert increment(rig, VICTIM, key, young[:1], number=2) == 0
-        until(lambda: increment(rig, VICTIM, key, [late]) == 0, what="folding the old writers")
-        rig.expect(key, b"%d" % (most + 2))
+        count_briefly(rig, VICTIM, [folded] * most)
+        until(lambda: increment(rig, VICTIM, folded, [late]) == 0, what="folding the writers")
+        rig.expect(folded, b"%d" % (most + 1))
         rig.stop_and_check_replicas()
-        assert set(COUNTER.state_of(stored_record(rig, VICTIM, key).versions).totals.of) == {
-            *young,
-            late,
-        }
+        totals = COUNTER.state_of(stored_record(rig, VICTIM, folded).versions).totals
+        assert totals.folded >= constants.COUNTER_WRITERS_KEPT
+
+
+def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_locked(
+    tmp_path: Path,
+) -> None:
+    lowered = {"kvnode.core.constants.CRDT_TOMBSTONE_MS": 0}
+    limits = BRISK | PROMPT_CLEANUP
+    with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered, limits=limits) as rig:
+        keys = rig.names_in_one_partition("calls ", 2 * cleanup._BATCH + 1)
+        count_briefly(rig, VICTIM, keys)
+        with rig.outage():
+            for key in keys[::2]:
+                rig.db.delete(key)
+            for key in keys[1::2]:
+                rig.db.touch(key, 1)
+        rig.wait_total("counter_folds", len(keys))
+        until(
+            lambda: rig.total("records") == 0,
+            within_s=CONVERGE_S,
+            what="purging the counters",
+        )
+        assert rig.total("counters_reaped") >= len(keys)
+        assert rig.db.incr(keys[0]) == 1
+        rig.db.put_if(keys[1], b"mine", absent=True)
+        rig.expect(keys[0], b"1")
+        rig.expect(keys[1], b"mine")
+        rig.stop_and_check_replicas()
+        assert all(len([*rig.stored(node, Family.RECORDS)]) == 2 for node in rig.cluster.ids)
 
 
 def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(

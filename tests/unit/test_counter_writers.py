@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvproto.counter_writers import LIFE_MS, TOTAL_MAX, CounterWriter, CounterWriters
+from kvproto.counter_writers import LIFE_MS, TOTAL_MAX, CounterWriter, CounterWriters, writer_end_ms
 
 NOW_MS = 1_700_000_000_000
 
@@ -82,3 +82,28 @@ def test_only_idle_writers_are_evicted() -> None:
     tallies.of("c")
     assert tallies.of("a") is busy
     assert tallies.of("b") is not idle
+
+
+def life_of(tally: CounterWriter[str], now_ms: int, timeout_ms: float = 0) -> int:
+    """Send an increment, and return for how many whole seconds its writer id stays valid."""
+    leaving = added(tally, 1).next_write(now_ms, chance, timeout_ms)
+    tally.end(may_count=True)
+    return (writer_end_ms(int.from_bytes(leaving.write_id[:8])) - now_ms) // 1000
+
+
+def test_writer_ids_last_longer_the_longer_a_counter_is_used() -> None:
+    tally: CounterWriter[str] = CounterWriter()
+    lives = [life_of(tally, NOW_MS + 1000 * at) for at in (0, 50, 70, 600, 100_000)]
+    assert lives == [120, 70, 8 * 70, 8 * 600, LIFE_MS // 1000]
+
+
+def test_writer_id_outlasts_the_retries_of_its_write() -> None:
+    tally: CounterWriter[str] = CounterWriter()
+    assert life_of(tally, NOW_MS, 2_000) == 122
+    assert life_of(tally, NOW_MS, 300_000) == 420
+    assert life_of(tally, NOW_MS, float("inf")) == 120 + LIFE_MS // 1000
+
+
+def test_writer_id_of_a_released_client_ends_after_a_day() -> None:
+    minute = NOW_MS // 60_000
+    assert writer_end_ms(minute << 37) == (minute + 24 * 60) * 60_000

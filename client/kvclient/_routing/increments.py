@@ -26,7 +26,7 @@ from kvclient._base.ttl import ExpiresAt, Lifetime
 from kvclient._routing.kinds import COUNTER_TOTAL
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
-from kvclient.errors import KVError, UnknownKeyspace
+from kvclient.errors import InvalidRequest, KVError, UnknownKeyspace
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 COUNTERS_MAX = 16_384
@@ -89,8 +89,8 @@ class IncrementQueue:
         while self._finished:
             writer = self._finished.pop()
             if writer.in_flight is not None:
-                # The nodes have a later write under this writer id, which this client never made.
-                # Send the increments again under a new writer id.
+                # The writer id has ended, or the nodes have a later write under it that this client
+                # never made. Send the increments again under a new writer id.
                 wall_ms = self._clock.wall_ms(now)
                 self._submit(writer, writer.reissue(wall_ms, self._random_bytes), now)
             elif writer.waiting:
@@ -99,7 +99,10 @@ class IncrementQueue:
     def _send_next(self, writer: CounterWriter[Operation], now: float) -> None:
         # Drop increments that timed out or were cancelled before being sent.
         writer.waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
-        leaving = writer.next_write(self._clock.wall_ms(now), self._random_bytes)
+        if writer.in_flight is not None or not writer.waiting:
+            return
+        timeout_ms = 1000 * (max([each.deadline for _, each in writer.waiting]) - now)
+        leaving = writer.next_write(self._clock.wall_ms(now), self._random_bytes, timeout_ms)
         if leaving is not None:
             self._submit(writer, leaving, now)
 
@@ -124,7 +127,10 @@ class IncrementQueue:
         self._finished.append(writer)
         if error is None and carrier.latest:
             return
-        if isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
+        if isinstance(error, InvalidRequest) and error.outcome != "uncertain":
+            if writer.has_ended_early(str(error)):
+                return
+        elif isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
             for increment in writer.end(may_count=False):
                 increment.may_have_applied = False
                 self._refused.append(increment)

@@ -17,6 +17,7 @@ from kvproto import kv_pb2
 _STATES = {
     "none": "keeps nothing of it",
     "value": "it has a value",
+    "counter": "counter awaits cleanup",
     "recent": "too recent for every clock to agree that it is over",
     "waits": "waits",
     "ready": "goes with the next walk",
@@ -28,6 +29,7 @@ not change.
 _STATES_ON_TERMINAL = {
     "none": "no record",
     "value": "has a value",
+    "counter": "deleted or expired counter, not a tombstone yet",
     "recent": "tombstone is in its grace period for clock skew",
     "waits": "waiting",
     "ready": "tombstone will be removed in the next background scan",
@@ -79,6 +81,11 @@ def _verdict(states: list[str]) -> str:
         )
     if "value" in states:
         return "there is no tombstone to remove: the key has a value"
+    if "counter" in states:
+        return (
+            "a deleted or expired counter becomes a tombstone once no client can continue it, "
+            "while every node is up and no node holds hints"
+        )
     return (
         "a tombstone is reaped (removed) only when every replica has caught up on missed writes "
         "and has seen the delete, not on a timer"

@@ -29,7 +29,7 @@ from kvnode.core.versions.paxos_note import (
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import decide, is_conflict
-from kvnode.core.versions.types.table import type_of
+from kvnode.core.versions.types.table import type_of, without_replaced_tombstones
 from kvnode.core.writes.operation import InvalidWrite, Site
 from kvproto.conditional import ConditionalResult, Verdict
 from kvproto.reserved import MANIFEST_MARK
@@ -63,7 +63,11 @@ def current_version(
     if not record.versions:
         return None
     if type_of(record).is_convergent:
-        raise InvalidWrite("the key is or was a counter, and counters have no conditional calls")
+        record = without_replaced_tombstones(record, site.now_ms)
+        if type_of(record).is_convergent:
+            raise InvalidWrite(
+                "the key is or was a counter, and counters have no conditional calls"
+            )
     current = record.versions[0]
     if len(record.versions) > 1:
         current = _among_siblings(record, resolve, site.now_ms)

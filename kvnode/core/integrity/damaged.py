@@ -12,6 +12,8 @@ replaces a valid record.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from kvnode.core.integrity.disputes import Disputes
 from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule
 from kvnode.core.integrity.scrub import Scrub
@@ -31,7 +33,7 @@ class Integrity(Service):
     resolution of differing payloads for one version (disputes).
     """
 
-    __slots__ = ("_now", "_replica", "disputes", "recovery", "scrub")
+    __slots__ = ("_now", "_replica", "disputes", "on_scrubbed", "recovery", "scrub")
 
     job = JobName.SCRUBBING
     needs_disk_space = False
@@ -43,6 +45,8 @@ class Integrity(Service):
         self.disputes = Disputes(self._owners_of, self._new_id)
         self.recovery = RecordRecovery(self._rule_of, self._replace, self._new_id)
         self.scrub = Scrub(self._on_damaged, self._new_id, bytes_per_s=limits.scrub_bytes_per_s)
+        self.on_scrubbed: Callable[[Sequence[tuple[StorageKey, bytes]], Tick], None] | None = None
+        """Receives the valid records that the scrub has read, unless the disk is full."""
 
     def next_wake(self) -> Instant | None:
         """Return when the next timer is due, or None if nothing is scheduled."""
@@ -60,7 +64,10 @@ class Integrity(Service):
     def on_scanned(self, event: Scanned, tick: Tick) -> None:
         """Verify a batch of data that the scrub has read."""
         self._now = tick.now
+        before = len(tick.out.scrubbed)
         self.scrub.on_scanned(event.id, event.pairs, tick.now, tick.out)
+        if self.on_scrubbed is not None and tick.has_disk_space:
+            self.on_scrubbed(tick.out.scrubbed[before:], tick)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, tick: Tick) -> None:
         """Handle an owner's copy of a record that is damaged here, or for which replicas hold

@@ -184,8 +184,6 @@ class Coordinator:
                 writes.replication.on_wake(op)
             elif op is not None:
                 writes.forwards.on_wake(op_id, op)
-        if writes.follow_ups.pending:
-            writes.follow_ups.run()
         while self._own_reads:
             requests, self._own_reads = self._own_reads, []
             for request in requests:

@@ -22,7 +22,6 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.quorum.follow_ups import FollowUps
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.quorum.write_op import WriteOp
@@ -51,19 +50,17 @@ class Replication:
     the write quorum is met or has failed.
     """
 
-    __slots__ = ("_cluster_key", "_follow_ups", "_limits", "_ops", "_replica")
+    __slots__ = ("_cluster_key", "_limits", "_ops", "_replica")
 
     def __init__(
         self,
         ops: Operations,
         replica: Replica,
-        follow_ups: FollowUps,
         limits: Limits,
         cluster_key: bytes,
     ) -> None:
         self._ops = ops
         self._replica = replica
-        self._follow_ups = follow_ups
         self._limits = limits
         self._cluster_key = cluster_key
 
@@ -236,14 +233,12 @@ class Replication:
     def _result(self, op: WriteOp, write: ClientWrite, applied: AppliedWrite) -> PutResult:
         change, wall_ms = applied.decoded(write.key), self._ops.wall_ms
         states = (change.record, *op.returned)
-        newer, latest, number, follow_up = write.operation.outcome(write, change, states, wall_ms)
+        newer, latest, number = write.operation.outcome(write, change, states, wall_ms)
         if newer and self._replica.clock.is_too_far(Timestamp(newer), wall_ms):
             # The newer version's timestamp is so far in the future that no write may exceed it, so
             # do not report it to the client. The coordinator has merged that version by now, and
             # will replace it on a retry because its timestamp is in the future.
             newer = write.timestamp
-        if follow_up is not None:
-            self._follow_ups.request(write, follow_up)
         seen = writer_context(write.seen, change, states)
         context = sign_context(self._cluster_key, write.key, seen)
         return PutResult(write.id, context, tuple(op.acked), newer, latest, number)

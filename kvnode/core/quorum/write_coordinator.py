@@ -20,16 +20,16 @@ See Dynamo (SOSP 2007), sections 4.5 and 4.6, and docs/internals/write-path.md.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 
 from kvnode.core.conditional.proposer import KeyProposer
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import HintsFull
 from kvnode.core.messages import ClientGet, ClientWrite, ErrorCode, NodeNumber, PutResult
-from kvnode.core.quorum.follow_ups import FollowUps, Read
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations, Route
+from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
 from kvnode.core.quorum.replication import Replication
 from kvnode.core.quorum.write_op import WriteOp
@@ -61,7 +61,7 @@ class WriteCoordinator:
     """Applies each incoming write locally and starts its replication, or forwards or refuses it."""
 
     __slots__ = (
-        "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica", "follow_ups", "forwards",
+        "_fallback", "_limits", "_ops", "_proposer", "_read", "_replica", "forwards",
         "replication",
     )  # fmt: skip
 
@@ -74,7 +74,7 @@ class WriteCoordinator:
         limits: Limits,
         *,
         cluster_key: bytes,
-        read: Read,
+        read: Callable[[ClientGet, Then], None],
     ) -> None:
         self._ops = ops
         self._replica = replica
@@ -83,8 +83,7 @@ class WriteCoordinator:
         self._limits = limits
         self._read = read
         self.forwards = Forwards(ops, start=self.start)
-        self.follow_ups = FollowUps(ops, replica, read=read, start=self.start)
-        self.replication = Replication(ops, replica, self.follow_ups, limits, cluster_key)
+        self.replication = Replication(ops, replica, limits, cluster_key)
 
     def start(self, origin: int, writes: Sequence[ClientWrite]) -> None:
         """Start writes in their order. The results go to `origin` (see `Operations.answer`)."""
@@ -183,7 +182,7 @@ class WriteCoordinator:
                 return
             record = EMPTY
         elif (outcome := operation.outcome_without_write(record, self._ops.wall_ms)) is not None:
-            self._ops.answer(origin, PutResult(write.id, b"", (), *outcome[:3]))
+            self._ops.answer(origin, PutResult(write.id, b"", (), *outcome))
             return
         elif operation.requires_read:
             for version in record.versions:

@@ -79,9 +79,13 @@ class ReapedExpiry:
         """
         return self._request > self._changed.get(partition, 0) and self._have_all_replied
 
+    def unconfirmed(self) -> list[NodeNumber]:
+        """Return the members that have not answered the latest request with "no hints"."""
+        return [node for node in self._others() if self._nothing_kept.get(node) != self._request]
+
     @property
     def _have_all_replied(self) -> bool:
-        return all(self._nothing_kept.get(node) == self._request for node in self._others())
+        return not self.unconfirmed()
 
     def due(self) -> list[Partition]:
         """Return the partitions in which the kept timestamps of purged tombstones (traces) need a

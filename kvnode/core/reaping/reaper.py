@@ -20,13 +20,16 @@ the cutoff, so they normally remove the same records. A blocked record is not re
 node clock, or the closed ballot, that blocks it has advanced. A pass is throttled while the node
 serves clients, unless the pass has fallen behind schedule.
 
+The tombstone of a CRDT such as a counter comes from the cleanup job (kvnode.core.reaping.cleanup).
+No trace can reject that type's older states, so it is reaped only while no member holds hints.
+
 See docs/internals/anti-entropy.md, and DottedDB (SRDS 2017), section 4.4.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -45,15 +48,17 @@ from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
+from kvnode.core.reaping.cleanup import members_without_cleanup
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
 from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.reaping.reaped_expiry import ReapedExpiry
 from kvnode.core.replica.replica import Replica, UnreadableRecord
-from kvnode.core.replica.tombstones import due_at, key_at
+from kvnode.core.replica.tombstones import CLEANUP, due_at, key_at
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.paxos_note import Ballot
+from kvnode.core.versions.types.table import type_of
 
 _SLICE, _SLICE_BUSY = 512, 128
 """How many tombstone index entries one step of tombstone purging reads in total. The smaller number
@@ -72,6 +77,13 @@ _OFF_US = 1_000_000
 """Tombstone purging stops unless a majority of the members confirm this node's wall clock. While it
 is stopped, the node checks again at this interval, in microseconds.
 """
+
+
+def may_reap_convergent(is_nothing_kept: bool, is_supported: bool) -> bool:
+    """Return whether the tombstone of a CRDT may be purged, given whether no member holds hints and
+    whether every member supports cleanup.
+    """
+    return is_nothing_kept and is_supported
 
 
 class _Stretch(NamedTuple):
@@ -107,17 +119,45 @@ class Reaper(Service):
     """Purges (reaps) one node's tombstones and expired records once that is safe."""
 
     __slots__ = (
-        "_began", "_holdings", "_is_busy", "_is_collecting", "_left", "_max_skew_ms", "_next_pass",
-        "_of", "_pass_began", "_replica", "_request", "_scans", "_share_ms", "_shares", "_todo",
-        "_unanswered", "_wakes_at", "_wall_ms", "expiry", "proof", "reaped",
+        "_began",
+        "_has_hints",
+        "_holdings",
+        "_is_busy",
+        "_is_collecting",
+        "_left",
+        "_max_skew_ms",
+        "_next_pass",
+        "_of",
+        "_pass_began",
+        "_replica",
+        "_request",
+        "_scans",
+        "_share_ms",
+        "_shares",
+        "_todo",
+        "_unanswered",
+        "_wakes_at",
+        "_wall_ms",
+        "expiry",
+        "proof",
+        "reaped",
+        "reaped_counters",
     )  # fmt: skip
 
     job = JobName.REAPING
 
     def __init__(
-        self, registry: Registry, replica: Replica, holdings: Holdings, limits: Limits
+        self,
+        registry: Registry,
+        replica: Replica,
+        holdings: Holdings,
+        limits: Limits,
+        *,
+        has_hints: Callable[[], bool] = lambda: False,
     ) -> None:
+        """`has_hints` returns whether this node holds hints for any other."""
         super().__init__(registry)
+        self._has_hints = has_hints
         self._replica = replica
         self._holdings = holdings
         self.proof = ReapProof(replica, holdings)
@@ -149,7 +189,7 @@ class Reaper(Service):
         same time.
         """
         self._is_busy = False
-        self.reaped = 0
+        self.reaped = self.reaped_counters = 0
 
     @property
     def tombstones(self) -> int:
@@ -157,6 +197,10 @@ class Reaper(Service):
         by an owner, as of the latest pass.
         """
         return sum(left.count for left in self._left.values())
+
+    def hint_holders(self) -> list[NodeNumber]:
+        """Return the members that hold hints, or did not deny it in reply to the latest request."""
+        return [*self.expiry.unconfirmed(), *([self._replica.number] if self._has_hints() else [])]
 
     # ---- events ----------------------------------------------------------------------------
 
@@ -382,6 +426,8 @@ class Reaper(Service):
         for name, _ in pairs:
             if due_at(name) > latest:
                 self._replica.tombstones.rescan_from(partition, name)
+                if not is_last or due_at(pairs[-1][0]) >= CLEANUP:
+                    self._replica.tombstones.note_rest_of_queue(partition)
                 return
             self._judge(partition, name, is_nothing_kept=is_nothing_kept)
         if not is_last:
@@ -420,8 +466,16 @@ class Reaper(Service):
         elif obstacles := self.proof.obstacles(key, record):
             self._leave_for(partition, name, obstacles[0])
         elif self.proof.is_owner(key):
+            is_crdt = type_of(record).is_convergent
+            if is_crdt and not may_reap_convergent(
+                is_nothing_kept and not self._has_hints(),
+                not members_without_cleanup(self._replica),
+            ):
+                self._leave(partition, name, self._replica.number, 0, 0)  # Retry in every pass.
+                return
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)
             self.reaped += 1
+            self.reaped_counters += is_crdt
 
     def _leave_for(self, partition: Partition, name: bytes, blocker: ReapBlocker) -> None:
         """Record the first thing that an owner must do before a tombstone can be purged."""

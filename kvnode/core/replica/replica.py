@@ -42,7 +42,7 @@ from kvnode.core.replica.record_store import RecordLimitExceeded as RecordLimitE
 from kvnode.core.replica.record_store import RecordStore
 from kvnode.core.replica.record_store import UnreadableRecord as UnreadableRecord
 from kvnode.core.replica.sibling_limit import limit_siblings, log_given_up
-from kvnode.core.replica.tombstones import superseded
+from kvnode.core.replica.tombstones import superseded, without_live_states
 from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
@@ -452,6 +452,10 @@ class Replica(RecordStore):
         elif gone and self._would_forget(request, mine, theirs):
             past_ms = self.clock.past_ms(self.wall_ms)
             gone = [version for version in gone if not version.is_absence(past_ms)]
+        if gone and not mine.versions:
+            gone = without_live_states(
+                gone, theirs.versions, lambda one: self.node_clock.has_seen(partition, one.dot)
+            )
         if not gone:
             return mine
         dots = frozenset(version.dot for version in gone)

@@ -12,6 +12,10 @@ The due time, in ms since 1970, is when the record holds nothing but tombstones 
 No storage key has 00 after its token, so a partition's queue is ordered by time and precedes its
 traces, and the reaper reads only the part that is due.
 
+A CRDT such as a counter needs cleanup before it can be purged (kvnode.core.reaping.cleanup). Its
+due time is that of the cleanup plus `CLEANUP`, so these entries form a second queue behind the
+first. Releases up to 0.2.0 never find them due.
+
 Node clocks guarantee that no version covered by a tombstone can return. Two kinds of write escape
 that guarantee: an older put without a context that only fallback nodes acknowledged during a
 network partition, and a retry of a covered write under a different version id. So the batch that
@@ -25,10 +29,11 @@ those entries.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.constants import CRDT_TOMBSTONE_MS
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
 from kvnode.core.versions.duplicates import (
     CLIENT_BYTES,
@@ -39,8 +44,11 @@ from kvnode.core.versions.duplicates import (
 )
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.record import absent_from
+from kvnode.core.versions.record import DamagedRecord, absent_from, decode, has_typed_version
+from kvnode.core.versions.types.table import cleanup_due, is_convergent
 
+CLEANUP = 1 << 63
+"""Added to the due time of a record that needs cleanup, rather than purging."""
 _DUE = struct.Struct("<Q")
 _REAPED = struct.Struct("<QQQ")
 _NOBODY = WriteIdentity(b"", is_explicit=True)
@@ -125,6 +133,19 @@ def superseded(
     return [*gone, *filter(reaped.outranks, values)]
 
 
+def without_live_states(
+    gone: Sequence[Version], theirs: Sequence[Version], has_seen: Callable[[Version], bool]
+) -> list[Version]:
+    """Return the incoming versions to drop, at a replica that holds no record of the key.
+
+    The states of a CRDT are dropped only if the node clock has seen every incoming version. The key
+    was then purged here. A timestamp alone never supersedes such a state.
+    """
+    if all(map(has_seen, theirs)):
+        return [*gone]
+    return [one for one in gone if one.is_tombstone or not is_convergent(one)]
+
+
 def _gone_with(version: Version) -> list[WriteIdentity]:
     """Return the write to remember as superseded when this version is purged, as a list of 0 or 1.
 
@@ -145,7 +166,7 @@ class Tombstones:
     queue the background purge (the reaper) has yet to examine.
     """
 
-    __slots__ = ("_bits", "_starts", "first", "remembered")
+    __slots__ = ("_bits", "_starts", "_unknown", "first", "first_cleanup", "remembered")
 
     def __init__(self, partition_bits: int) -> None:
         """Start with the tombstone index of every partition marked as not yet examined by the
@@ -158,6 +179,12 @@ class Tombstones:
         """For each partition, the first key of the tombstone queue that the reaper has not examined
         yet. Fully examined partitions are left out.
         """
+        self.first_cleanup: dict[Partition, int] = {}
+        """For each partition that may have records in need of cleanup, a time in ms since 1970
+        before which none of them is due.
+        """
+        self._unknown: dict[Partition, None] = dict.fromkeys(numbers)
+        """The partitions that may have cleanup entries from before this process started."""
         self.remembered: dict[Partition, None] = dict.fromkeys(numbers)
         """The partitions that may still store the timestamps and write ids of purged records."""
 
@@ -177,9 +204,24 @@ class Tombstones:
         """Make the reaper examine a partition's whole tombstone queue again."""
         self.first[partition] = self._starts[partition]
 
+    def clean_from(self, partition: Partition, due_ms: int) -> None:
+        """Make the cleanup job examine a partition's entries that are due from `due_ms` on."""
+        self.first_cleanup[partition] = min(due_ms, self.first_cleanup.get(partition, due_ms))
+
+    def note_rest_of_queue(self, partition: Partition) -> None:
+        """Record that a scan of the reaper has stopped before what may be entries for cleanup.
+
+        After a start this brings the existing entries to the cleanup job, which therefore need not
+        scan every partition.
+        """
+        if partition in self._unknown:
+            del self._unknown[partition]
+            self.clean_from(partition, 0)
+
     def clear(self, partition: Partition) -> None:
         """Stop tracking the tombstone index of a partition whose records have all been deleted."""
         self.first.pop(partition, None)
+        self.first_cleanup.pop(partition, None)
         self.remembered.pop(partition, None)
 
     def note(
@@ -189,11 +231,8 @@ class Tombstones:
 
         None or b"" means that the record is absent.
         """
-        try:
-            before = absent_from(old) if old else None
-            after = absent_from(new) if new else None
-        except (struct.error, IndexError):  # One of the records is damaged.
-            before, after = _due_of_any(old), _due_of_any(new)
+        before = due_time(key, old) if old else None
+        after = due_time(key, new) if new else None
         if before == after:
             return  # The usual case: the time at which the record can be purged is unchanged.
         partition = partition_of_key(key, self._bits)
@@ -208,7 +247,10 @@ class Tombstones:
         """
         name = queued(self._starts[partition], due, key)
         batch.put(Family.TOMBSTONES, name, _DUE.pack(due))
-        self.rescan_from(partition, name)
+        if due < CLEANUP:
+            self.rescan_from(partition, name)
+        else:
+            self.clean_from(partition, due - CLEANUP)
 
 
 def queued(start: bytes, due: int, key: bytes) -> bytes:
@@ -235,21 +277,26 @@ def key_in(name: bytes) -> StorageKey:
 
 
 def note_tombstone(start: bytes, key: StorageKey, data: bytes, batch: WriteBatch) -> None:
-    """Add a record to the tombstone queue if all its versions are tombstones or have an expiry.
+    """Add a record to the tombstone queue if it can be purged, or needs cleanup, some day.
 
     `start` is the first token of the record's partition.
     """
-    if (due := _due_of_any(data)) is not None:
+    if (due := due_time(key, data)) is not None:
         batch.put(Family.TOMBSTONES, queued(start, due, key), _DUE.pack(due))
 
 
-def _due_of_any(data: bytes | None) -> int | None:
-    if not data:
-        return None
+def due_time(key: StorageKey, data: bytes) -> int | None:
+    """Return a record's due time in the queue, or None if it has no entry there or is damaged."""
     try:
-        return absent_from(data)
-    except (struct.error, IndexError):
-        return None  # The record is damaged.
+        due = absent_from(data)
+        if not has_typed_version(data):
+            return due
+        if due is not None:
+            return due + CRDT_TOMBSTONE_MS if due < CLEANUP - CRDT_TOMBSTONE_MS else None
+        due = cleanup_due(decode(key, data))
+    except (struct.error, IndexError, DamagedRecord):
+        return None
+    return CLEANUP + due if due is not None and due < CLEANUP else None
 
 
 def due_of(value: bytes) -> int:

@@ -54,7 +54,10 @@ def sync(left: Record, right: Record) -> Record:
     if len(kept) > 1:
         keep_highest_ballot(kept)
     held, votes = (*left.versions, *right.versions), (*left.votes, *right.votes)
-    supersede(kept, held)
+    # Only a replica that has purged the key reports a context without any versions. That is the one
+    # case in which a context supersedes the versions of a CRDT.
+    if left.versions and right.versions:
+        supersede(kept, held)
     if heirs := keep_latest_touch(kept, held):
         votes = tuple(Vote(owner, heirs.get(dot, dot)) for owner, dot in votes)
     return assemble(join(left.context, right.context), kept, votes)

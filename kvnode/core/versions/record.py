@@ -268,6 +268,12 @@ def absent_from(data: bytes) -> int | None:
     return due
 
 
+def has_typed_version(data: bytes) -> bool:
+    """Return whether a verified record holds a typed value, such as a counter."""
+    end = metadata_end(data)
+    return any(data[end - _TYPE_BACK : end - data[1] * META.size : -META.size])
+
+
 def expiry_of(data: bytes) -> int:
     """Return the expiry of a verified record's value, in ms since 1970.
 

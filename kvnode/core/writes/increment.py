@@ -1,4 +1,4 @@
-"""The increment operation, and the compaction (folding) of the totals of expired counter writers.
+"""The increment operation.
 
 A *writer* is one client or node process that increments a counter. An increment carries its
 writer's new total, not a difference, so applying the increment twice changes nothing. Its write id
@@ -15,23 +15,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvnode.core.constants import (
-    COUNTER_GONE_MS,
-    COUNTER_WRITER_MS,
-    COUNTER_WRITERS_KEPT,
-    EXPIRES_MS_MAX,
-)
+from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.features import FeatureLevel
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import (
+    CLOSED_ID,
     COUNTER,
+    WRITER_HAS_ENDED,
     CounterBase,
     CounterState,
     NotCountable,
     WriterTotal,
-    first_writer_id,
-    merge,
 )
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import known_count, merged_count, with_count
@@ -43,8 +38,12 @@ from kvnode.core.writes.operation import (
     Site,
     WriteOutcome,
 )
+from kvproto.counter_writers import writer_end_ms
 
-_MINUTE_MS = 60_000
+
+def has_ended(writer: int, now_ms: int) -> bool:
+    """Return whether a writer id must be refused, because its total may be folded or purged."""
+    return writer_end_ms(writer) <= now_ms
 
 
 @dataclass(slots=True)
@@ -99,11 +98,8 @@ class Increment(Operation):
         writer.
         """
         writer, number = _split(write.write_id)
-        if writer < first_writer_id((site.now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
-            raise InvalidWrite(
-                "the id under which this client increments counters (its writer id) is more than "
-                "a day old: use a new one"
-            )
+        if has_ended(writer, site.now_ms):
+            raise InvalidWrite(WRITER_HAS_ENDED)
         count = self._rebased(write, record, site.now_ms)
         try:
             count = count.add(writer, WriterTotal(number, int(self.value)))
@@ -116,16 +112,20 @@ class Increment(Operation):
     ) -> WriteOutcome:
         """Return the counter's value. If the counter holds a different total from the same writer,
         also return that total's sequence number.
+
+        The value includes this increment, also if the counter has expired or was reset on another
+        replica since the increment was applied.
         """
         count = merged_count(change, states)
         assert count is not None
         writer, number = _split(write.write_id)
         known = count.totals.of.get(writer)
         is_overtaken = known is not None and known != (number, int(self.value))
+        if (reset := count.cut().of.get(writer)) is not None and reset.number >= number:
+            count = COUNTER.state_of(change.record.versions)
         return WriteOutcome(
             latest=known.number if known is not None and is_overtaken else 0,
-            number=b"%d" % (0 if count.is_expired(now_ms) else count.number()),
-            follow_up=_fold_for(count, now_ms),
+            number=b"%d" % count.number(),
         )
 
     def _rebased(self, write: ClientWrite, record: Record, now_ms: int) -> CounterState:
@@ -136,8 +136,10 @@ class Increment(Operation):
         base = count.base
         if base is not None and self._restarts(count, now_ms):
             ended = max(timestamp(base.expires_ms), base.stamp + 1)
+            # Only a closed counter's own base has this id, and takes over the expiry of a touch.
+            write_id = bytes(len(CLOSED_ID)) if base.write_id == CLOSED_ID else base.write_id
             return count.put(
-                CounterBase(ended, base.write_id, None, self.expires_ms, is_sure=is_complete)
+                CounterBase(ended, write_id, None, self.expires_ms, is_sure=is_complete)
             )
         if self.expires_ms and count == CounterState():
             return CounterState(CounterBase(write.timestamp, write.write_id, None, self.expires_ms))
@@ -169,46 +171,6 @@ class Increment(Operation):
         writer, number = _split(write.write_id)
         known = count.totals.of.get(writer)
         return known is None or known.number < number
-
-
-@dataclass(slots=True)
-class Fold(Operation):
-    """Replaces the totals of a counter's oldest writers (incrementing processes) by their sum,
-    which keeps the counter's state small.
-
-    Those writers are too old to increment again, so their totals are final once all n replicas have
-    been read. Clients never send this operation; a coordinator starts it after an increment.
-    """
-
-    horizon: int
-    """The totals of all writers with ids below this one are replaced by their sum."""
-
-    feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
-    requires_read = True
-
-    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
-        """Replace the expired writers' totals by their sum, using the totals read from all
-        replicas.
-        """
-        assert write.remote is not None
-        folded = COUNTER.state_of(write.remote.record.versions).fold(self.horizon)
-        return with_count(write, record, merge(COUNTER.state_of(record.versions), folded), site)
-
-    def outcome(
-        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
-    ) -> WriteOutcome:
-        """Return an empty outcome, because no client waits for this background operation."""
-        return WriteOutcome()
-
-
-def _fold_for(count: CounterState, now_ms: int) -> Fold | None:
-    """Return the operation that sums up a counter's expired writers, or None if the counter has few
-    writers or none is old enough.
-    """
-    if len(count.totals.of) < COUNTER_WRITERS_KEPT:
-        return None
-    horizon = first_writer_id((now_ms - COUNTER_GONE_MS) // _MINUTE_MS)
-    return Fold(horizon) if min(count.totals.of) < horizon else None
 
 
 def _split(write_id: bytes) -> tuple[int, int]:

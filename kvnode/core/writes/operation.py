@@ -103,8 +103,6 @@ class WriteOutcome(NamedTuple):
     newer: int = 0
     latest: int = 0
     number: bytes = b""
-    follow_up: Operation | None = None
-    """Maintenance that the key needs, which the coordinator may run in the background."""
 
 
 class Operation:

@@ -14,11 +14,15 @@ import grpc
 from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, is_part
+from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.reaping.reaper import ReapBlocker
 from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.counter_cleanup import closable_at
+from kvnode.core.versions.types.table import is_absence, type_of
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Metric
 from kvnode.runtime.clients.codec import STATUSES
@@ -29,6 +33,9 @@ from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
+
+_HAS_HINTS = "it holds hints"
+_MAY_HAVE_HINTS = "it holds hints, or has not reported yet that it holds none"
 
 
 class RepairCalls:
@@ -180,15 +187,38 @@ class RepairCalls:
             answer.state = "unreadable"
             return
         answer.state = self._state_of(record)
-        if answer.state == "ready":
-            obstacles = self._node.background.reaper.proof.obstacles(key, record)
+        background = self._node.background
+        if answer.state == "counter":
+            answer.waits_for.extend(self._cleanup_obstacles(key, record))
+        elif answer.state == "ready":
+            obstacles = background.reaper.proof.obstacles(key, record)
             answer.waits_for.extend(map(self._obstacle, obstacles))
-            answer.state = "waits" if obstacles else "ready"
+            if type_of(record).is_convergent and not obstacles:
+                holders = background.reaper.hint_holders()
+                answer.waits_for.extend(self._described((n, _MAY_HAVE_HINTS) for n in holders))
+            answer.state = "waits" if answer.waits_for else "ready"
+
+    def _cleanup_obstacles(self, key: StorageKey, record: Record) -> list[kv_pb2.ReapObstacle]:
+        """Return what a deleted or expired counter waits for before it becomes a tombstone."""
+        cleanup = self._node.background.record_cleanup
+        found = cleanup.obstacles() + [(node, _HAS_HINTS) for node in cleanup.hint_holders()]
+        due_ms, now_ms = closable_at(COUNTER.state_of(record.versions)) or 0, wall_ms()
+        first = self._node.fallback.owners_of(key)[0]
+        if (wait_ms := due_ms + cleanup.grace_ms - now_ms) > 0:
+            why = "a client may still increment it" if due_ms > now_ms else "grace period"
+            found.insert(0, (first, f"{why}: cleanup is due in {wait_ms // 1000 + 1:,} s"))
+        return self._described(found or [(first, "it cleans the counter up in its next round")])
+
+    def _described(self, found: Iterable[tuple[NodeNumber, str]]) -> list[kv_pb2.ReapObstacle]:
+        return [
+            kv_pb2.ReapObstacle(node=name_node(self._validator, node), why=why)
+            for node, why in found
+        ]
 
     def _state_of(self, record: Record) -> str:
         now_ms = wall_ms()
         if not all(version.is_absence(now_ms) for version in record.versions):
-            return "value"
+            return "counter" if is_absence(record, now_ms) else "value"
         return "ready" if self._node.background.reaper.is_over(record, now_ms) else "recent"
 
     def _obstacle(self, obstacle: ReapBlocker) -> kv_pb2.ReapObstacle:
@@ -258,6 +288,18 @@ class RepairCalls:
             "reaped",
             ("Tombstones that were garbage-collected (reaped)."),
             float(background.reaper.reaped),
+        )
+        yield (
+            "counter",
+            "counter_folds",
+            "Counters whose ended writers this node has folded into one sum or into a tombstone.",
+            float(background.record_cleanup.folds),
+        )
+        yield (
+            "counter",
+            "counters_reaped",
+            "Deleted or expired counters that were garbage-collected (reaped).",
+            float(background.reaper.reaped_counters),
         )
         known = float(background.reaper.expiry.remembered)
         yield (

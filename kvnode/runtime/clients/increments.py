@@ -22,6 +22,7 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.batches import Submitter
 from kvnode.runtime.clients.requests import Caller
+from kvnode.runtime.clock import now_us
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 _COUNTERS = 65_536
@@ -83,7 +84,9 @@ class IncrementCombiner:
                 writer.waiting = [
                     one for one in writer.waiting if not one[1].requester.is_cancelled
                 ]
-                if writer.next_write(now_ms, os.urandom) is not None:
+                deadline_us = max([one.write.deadline_us for _, one in writer.waiting], default=0)
+                timeout_ms = (deadline_us - now_us()) / 1000
+                if writer.next_write(now_ms, os.urandom, timeout_ms) is not None:
                     ready.append(writer)
         return ready
 
@@ -121,8 +124,7 @@ class IncrementCombiner:
         reissued, finished = [], []
         for result in results:
             writer = writers[result.id - 1]
-            if isinstance(result, PutResult) and result.latest:
-                # The replicas have a later write under this writer id, so the total here is wrong.
+            if _needs_new_id(writer, result):
                 writer.reissue(self._wall_ms(), os.urandom)
                 reissued.append(writer)
                 continue
@@ -130,6 +132,14 @@ class IncrementCombiner:
             _answer(writer.end(may_count=may_count), result)
             finished.append(writer)
         self._send(reissued + self._next_writes(finished))
+
+
+def _needs_new_id(writer: _Writer, result: Result) -> bool:
+    """Return whether a write was not counted because of its writer id."""
+    if isinstance(result, Failure):
+        return result.outcome is not Outcome.UNCERTAIN and writer.has_ended_early(result.message)
+    # If the replicas have a later write under this writer id, the total here is wrong.
+    return isinstance(result, PutResult) and bool(result.latest)
 
 
 def _answer(waiters: Sequence[_Waiter], result: Result) -> None:

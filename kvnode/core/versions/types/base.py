@@ -9,11 +9,35 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import reduce
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from kvnode.core.versions.dvvset import Dot, Version
 
 State = TypeVar("State")
+
+
+class EncodedState(NamedTuple):
+    """A CRDT's state, as a version stores it."""
+
+    value: bytes
+    is_tombstone: bool
+
+
+class CleanupRule(ABC):
+    """What a CRDT may discard once all its replicas agree (kvnode.core.reaping.cleanup)."""
+
+    @abstractmethod
+    def due(self, versions: Sequence[Version]) -> int | None:
+        """Return the cutoff from which a key needs cleanup, in ms since 1970, or None for never."""
+
+    @abstractmethod
+    def clean(self, versions: Sequence[Version], cutoff_ms: int) -> EncodedState | None:
+        """Return the state that replaces a key's versions, or None if there is nothing to discard.
+
+        Args:
+            versions: The versions of all replicas, which include every update up to the cutoff.
+            cutoff_ms: A time that has passed on every node's clock.
+        """
 
 
 class ValueType(ABC):
@@ -49,7 +73,8 @@ class Crdt(ValueType, Generic[State]):
     """A state-based CRDT. The value of each version is a whole encoded state.
 
     A version is superseded only by a version whose state includes (dominates) its own, so no update
-    can be lost. A read merges the states of all versions, and returns one value.
+    can be lost. A read merges the states of all versions, and returns one value. A state that has
+    nothing left to protect is stored as a tombstone, and is purged like any other.
     """
 
     is_convergent = True
@@ -76,6 +101,16 @@ class Crdt(ValueType, Generic[State]):
     def from_put(self, version: Version) -> State:
         """Return the state that represents an ordinary put or delete of the same key."""
 
+    def is_tombstone(self, state: State) -> bool:
+        """Return whether a state is absent, and would change no state that starts afresh. By
+        default none is, and the type's records are never purged.
+        """
+        return False
+
+    def encoded(self, state: State) -> EncodedState:
+        """Return a state as a version stores it."""
+        return EncodedState(self.encode(state), self.is_tombstone(state))
+
     def dominates(self, state: State, other: State) -> bool:
         """Return whether `state` includes all the information in `other`."""
         return self.merge(other, state) == state
@@ -86,14 +121,17 @@ class Crdt(ValueType, Generic[State]):
             self.decode(version.value) if version.type_tag == self.tag else self.from_put(version)
             for version in versions
         ]
-        return reduce(self.merge, states, self.empty)
+        return reduce(self.merge, states) if states else self.empty
 
     def supersede(self, kept: dict[Dot, Version], merged: Sequence[Version]) -> None:
         """Keep each version of this type unless another version's state includes its state.
 
-        Of versions with equal states, the one with the greatest id (dot) is kept.
+        Of versions with equal states, the one with the greatest id (dot) is kept. If all versions
+        of this type are tombstones, an ordinary write supersedes them as it does any tombstone.
         """
         own = {one.dot: one for one in (*merged, *kept.values()) if one.type_tag == self.tag}
+        if kept.keys().isdisjoint(own) and all(one.is_tombstone for one in own.values()):
+            return
         kept.update(own)
         if len(own) < 2:
             return

@@ -17,8 +17,9 @@ of the counter remains as an ordinary sibling, and acts as a base. A state is en
     cut:    u64 horizon | i128 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
     totals: the same layout as the cut
 
-Integers are little-endian. A writer id starts with the minute of its creation. Writers below the
-*horizon* have expired, and `folded` is the sum of their totals.
+Integers are little-endian. Writer ids are ordered by the time at which they end. Writers below the
+*horizon* have ended, and `folded` is the sum of their totals
+(kvnode.core.versions.types.counter_cleanup).
 
 Invariants:
 - `merge` is commutative, associative and idempotent.
@@ -33,11 +34,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
 from kvnode.core.versions.dvvset import Version
 from kvnode.core.versions.types.base import Crdt
+from kvproto.counter_writers import WRITER_ID
 
 FORMAT = 1
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8
@@ -46,7 +49,14 @@ _PUT = struct.Struct("<Q16sQQI")
 _FOLD = struct.Struct("<Q16sI")
 _TOTAL = struct.Struct("<QQq")
 _DIGITS_MAX = 40
-_BIRTH_SHIFT = 37
+_DECODED_MAX = 16
+"""How many decoded states are cached. One write needs the same two states several times."""
+CLOSED_ID = b"\xff" * 16
+"""The write id of the base that the cleanup job gives a deleted or expired counter."""
+WRITER_HAS_ENDED = (
+    f"the id under which this client increments counters {WRITER_ID} has expired; "
+    "retry with a new one"
+)
 
 
 class NotCountable(Exception):
@@ -140,9 +150,10 @@ class CounterState(NamedTuple):
             return b"%d" % self.number()
         if 0 < base.expires_ms <= now_ms:
             return None
-        cut = base.cut or NO_TOTALS
-        if base.value is None and self.totals == cut:
-            return None
+        if base.value is None:
+            cut = self.cut()
+            if self.totals.of == cut.of and self.totals.folded == cut.folded:
+                return None
         is_number = base.value is None or _number(base.value) is not None
         return b"%d" % self.number() if is_number else base.value
 
@@ -153,7 +164,20 @@ class CounterState(NamedTuple):
         """
         base = self.base or _NO_BASE
         start = _number(base.value) if base.value else 0
-        return (start or 0) + self.totals.sum() - (base.cut or NO_TOTALS).sum()
+        return (start or 0) + self.totals.sum() - self.cut().sum()
+
+    def cut(self) -> WriterTotals:
+        """Return the totals that the last put or delete has reset.
+
+        A fold also folds the cut. A cut with a lower horizon therefore belongs to a put that the
+        fold did not see. That put came after the folded writers had ended, so it resets them all.
+        """
+        cut, totals = self.base.cut if self.base else None, self.totals
+        if cut is None:
+            return NO_TOTALS
+        if cut.horizon >= totals.horizon or not (cut.of or cut.folded):
+            return cut
+        return cut.fold(totals.horizon)._replace(folded=totals.folded)
 
     def is_expired(self, now_ms: int) -> bool:
         """Return whether the counter has expired at cluster time `now_ms`."""
@@ -170,10 +194,7 @@ class CounterState(NamedTuple):
         if base is not None and base.value is not None and _number(base.value) is None:
             raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
-            raise NotCountable(
-                "the id under which this client increments counters (its writer id) has expired; "
-                "retry with a new one"
-            )
+            raise NotCountable(WRITER_HAS_ENDED)
         known = totals.of.get(writer)
         if known is None and len(totals.of) >= COUNTER_WRITERS_MAX:
             text = (
@@ -208,18 +229,13 @@ class CounterState(NamedTuple):
         """
         base = self.base
         if base is not None and base.cut is not None:
-            base = base._replace(cut=base.cut.fold(horizon))
+            base = base._replace(cut=self.cut().fold(horizon), is_sure=True)
         return CounterState(base, self.totals.fold(horizon))
 
 
 def merge(left: CounterState, right: CounterState) -> CounterState:
     """Merge two counter states (the CRDT join)."""
     return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
-
-
-def first_writer_id(minute: int) -> int:
-    """Return the lowest counter writer id that can be created in the given minute since 1970."""
-    return minute << _BIRTH_SHIFT
 
 
 def encode(state: CounterState) -> bytes:
@@ -237,6 +253,7 @@ def encode(state: CounterState) -> bytes:
     return b"".join((*parts, _pack(state.totals)))
 
 
+@lru_cache(maxsize=_DECODED_MAX)
 def decode(data: bytes) -> CounterState:
     """Decode a state. The caller must have verified the record's checksums."""
     form, has = _HEAD.unpack_from(data)
@@ -257,7 +274,8 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
     if left is None or right is None:
         return left or right
     if left[:2] != right[:2]:
-        return max(left, right, key=lambda base: base[:2])
+        winner, loser = (left, right) if left[:2] > right[:2] else (right, left)
+        return _with_later_touch(winner, loser) if winner.write_id == CLOSED_ID else winner
     # Both bases are attempts of the same put. Use the expiry of the latest touch (TTL update).
     # Without a touch, use the later expiry, because each attempt may have restarted the TTL.
     touched, expires_ms = max((base.touched, base.expires_ms) for base in (left, right))
@@ -267,6 +285,16 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
     elif left.cut is not None and right.cut is not None:
         cut = _meet(left.cut, right.cut)
     return kept._replace(cut=cut, expires_ms=expires_ms, touched=touched)
+
+
+def _with_later_touch(winner: CounterBase, loser: CounterBase) -> CounterBase:
+    """Return the base of a closed counter, with the expiry of a later touch of an older base.
+
+    That touch was made where the tombstone had not arrived yet, or was already purged.
+    """
+    if loser.touched <= max(winner.stamp, winner.touched):
+        return winner
+    return winner._replace(expires_ms=loser.expires_ms, touched=loser.touched)
 
 
 def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
@@ -332,6 +360,13 @@ class Counter(Crdt[CounterState]):
     def value(self, state: CounterState, now_ms: int) -> tuple[bytes | None, int]:
         """Return the counter's value (None if absent), and its expiry in ms (0 for none)."""
         return state.value(now_ms), state.base.expires_ms if state.base else 0
+
+    def is_tombstone(self, state: CounterState) -> bool:
+        """Return whether the counter is deleted, and has no writers, folded sum or expiry."""
+        base, totals = state
+        if totals.of or totals.folded or base is None:
+            return False
+        return not base.expires_ms and state.value(0) is None
 
     def from_put(self, version: Version) -> CounterState:
         """Return a counter state that starts from this put or delete, and resets no increments."""

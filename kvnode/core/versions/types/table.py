@@ -8,14 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvnode.core.versions.dvvset import Dot, Record, Version
-from kvnode.core.versions.types.base import ValueType
+from kvnode.core.versions.dvvset import Dot, Record, Version, assemble
+from kvnode.core.versions.types.base import CleanupRule, EncodedState, ValueType
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.counter_cleanup import CounterCleanup
 
 TYPES: Mapping[int, ValueType] = {
     BLOB.tag: BLOB,
     COUNTER.tag: COUNTER,
+}
+CLEANUP_RULES: Mapping[int, CleanupRule] = {
+    COUNTER.tag: CounterCleanup(),
 }
 
 
@@ -46,6 +50,29 @@ def visible(record: Record, now_ms: int) -> tuple[Version, ...]:
 def is_absence(record: Record, now_ms: int) -> bool:
     """Return whether a read finds no value in the record."""
     return all(version.is_absence(now_ms) for version in visible(record, now_ms))
+
+
+def cleanup_due(record: Record) -> int | None:
+    """Return the cutoff from which a record needs cleanup, in ms since 1970, or None for never."""
+    rule = CLEANUP_RULES.get(type_of(record).tag)
+    return None if rule is None else rule.due(record.versions)
+
+
+def cleaned(record: Record, cutoff_ms: int) -> EncodedState | None:
+    """Return the state that replaces a record in its cleanup. See `CleanupRule.clean`."""
+    rule = CLEANUP_RULES.get(type_of(record).tag)
+    return None if rule is None else rule.clean(record.versions, cutoff_ms)
+
+
+def without_replaced_tombstones(record: Record, now_ms: int) -> Record:
+    """Return a record without its CRDT versions, if those are all tombstones and the key has an
+    ordinary value again. Another replica has then purged the tombstones already.
+    """
+    plain = {one.dot: one for one in record.versions if not is_convergent(one)}
+    has_state = any(is_convergent(one) and not one.is_tombstone for one in record.versions)
+    if has_state or not plain or is_absence(record, now_ms):
+        return record
+    return assemble(record.context, plain, record.votes)
 
 
 def supersede(kept: dict[Dot, Version], merged: Sequence[Version]) -> None:

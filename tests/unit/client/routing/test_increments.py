@@ -8,6 +8,7 @@ from kvclient._routing import kinds
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient.errors import Unavailable, Uncertain
+from kvproto.counter_writers import WRITER_ID
 from tests.unit.client.fakes import Bench
 
 
@@ -143,3 +144,21 @@ def test_increments_refused_for_a_dropped_keyspace_count_once_in_the_new_one(ben
         carriers = bench.connections[0].take()
     assert accepted == [b"1", b"3"]
     assert [(each.is_done, each.error) for each in (sent, queued)] == [(True, None)] * 2
+
+
+def test_increment_whose_writer_id_has_ended_is_sent_once_more_under_a_longer_one(
+    bench: Bench,
+) -> None:
+    def refuse() -> bytes:
+        carrier = leaving(bench)
+        del bench.connections[0].unanswered[carrier.id]
+        refusal = Refusal(Code.INVALID_REQUEST, f"the id {WRITER_ID} has expired")
+        bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
+        assert carrier.value == b"5"
+        return carrier.write_id
+
+    increment = add(bench, 5)
+    first = refuse()
+    assert not increment.is_done
+    assert refuse() > first
+    assert increment.error.outcome == "not applied"

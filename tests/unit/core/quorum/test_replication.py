@@ -14,7 +14,6 @@ from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
-    Failure,
     Outbox,
     Outcome,
     PutResult,
@@ -31,8 +30,6 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
-from kvnode.core.writes.increment import Fold
-from kvnode.core.writes.operation import RemoteRecord
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     SECOND_US,
@@ -41,7 +38,6 @@ from tests.unit.core.builders import (
     context,
     coordinator_of,
     get,
-    owned_by,
     put,
     record,
     topology,
@@ -250,14 +246,3 @@ def test_ack_range_does_not_count_for_a_read_with_one_of_its_ids(monkeypatch) ->
     desk.turn(lambda each: each.on_get(SESSION, get(key=KEYS[1])))
     desk.receive(2, FIRST, 1)
     assert calls == []
-
-
-def test_fold_is_dropped_by_a_node_that_no_longer_replicates_the_key() -> None:
-    desk = Desk()
-    desk.replica.follow(moved := topology(6))
-    key = owned_by(moved, 1, is_owner=False)
-    fold = put(key=key, operation=Fold(1), remote=RemoteRecord(record(), True))
-    desk.turn(lambda each: each.on_writes(-1, [fold]))
-    assert {node: [type(one) for one in sent] for node, sent in desk.out.peers.items()} == {
-        1: [Failure]
-    }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.constants import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
@@ -16,13 +15,13 @@ from kvnode.core.versions.types.counter import (
     CounterState,
     WriterTotal,
     encode,
-    first_writer_id,
 )
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
+from kvproto.counter_writers import first_writer_id
 from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, record, topology, version
 
-WRITER = first_writer_id(WALL_MS // 60_000) + 5
+WRITER = first_writer_id(WALL_MS + 60_000) + 5
 
 
 class Owner:
@@ -145,9 +144,10 @@ def test_expired_counter_restarts_at_zero() -> None:
     assert owner.shows() == b"2"
 
 
-def test_writer_id_older_than_a_day_is_refused() -> None:
-    old = first_writer_id((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
-    with pytest.raises(InvalidWrite, match="more than a day old"):
+def test_writer_id_is_refused_from_its_end_on() -> None:
+    old = first_writer_id(WALL_MS + 1) - 1
+    assert Owner().take(increment(1, 5, writer=old + 1))
+    with pytest.raises(InvalidWrite, match="has expired"):
         Owner().take(increment(1, 5, writer=old))
 
 
@@ -201,3 +201,13 @@ def test_a_late_attempt_of_an_increment_does_not_restore_a_removed_expiry() -> N
     owner.take(put(value=b"8", ms=1, remote=ALONE))
     owner.take(request)
     assert owner.shows(WALL_MS + 100) == b"8"
+
+
+def test_increment_result_includes_the_increment_after_an_expiry_or_a_concurrent_reset() -> None:
+    write = increment(1, 9)
+    count = CounterState().add(WRITER, WriterTotal(1, 9)).touch(1, WALL_MS + 1)
+    state = read(count).record
+    change = Change(state, state.versions[0])
+    assert write.operation.outcome(write, change, [state], WALL_MS + 1).number == b"9"
+    reset = read(count.put(CounterBase(2, bytes(16), None))).record
+    assert write.operation.outcome(write, change, [state, reset], WALL_MS).number == b"9"

@@ -10,11 +10,11 @@ from kvnode.core.replica.tombstones import memory_of, reaped_of
 from kvnode.core.versions.dvvset import Record, check
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
-from kvnode.core.versions.types.counter import first_writer_id
 from kvnode.core.versions.types.table import visible
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, RemoteRecord, Site
 from kvnode.core.writes.touch import Touch
+from kvproto.counter_writers import first_writer_id
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -129,7 +129,7 @@ def test_unreadable_record_cannot_be_touched() -> None:
 
 def test_a_counter_can_be_touched() -> None:
     replica = owner()
-    name = (first_writer_id(WALL_MS // 60_000) + 1).to_bytes(8) + (1).to_bytes(8)
+    name = (first_writer_id(WALL_MS + 60_000) + 1).to_bytes(8) + (1).to_bytes(8)
     replica.coordinate(put(operation=Increment(b"7"), write_id=name), NOW)
     local = replica.coordinate(after_reading(replica.peek(KEY)), NOW)
     seen = visible(local.change.record, WALL_MS)[0]

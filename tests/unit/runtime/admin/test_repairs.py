@@ -15,11 +15,13 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import PaxosNote, encode_paxos_note, make_ballot
 from kvnode.core.versions.record import encode
+from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
+from kvproto.counter_writers import first_writer_id
 from tests.support.memory_engine import MemoryEngine
 from tests.support.services import tick
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
@@ -155,6 +157,20 @@ def test_a_key_with_a_value_has_nothing_to_reap() -> None:
     desk = Desk()
     desk.hold(record(version("a1"), tombstone("b1")))
     assert desk.why().state == "value"
+
+
+def test_a_deleted_counter_reports_what_its_cleanup_waits_for() -> None:
+    desk = Desk()
+    count = CounterState().add(first_writer_id(wall_ms() + 3_600_000), WriterTotal(1, 1))
+    desk.hold(record(version("a1", COUNTER.encode(count), type_tag=COUNTER.tag)))
+    assert desk.why().state == "value"
+    count = count.put(CounterBase(1, bytes(16), None))
+    desk.hold(record(version("a1", COUNTER.encode(count), type_tag=COUNTER.tag)))
+    reported = desk.why()
+    assert reported.state == "counter"
+    writer, *members = reported.waits_for
+    assert writer.why.startswith("a client may still increment it: cleanup is due in 3,")
+    assert [(one.node, one.why) for one in members] == [("n2", "it is down"), ("n3", "it is down")]
 
 
 def test_non_replica_reports_that_it_does_not_own_the_key() -> None:

@@ -10,6 +10,7 @@ import pytest
 from kvnode.core.messages import ClientWrite, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.hlc import HybridClock
+from kvnode.core.versions.types.counter import WRITER_HAS_ENDED
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.clients.increments import IncrementCombiner
@@ -103,3 +104,13 @@ def test_increment_rpc_returns_the_new_value() -> None:
                 await increment(by=1 << 62)
 
     run(test)
+
+
+@pytest.mark.parametrize(("outcome", "sent"), [(Outcome.NOT_APPLIED, 2), (Outcome.UNCERTAIN, 1)])
+def test_increment_of_an_ended_writer_is_sent_again_only_if_it_was_not_applied(
+    outcome: Outcome, sent: int
+) -> None:
+    core = FakeCore()
+    core.add(5)
+    core.answer(Failure(1, ErrorCode.INVALID_REQUEST, outcome, WRITER_HAS_ENDED, 0, ()))
+    assert core.totals() == [[b"5"]] * sent

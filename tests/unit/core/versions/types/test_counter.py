@@ -71,9 +71,9 @@ def test_new_writer_beyond_the_limit_is_refused_but_known_writers_continue() -> 
     full = CounterState(
         None, WriterTotals({n: WriterTotal(1, 1) for n in range(COUNTER_WRITERS_MAX)})
     )
-    with pytest.raises(NotCountable, match="4,096 recent writers"):
+    with pytest.raises(NotCountable, match="32,768 recent writers"):
         full.add(COUNTER_WRITERS_MAX, WriterTotal(1, 1))
-    assert full.add(0, WriterTotal(2, 2)).value(NOW_MS) == b"4097"
+    assert full.add(0, WriterTotal(2, 2)).value(NOW_MS) == b"32769"
 
 
 def test_old_writers_are_folded_into_one_sum_and_cannot_increment_again() -> None:

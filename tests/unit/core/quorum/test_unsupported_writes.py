@@ -1,0 +1,31 @@
+"""Tests for refusing counters during an upgrade, on a simulated cluster."""
+
+from __future__ import annotations
+
+from kvnode.core.features import FeatureLevel
+from tests.sim.client import Client
+from tests.sim.cluster import Cluster
+
+KEY = b"#k"
+
+
+def count(world: Cluster, client: Client, by: int) -> tuple[str | None, bytes]:
+    """Increment the counter through a client, and return the outcome and the new value."""
+    received: list[tuple[str | None, bytes]] = []
+    client.add(KEY, by, then=lambda *reported: received.append(reported[-2:]))
+    world.run(10_000_000, until=lambda: bool(received))
+    return received[0]
+
+
+def test_increments_are_refused_while_a_member_does_not_support_counters() -> None:
+    world = Cluster(1, nodes=3)
+    client = Client(world, 1)
+    world.run(3_000_000)  # All nodes are connected and have reported their capabilities.
+    for host in world.hosts.values():
+        assert host.incarnation is not None
+        host.incarnation.peer_levels.record(3, FeatureLevel.V0_1)
+    assert count(world, client, 1)[0] == "not applied"
+    for host in world.hosts.values():
+        assert host.incarnation is not None
+        host.incarnation.peer_levels.record(3, FeatureLevel.V0_2)
+    assert count(world, client, 1) == ("ok", b"1")
