@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic_ns
 from types import GeneratorType
 from typing import Any, NamedTuple
@@ -31,6 +31,11 @@ from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Availabil
 
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
+WAVE_READS_MAX = 128
+"""A read waits for the next wave if it would bring the wave's keys above this number.
+
+Each key may have a value of the largest size, and all values are held until the wave ends.
+"""
 _NAME_BYTES_MAX = 32
 _DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
 _QUEUED = Status("QUEUED")
@@ -49,18 +54,21 @@ class Call(NamedTuple):
 class Wave:
     """Consecutive commands of one connection that can run concurrently."""
 
-    __slots__ = ("_orders", "calls", "is_full")
+    __slots__ = ("_key_count", "_orders", "calls", "is_full")
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.is_full = False
+        self._key_count = 0
         self._orders: dict[bytes, Order] = {}
 
     def add(self, call: Call) -> bool:
         """Add a call, unless it must wait for the next wave. Return whether it was added."""
         order, orders = call.order, self._orders
+        key_count = self._key_count + len(call.keys)
         if self.calls:
-            if order is Order.ALONE:
+            most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
+            if order is Order.ALONE or key_count > most:
                 return False
             for key in call.keys:
                 if key in orders and (order is Order.WRITE or orders[key] is not order):
@@ -68,6 +76,7 @@ class Wave:
         for key in call.keys:
             orders[key] = order
         self.calls.append(call)
+        self._key_count = key_count
         self.is_full = order is Order.ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
         return True
 
@@ -118,20 +127,20 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
     return Call(command, arguments, order if isinstance(order, Order) else order(arguments), keys)
 
 
-def run_in_order(session: Session, commands: Sequence[list[bytes]]) -> Steps[list[Reply]]:
-    """Run commands as a pipeline, and return their replies."""
-    replies: list[Reply] = []
+def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave]:
+    """Divide commands into waves. Run each wave to its end before asking for the next one."""
     wave = Wave()
     for arguments in commands:
         call = prepare(session, arguments)
         if not wave.add(call):
-            replies += yield from wave.run(session)
+            yield wave
             wave = Wave()
             wave.add(call)
         if wave.is_full:
-            replies += yield from wave.run(session)
+            yield wave
             wave = Wave()
-    return replies + (yield from wave.run(session))
+    if wave.calls:
+        yield wave
 
 
 def _run_call(session: Session, call: Call) -> Steps[Reply]:

@@ -14,12 +14,14 @@ from functools import partial
 from typing import Any
 
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
-from kvnode.core.messages import ErrorCode, Failure, Outcome
+from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
 from kvnode.runtime.clients.requests import Caller, Request, Response
 from kvnode.runtime.redis.steps import AsNode, Steps, Traced
 
+_SMALL_VALUE_BYTES = 4 << 10
+"""Values of up to this size do not count towards the limit on the values of running steps."""
 _THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
 _REPEATS_MAX = 16
 """The most flushes after which one request is started again."""
@@ -28,12 +30,12 @@ _REPEATS_MAX = 16
 class _Run:
     """A generator that has been started and has not returned."""
 
-    __slots__ = ("caller", "missing", "on_done", "responses", "steps")
+    __slots__ = ("caller", "missing", "on_done", "responses", "steps", "value_bytes")
 
     def __init__(self, steps: Steps[Any], caller: Caller, on_done: Callable[[Any], None]) -> None:
         self.steps, self.caller, self.on_done = steps, caller, on_done
         self.responses: list[Response | None] = []
-        self.missing = 0
+        self.missing = self.value_bytes = 0
 
 
 class _Batch:
@@ -53,9 +55,14 @@ class Driver:
     Args:
         executor: Runs the requests.
         fail: Stops the node because of a bug.
+        value_bytes_max: Limits the values that have been read for steps that are still waiting for
+            other responses. Further reads fail as overloaded, except for the first one of a step.
     """
 
-    def __init__(self, executor: Executor, fail: Callable[[BaseException], None]) -> None:
+    def __init__(
+        self, executor: Executor, fail: Callable[[BaseException], None], value_bytes_max: int
+    ) -> None:
+        self._free_bytes = value_bytes_max
         self._executor = executor
         self._fail = fail
         self._loop = asyncio.get_running_loop()
@@ -121,9 +128,21 @@ class Driver:
         if type(response) is Failure and self._repeat_if_flushed(batch, start + position, response):
             return
         run, place = batch.owners[start + position]
+        if (
+            type(response) is GetResult
+            and (size := len(response.value or b"")) > _SMALL_VALUE_BYTES
+        ):
+            if run.value_bytes and size > self._free_bytes:
+                text = "node overloaded: the values that Redis commands are reading fill its memory"
+                response = Failure(response.id, ErrorCode.OVERLOADED, Outcome.NONE, text, 0, ())
+            else:
+                run.value_bytes += size
+                self._free_bytes -= size
         run.responses[place] = response
         run.missing -= 1
         if not run.missing:
+            self._free_bytes += run.value_bytes
+            run.value_bytes = 0
             self._resume(run, run.steps.send, run.responses)
 
     def _repeat_if_flushed(self, batch: _Batch, position: int, failure: Failure) -> bool:

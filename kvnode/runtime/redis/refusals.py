@@ -1,13 +1,107 @@
-"""The Redis commands that kvnode does not serve, each with the reason that its error gives."""
+"""The Redis commands that kvnode does not serve, each with the reason that its error gives.
+
+Every command and subcommand of Redis 7.2 is either here or in the command table, and never in both.
+A command is refused, instead of being accepted without effect, if a client could mistake its reply
+for a guarantee.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
+
+def _subcommands(command: str, names: str) -> str:
+    return " ".join(f"{command}|{name}" for name in names.split())
+
+
 REFUSED: Final[dict[str, str]] = {
-    "kvnode has no hashes": "HDEL HEXISTS HGET HGETALL HSET",
+    "kvnode has no hashes": (
+        "HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET HRANDFIELD HSCAN "
+        "HSET HSETNX HSTRLEN HVALS"
+    ),
+    "kvnode has no lists": (
+        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH "
+        "LPUSHX LRANGE LREM LSET LTRIM RPOP RPOPLPUSH RPUSH RPUSHX"
+    ),
+    "kvnode has no sets": (
+        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER "
+        "SMOVE SPOP SRANDMEMBER SREM SSCAN SUNION SUNIONSTORE"
+    ),
+    "kvnode has no sorted sets": (
+        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD "
+        "ZINTERSTORE ZLEXCOUNT ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX "
+        "ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE "
+        "ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION ZUNIONSTORE"
+    ),
+    "kvnode has no streams": (
+        "XACK XADD XAUTOCLAIM XCLAIM XDEL XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP "
+        "XREVRANGE XSETID XTRIM"
+    ),
+    "kvnode has no HyperLogLogs": "PFADD PFCOUNT PFDEBUG PFMERGE PFSELFTEST",
+    "kvnode has no geospatial indexes": (
+        "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO "
+        "GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE"
+    ),
+    "kvnode has no operations on bits": (
+        "BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS GETBIT SETBIT"
+    ),
+    "kvnode has no lists or sets to sort": "SORT SORT_RO",
+    "kvnode does not compare strings; read both with MGET": "LCS",
+    "kvnode runs no scripts, functions or modules": (
+        "EVAL EVALSHA EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION MODULE SCRIPT"
+    ),
+    "kvnode has no optimistic transactions; use SET NX, or kvclient's conditional writes": "WATCH",
+    "kvnode has no replication offset to wait for; a write is acknowledged once w replicas have "
+    "it": "WAIT WAITAOF",
+    "kvnode has no snapshot or append-only file to write; use `kvnode backup`": (
+        "BGREWRITEAOF BGSAVE LASTSAVE SAVE"
+    ),
+    "kvnode does not use Redis's serialization format; use `kvnode export` and `kvnode import`": (
+        "DUMP MIGRATE RESTORE RESTORE-ASKING"
+    ),
+    "kvnode cannot move data between keyspaces atomically": "MOVE SWAPDB",
+    "kvnode has no primaries and replicas in Redis's sense; every node accepts writes": (
+        "FAILOVER PSYNC REPLCONF REPLICAOF SLAVEOF SYNC "
+        + _subcommands("CLUSTER", "FAILOVER REPLICAS REPLICATE SLAVES")
+        + " "
+        + _subcommands(
+            "SENTINEL",
+            "CONFIG DEBUG FAILOVER FLUSHCONFIG INFO-CACHE IS-MASTER-DOWN-BY-ADDR MONITOR "
+            "PENDING-SCRIPTS REMOVE RESET SET SIMULATE-FAILURE",
+        )
+    ),
+    "kvnode does not store keys by slot": _subcommands(
+        "CLUSTER",
+        "ADDSLOTS ADDSLOTSRANGE COUNTKEYSINSLOT DELSLOTS DELSLOTSRANGE FLUSHSLOTS GETKEYSINSLOT "
+        "SETSLOT",
+    ),
+    "the cluster is inspected and changed with the `kvnode` command": (
+        "SHUTDOWN "
+        + _subcommands(
+            "CLUSTER",
+            "BUMPEPOCH COUNT-FAILURE-REPORTS FORGET LINKS MEET MYSHARDID RESET SAVECONFIG "
+            "SET-CONFIG-EPOCH",
+        )
+    ),
+    "kvnode's settings are in cluster.toml": _subcommands("CONFIG", "REWRITE SET"),
+    "users and rights are managed with `kvnode user`": _subcommands(
+        "ACL", "CAT DELUSER DRYRUN GENPASS GETUSER LIST LOAD LOG SAVE SETUSER USERS"
+    ),
+    "a node does not see the writes that other nodes take, so it cannot invalidate a client's "
+    "cache": _subcommands("CLIENT", "CACHING TRACKING TRACKINGINFO"),
+    "pausing one node's clients would not stop writes through the other nodes": _subcommands(
+        "CLIENT", "PAUSE UNPAUSE"
+    ),
+    "kvnode has no blocking commands": "CLIENT|UNBLOCK",
+    "kvnode answers every command, because any write can fail": "CLIENT|REPLY",
+    "kvnode reports its activity through its metrics, traces and web UI": (
+        "CONFIG|RESETSTAT LATENCY MONITOR SLOWLOG"
+    ),
+    "it concerns Redis's internals, which kvnode does not have": "DEBUG LOLWUT MEMORY OBJECT",
 }
-"""The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand."""
+"""The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand, and a
+name such as "SCRIPT" covers all its subcommands.
+"""
 
 _REASONS: Final = {name.encode(): why for why, names in REFUSED.items() for name in names.split()}
 

@@ -48,6 +48,10 @@ class Several(list[Any]):
     """Any number of replies to one command, which are sent one after the other."""
 
 
+class Encoded(list[bytes]):
+    """The pieces of a reply that is already encoded."""
+
+
 class NullArray:
     """The absence of an array. RESP 2 distinguishes it from the absence of a string."""
 
@@ -104,6 +108,8 @@ def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
         out.append(
             b",%b\r\n" % digits if protocol == 3 else b"$%d\r\n%b\r\n" % (len(digits), digits)
         )
+    elif kind is Encoded:
+        out += reply
     elif kind is dict:
         out.append(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
         for pair in reply.items():

@@ -70,7 +70,7 @@ class RedisService:
         fail: Callable[[BaseException], None],
     ) -> None:
         self._on_alarm = on_alarm
-        self._driver = Driver(executor, fail)
+        self._driver = Driver(executor, fail, limits.clients_bytes)
         self._ids = count(1)
         self._why_closed = why_closed
         self._callers = None if gate is None else Callers(gate)

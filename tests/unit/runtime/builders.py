@@ -164,6 +164,9 @@ class Site(Driven):
         self.peers = InboundLinks(self.identity, self.codec, self.pump, self.limits)
         self.peer_service = PeerService(self.peers, self.pump)
         self.post.services = (self.clients, self.peers)
+        self._create_server()
+
+    def _create_server(self) -> None:
         self.port = free_base(1)
         self.server = grpc.aio.server(options=server_options(Limits(client_streams=64)))
         self.server.add_generic_rpc_handlers((self.clients.handler(), self.peer_service.handler()))

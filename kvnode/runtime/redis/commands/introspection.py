@@ -112,8 +112,11 @@ def get_keys_and_flags(_: Session, arguments: list[bytes]) -> Reply:
 
 @command("ACL HELP", 2)
 @command("CLIENT HELP", 2)
+@command("CLUSTER HELP", 2)
 @command("COMMAND HELP", 2)
 @command("CONFIG HELP", 2)
+@command("PUBSUB HELP", 2)
+@command("SENTINEL HELP", 2)
 def help_(_: Session, arguments: list[bytes]) -> Reply:
     """List the subcommands."""
     name = arguments[0].upper()
@@ -178,7 +181,9 @@ def _with_keys(arguments: list[bytes]) -> Command:
 
 
 def _group(name: bytes) -> str:
-    return _GROUPS.get(_members(name)[0].handler.__module__.rpartition(".")[2], "generic")
+    family = _members(name.partition(b"|")[0])
+    handler = next(each.handler for each in family if each.handler is not help_)
+    return _GROUPS.get(handler.__module__.rpartition(".")[2], "generic")
 
 
 def _summary(each: Command) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Final, NamedTuple
 
 from kvnode.core.users.rights import Role
@@ -27,7 +28,14 @@ from kvnode.runtime.redis.table import (
 )
 from kvnode.runtime.redis.values.access import checked, distinct, require
 from kvnode.runtime.redis.values.rewrites import Update, holds, rewrite, write_if
-from kvnode.runtime.redis.values.stored import content, decode, length_of, read_range, store
+from kvnode.runtime.redis.values.stored import (
+    content,
+    decode,
+    length_of,
+    read_range,
+    reserved,
+    store,
+)
 from kvnode.runtime.redis.values.times import MILLISECONDS, SECONDS, UNITS, Unit, expiry
 from kvproto.conditional import Condition
 from kvproto.expiry import NEVER, stored_expiry
@@ -75,16 +83,21 @@ def mget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     values: list[bytes | None] = []
     distinct(arguments[1:])
     size, limit = 0, session.host.limits.client_bytes
-    for start in range(1, len(arguments), REQUESTS_PER_STEP):
-        keys = arguments[start : start + REQUESTS_PER_STEP]
-        found = yield from read_all([Read(session.keyspace, key) for key in keys])
-        for key, result in zip(keys, found, strict=True):
-            if (value := result.value) is not None:
-                if value.startswith(MARK):
-                    value = yield from content(session, key, value)
-                if (size := size + len(value)) > limit:
-                    raise CommandError(f"a reply must be at most {limit:,} bytes: read fewer keys")
-            values.append(value)
+    with ExitStack() as held:
+        for start in range(1, len(arguments), REQUESTS_PER_STEP):
+            held.close()
+            if size > session.host.limits.value_bytes:  # They wait for the remaining reads.
+                held.enter_context(reserved(session.host, size))
+            keys = arguments[start : start + REQUESTS_PER_STEP]
+            found = yield from read_all([Read(session.keyspace, key) for key in keys])
+            for key, result in zip(keys, found, strict=True):
+                if (value := result.value) is not None:
+                    if value.startswith(MARK):
+                        value = yield from content(session, key, value)
+                    if (size := size + len(value)) > limit:
+                        text = f"a reply must be at most {limit:,} bytes: read fewer keys"
+                        raise CommandError(text)
+                values.append(value)
     return values
 
 

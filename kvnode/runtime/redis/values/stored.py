@@ -50,7 +50,7 @@ def store(session: Session, key: bytes, value: bytes) -> Steps[bytes]:
     if len(stored) <= limit:
         return stored
     part_bytes = min(PART_BYTES, limit)
-    with _reserved(session.host, len(value)):
+    with reserved(session.host, len(value)):
         checksum = yield from wait(asyncio.to_thread(digest, value))
         manifest = manifest_of(len(value), checksum, part_bytes)
         card = Card(count=manifest.count, key=key).encoded()
@@ -114,7 +114,7 @@ def read_range(
     checksum = digest() if end - start == value.size else None
     indexes = iter(range(start // value.part_bytes, -(-end // value.part_bytes)))
     pieces = []
-    with _reserved(session.host, end - start):
+    with reserved(session.host, end - start):
         while window := list(islice(indexes, _WINDOW)):
             parts = yield from _read_parts(session, key, value, window)
             for index, part in zip(window, parts, strict=True):
@@ -130,7 +130,7 @@ def read_range(
 
 
 @contextmanager
-def _reserved(host: Host, size: int) -> Iterator[None]:
+def reserved(host: Host, size: int) -> Iterator[None]:
     """Account for the memory of a large value, which a short command can ask for.
 
     Raises:

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
+
+from argon2 import PasswordHasher
 
 from kvnode.core.ring.topology import Topology
+from kvnode.core.users.rights import User
+from kvnode.runtime.access.certificates import NODE_URI, USER_URI
+from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.service import RedisService
@@ -15,12 +20,23 @@ from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
 from tests.unit.runtime.builders import Site, run
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 
+PASSWORD = "a password"
+PASSWORD_HASH = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1).hash(PASSWORD)
+"""A hash that is quick to check."""
+
+
+def certificate(kind: str, *names: str) -> dict[str, Any]:
+    """Return a verified certificate of a "user" or a "node", as the `ssl` module shows it."""
+    prefix = USER_URI if kind == "user" else NODE_URI
+    return {"subjectAltName": [("URI", prefix + name) for name in names]}
+
 
 class FakeConnection(asyncio.Transport):
     """The client's view of a connection, and the transport that the node writes to."""
 
-    def __init__(self, site: RedisSite) -> None:
-        super().__init__({"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7_001)})
+    def __init__(self, site: RedisSite, holder: Any = None, host: str = "127.0.0.1") -> None:
+        ends = {"peername": (host, 50_000), "sockname": ("127.0.0.1", 7_001)}
+        super().__init__(ends | {"peercert": holder})
         self.written = b""
         self.unsent_bytes = 0
         self.is_closed = self.is_read_paused = False
@@ -79,10 +95,19 @@ class FakeConnection(asyncio.Transport):
 
 
 class RedisSite(Site):
-    """A node that is its cluster's only member."""
+    """A node that is its cluster's only member.
 
-    def __init__(self, cluster: Topology = ALONE, **limits: Any) -> None:
+    With `users`, it has a gate, which looks them up in that dictionary.
+    """
+
+    def __init__(
+        self, cluster: Topology = ALONE, users: dict[str, User] | None = None, **limits: Any
+    ) -> None:
         super().__init__(cluster, **limits)
+        self.users = users
+        self.gate = None if users is None else Gate(cast("Any", None), users.get)
+        if self.gate is not None:
+            self.gate.passwords._nobody = PASSWORD_HASH
         auto_sync(self)
         self.validator._topology = lambda: self.node.topology
         self.pump._on_decided = self.identity.on_decided
@@ -93,7 +118,7 @@ class RedisSite(Site):
             self.clients.executor,
             self.limits,
             why_closed=lambda: self.clients.why_closed,
-            gate=None,
+            gate=self.gate,
             keyspaces=KeyspaceChanges(
                 self.node, why_isolated=str, request_topology=lambda: None, wake=self.pump.wake
             ),
@@ -102,8 +127,9 @@ class RedisSite(Site):
             fail=self.pump.fail,
         )
 
-    def connect(self) -> FakeConnection:
-        return FakeConnection(self)
+    def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
+        """Open a connection. `holder` is the client's certificate."""
+        return FakeConnection(self, holder, host)
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:
