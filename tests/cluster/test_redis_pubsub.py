@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import ssl
 
 import pytest
 
+from kvclient import Right
+from kvclient.testing import Cluster
 from kvnode.runtime.peers.publications import QUEUE_BYTES_MAX
 from kvnode.runtime.redis.broker import MESSAGE_BYTES_MAX, SUBSCRIBER_BACKLOG_BYTES
-from tests.support.nodes import NO_SUSPICION, Nodes, until
+from tests.support.callers import PASSWORD
+from tests.support.nodes import NO_SUSPICION, Nodes, until, wait_for_topology
 from tests.support.resp import RespClient
 
 pytestmark = pytest.mark.slow
@@ -88,3 +92,28 @@ def test_redis_traffic_appears_in_the_metrics_and_the_web_ui(trio):
         until(lambda: client("SET counted v") == b"OK" and has_redis_writes())
         assert trio.metric("n1", "redis_connections") >= 1
     assert 'redis_commands_total{command="set",outcome="ok"}' in trio.page("n1", "/metrics")[1]
+
+
+def test_rights_are_checked_on_the_subscribers_node_and_can_be_revoked():
+    def log_in(name, user):
+        tls = ssl.create_default_context(cafile=secured.directory / "certs" / "ca.crt")
+        client = RespClient(secured.node(name).address, tls=tls)
+        assert client("AUTH", user, PASSWORD) == b"OK"
+        return client
+
+    with (
+        Cluster(2, links=False, is_secured=True, settings=NO_SUSPICION) as secured,
+        secured.client(timeout=60) as db,
+    ):
+        db.create_user("writer", password=PASSWORD, rights=[Right("write", "default")])
+        db.create_user("reader", password=PASSWORD, rights=[Right("read", "default", "a")])
+        wait_for_topology(db)
+        secured.wait_linked()
+        with log_in("n1", "writer") as publisher, log_in("n2", "reader") as subscriber:
+            subscriber("PSUBSCRIBE *")
+            publisher.pipeline(["PUBLISH b 1", "PUBLISH a 2"])
+            assert subscriber.receive() == [b"pmessage", b"*", b"a", b"2"]
+            db.alter_user("reader", rights=[Right("read", "default", "b")])
+            wait_for_topology(db)
+            publisher.pipeline(["PUBLISH a 3", "PUBLISH b 4"])
+            assert subscriber.receive() == [b"pmessage", b"*", b"b", b"4"]
