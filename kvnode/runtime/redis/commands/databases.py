@@ -18,7 +18,7 @@ from kvproto import kv_pb2
 
 DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
 """The keyspace of each database number."""
-_MODES: Final = ([], [b"SYNC"], [b"ASYNC"])
+_MODES: Final = ((), (b"SYNC",), (b"ASYNC",))
 _FLUSH_DIFFERENCES: Final = (
     "With users, it needs the admin right. SYNC and ASYNC are the same: the keys are gone at once, "
     "and their disk space is freed in the background. Every node must run version 0.3.0 or later."
@@ -78,7 +78,8 @@ async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
     """Return once this node's topology has the keyspace that SELECT was given."""
     keyspaces, user = session.host.keyspaces, session.user()
     if name in DATABASES and user.may(Role.ADMIN):
-        request = kv_pb2.ChangeTopologyRequest(changes=[{"create_keyspace": {"name": name}}])
+        change = kv_pb2.Change(create_keyspace=kv_pb2.KeyspaceSettings(name=name))
+        request = kv_pb2.ChangeTopologyRequest(changes=[change])
         try:
             if await keyspaces.create(name):
                 note("change", f"made, epoch {session.host.node.topology.epoch}", request)
@@ -93,7 +94,7 @@ async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
 
 
 def _check_mode(arguments: list[bytes]) -> None:
-    if [each.upper() for each in arguments[1:]] not in _MODES:
+    if tuple(each.upper() for each in arguments[1:]) not in _MODES:
         raise syntax_error()
 
 

@@ -211,8 +211,8 @@ def _scan_page(
         limit = min(2 * limit, PAGE_KEYS)
         # The first key that is left out gives the cursor.
         cursor = next((position for position, _ in found[count:] if position > start), 0)
-        if not cursor and not listing.is_complete and now_us() >= ends_at:
-            last = found[-1][0] if found else 0
+        if not cursor and now_us() >= ends_at:  # The position of a complete listing is 0.
+            last = found[-1][0] if found and listing.position else 0
             cursor = max(last, listing.position - listing.position % _GRID)
         if cursor > start and not listing.was_flushed:
             return cursor, found[: bisect_left(found, (cursor, b""))]
