@@ -300,7 +300,7 @@ def _as_write(call: ConditionalCall) -> Write:
         raise InvalidOperation("is_first requires a write_id and a timestamp")
     return Write(
         call.keyspace, call.key, Conditional.of(call.request), call.collection,
-        write_id=call.write_id, timestamp=call.timestamp,
+        write_id=call.write_id, timestamp=call.timestamp, generation=call.generation,
     )  # fmt: skip
 
 

@@ -78,6 +78,8 @@ class ConditionalCall(NamedTuple):
     """A caller that sets the write id and the timestamp gets a single attempt, and must follow the
     rules of kvproto.conditional. For any other caller the executor does that.
     """
+    generation: int = 0
+    """As in `Write`."""
 
 
 class Decision(NamedTuple):

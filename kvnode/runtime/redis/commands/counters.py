@@ -17,8 +17,8 @@ from kvnode.runtime.redis.steps import Steps, error_of, execute
 from kvnode.runtime.redis.table import ONE_KEY, READS_AND_WRITES, Availability, Order, command
 from kvnode.runtime.redis.values import floats
 from kvnode.runtime.redis.values.access import checked
-from kvnode.runtime.redis.values.rewrites import Update, rewrite
-from kvnode.runtime.redis.values.stored import decode, length_of, read_range, store
+from kvnode.runtime.redis.values.rewrites import rewrite
+from kvnode.runtime.redis.values.stored import Update, decode, length_of, read_range, store
 from kvproto.counter_writers import TOTAL_MAX
 
 _OVERFLOW = "increment or decrement would overflow"
@@ -92,7 +92,7 @@ def incrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         if (length := length_of(value)) > floats.TEXT_BYTES_MAX:
             raise floats.not_a_float()
         total = floats.add((yield from read_range(session, key, value, 0, length)), arguments[2])
-        return Update((yield from store(session, key, total)), keeps_ttl=True)
+        return (yield from store(session, key, total, keeps_ttl=True))
 
     yield from rewrite(session, key, plan)
     return total

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvnode.core.messages import GetResult
-from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.put import Delete
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.redis.arguments import syntax_error
 from kvnode.runtime.redis.commands.databases import select
@@ -26,7 +26,7 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.values.access import checked, distinct, expiries_of, require
-from kvnode.runtime.redis.values.rewrites import Update, write_if
+from kvnode.runtime.redis.values.rewrites import write_if
 from kvnode.runtime.redis.values.stored import content, store
 from kvproto.conditional import Condition
 from kvproto.expiry import requested_expiry
@@ -149,9 +149,8 @@ def _write_copy(
 ) -> Steps[bool]:
     """Store a value with the expiry of its original. Return whether the key was written."""
     # The parts of a large value belong to one key, so a copy needs its own.
-    stored = yield from store(session, key, value)
-    expires_ms = requested_expiry(original.expires_ms)
+    update = yield from store(session, key, value, requested_expiry(original.expires_ms))
     if not replaces:
-        return (yield from write_if(session, key, Condition.ABSENT, Update(stored, expires_ms)))
-    yield from execute(Write(session.keyspace, key, Put(stored, expires_ms)))
+        return (yield from write_if(session, key, Condition.ABSENT, update))
+    yield from execute(update.as_write(session.keyspace, key))
     return True

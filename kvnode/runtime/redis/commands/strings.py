@@ -27,8 +27,9 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.values.access import checked, distinct, require
-from kvnode.runtime.redis.values.rewrites import Update, holds, rewrite, write_if
+from kvnode.runtime.redis.values.rewrites import holds, rewrite, write_if
 from kvnode.runtime.redis.values.stored import (
+    Update,
     content,
     decode,
     length_of,
@@ -158,8 +159,9 @@ def _order_of_set(arguments: list[bytes]) -> Order:
 @command(
     "SET", -3, keys=ONE_KEY, roles=WRITES, order=_order_of_set, availability=Availability.WRITE,
     differences="With NX, XX, GET or KEEPTTL it is a conditional write, which needs a majority of "
-    "the key's replicas, and the right to read as well. Without a TTL option, the key gets its "
-    "keyspace's default TTL, if there is one. A key must have 1 to 4,096 bytes.",
+    "the key's replicas, and the right to read as well; on a counter it then works as GETSET does. "
+    "Without a TTL option, the key gets its keyspace's default TTL, if there is one. A key must "
+    "have 1 to 4,096 bytes. A value above `value_bytes` is stored in parts, as by `kvnode load`.",
 )  # fmt: skip
 def set_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's value."""
@@ -197,14 +199,16 @@ def mset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set the values of several keys."""
     writes = []
     for key, value in _pairs(arguments).items():
-        writes.append(Write(session.keyspace, key, Put((yield from store(session, key, value)))))
+        update = yield from store(session, key, value)
+        writes.append(update.as_write(session.keyspace, key))
     yield from write_all(writes)
     return OK
 
 
 @command(
     "SETNX", 3, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences=_DEFAULT_TTL,
+    differences=f"{_DEFAULT_TTL} On a deleted or expired counter it takes a lease, so it can wait "
+    "for 10 seconds if a node has just died.",
 )  # fmt: skip
 def setnx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's value if the key does not exist."""
@@ -237,11 +241,12 @@ def _pairs(arguments: list[bytes]) -> dict[bytes, bytes]:
 def _put(session: Session, key: bytes, value: bytes, expires_ms: int) -> Steps[Reply]:
     checked(key)
     if expires_ms and expires_ms <= session.host.wall_ms():
-        yield from execute(Write(session.keyspace, key, Delete()))
-        return OK
-    if len(value) > session.host.limits.value_bytes or value[:1] == b"\0":
-        value = yield from store(session, key, value)
-    yield from execute(Write(session.keyspace, key, Put(value, expires_ms)))
+        write = Write(session.keyspace, key, Delete())
+    elif len(value) > session.host.limits.value_bytes or value[:1] == b"\0":
+        write = (yield from store(session, key, value, expires_ms)).as_write(session.keyspace, key)
+    else:
+        write = Write(session.keyspace, key, Put(value, expires_ms))
+    yield from execute(write)
     return OK
 
 
@@ -257,8 +262,8 @@ def _set_conditionally(
     if 0 < expires_ms <= session.host.wall_ms():
         update = Update(None)
     else:
-        stored = yield from store(session, key, value)
-        update = Update(stored, expires_ms, keeps_ttl=options.ttl == b"KEEPTTL")
+        keeps_ttl = options.ttl == b"KEEPTTL"
+        update = yield from store(session, key, value, expires_ms, keeps_ttl=keeps_ttl)
     if options.returns_old:
         return (yield from _exchange(session, key, options.condition, update))
     return OK if (yield from write_if(session, key, options.condition, update)) else None
@@ -358,7 +363,7 @@ def _splice(
         if (length := max(len(old), end)) > limit:
             raise CommandError(f"string exceeds maximum allowed size ({limit:,} bytes)")
         new = b"".join((old[:start].ljust(start, b"\0"), data, old[end:]))
-        return Update((yield from store(session, key, new)), keeps_ttl=True)
+        return (yield from store(session, key, new, keeps_ttl=True))
 
     yield from rewrite(session, key, plan)
     return length

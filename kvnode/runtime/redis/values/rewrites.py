@@ -17,15 +17,13 @@ import asyncio
 import os
 import random
 from collections.abc import Callable
-from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.users.rights import Role
 from kvnode.core.writes.increment import Increment
-from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.clients.requests import ConditionalCall, Decision, Write, WriteResult
+from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.arguments import integer_or_none
 from kvnode.runtime.redis.replies import CommandError
@@ -33,6 +31,7 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, wait
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import require
+from kvnode.runtime.redis.values.stored import Update, generation_of
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.counter_writers import TOTAL_MAX
 from kvproto.expiry import requested_expiry, stored_expiry
@@ -40,17 +39,6 @@ from kvproto.token import partition_of, token
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
-
-
-class Update(NamedTuple):
-    """The new state of a key."""
-
-    stored: bytes | None
-    """The bytes to store (kvnode.runtime.redis.values.stored), or None to delete the key."""
-    expires_ms: int = 0
-    """The expiry in ms since 1970, kvproto.expiry.NEVER, or 0 for the keyspace's default TTL."""
-    keeps_ttl: bool = False
-    """Whether a key that exists keeps its expiry instead."""
 
 
 Plan = Callable[[bytes | None], Steps[Update | None]]
@@ -69,9 +57,8 @@ def write_if(session: Session, key: bytes, condition: Condition, update: Update)
     Raises:
         CommandError: The update failed, or its outcome is unknown.
     """
-    seen = None
     if update.stored is not None or condition is not Condition.ABSENT:
-        seen = yield from _call(session, key, _request(update)._replace(condition=condition))
+        seen = yield from _try(session, key, update, condition)
         if seen.verdict is not Verdict.UNSUITABLE:
             return seen.verdict is Verdict.WON
         if not holds(condition, seen.value):
@@ -104,14 +91,14 @@ def rewrite(session: Session, key: bytes, plan: Plan) -> Steps[bool]:
     with session.host.key_queues.join((session.keyspace, key)) as turn:
         if not turn.is_set():
             yield from wait(_await_turn(turn, deadline_us))
-        seen, backoff_s = None, _FIRST_BACKOFF_S
+        seen, backoff_s, plan = None, _FIRST_BACKOFF_S, _remembering(plan)
         while now_us() < deadline_us:
-            seen = seen or (yield from _call(session, key, _READ))
+            seen = seen or (yield from _read(session, key))
+            if (update := (yield from plan(seen.value))) is None:
+                return False
+            if _changes_nothing(seen, update):
+                return True
             if seen.verdict is not Verdict.UNSUITABLE:
-                if (update := (yield from plan(seen.value))) is None:
-                    return False
-                if _changes_nothing(seen, update):
-                    return True
                 seen = yield from _compare_and_set(session, key, seen, update)
                 if seen.verdict is Verdict.WON:
                     return True
@@ -119,12 +106,23 @@ def rewrite(session: Session, key: bytes, plan: Plan) -> Steps[bool]:
                     seen = None  # A failure that is answered from its receipt has no value.
             elif (lease := (yield from leases.acquire(session, key))) is None:
                 yield from wait(asyncio.sleep(random.uniform(0, backoff_s)))
-                backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
-            elif (is_updated := (yield from _with_lease(session, key, plan, lease))) is not None:
-                return is_updated
-            else:
-                seen = None
+                seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+            elif (seen := (yield from _with_lease(session, key, plan, lease))) is None:
+                return True
     raise _contended()
+
+
+def _remembering(plan: Plan) -> Plan:
+    """Return a plan that runs again only for another value, because a run may write parts."""
+    last: tuple[bytes | None, Update | None] | None = None
+
+    def remembering(stored: bytes | None) -> Steps[Update | None]:
+        nonlocal last
+        if last is None or last[0] != stored:
+            last = stored, (yield from plan(stored))
+        return last[1]
+
+    return remembering
 
 
 async def _await_turn(turn: asyncio.Event, deadline_us: int) -> None:
@@ -148,9 +146,16 @@ def _changes_nothing(seen: Decision, update: Update) -> bool:
 def _compare_and_set(
     session: Session, key: bytes, seen: Decision, update: Update
 ) -> Steps[Decision]:
-    condition = Condition.ABSENT if seen.value is None else Condition.VERSION
-    version = 0 if seen.value is None else seen.version
-    return _call(session, key, _request(update)._replace(condition=condition, version=version))
+    if seen.value is None:
+        return _try(session, key, update, Condition.ABSENT)
+    return _try(session, key, update, Condition.VERSION, seen.version)
+
+
+def _try(
+    session: Session, key: bytes, update: Update, condition: Condition, version: int = 0
+) -> Steps[Decision]:
+    request = _request(update)._replace(condition=condition, version=version)
+    return execute(ConditionalCall(session.keyspace, key, request, generation=update.generation))
 
 
 def _request(update: Update) -> ConditionalRequest:
@@ -166,8 +171,8 @@ def _request(update: Update) -> ConditionalRequest:
     )
 
 
-def _call(session: Session, key: bytes, request: ConditionalRequest) -> Steps[Decision]:
-    return execute(ConditionalCall(session.keyspace, key, request))
+def _read(session: Session, key: bytes) -> Steps[Decision]:
+    return execute(ConditionalCall(session.keyspace, key, _READ))
 
 
 # ---- under a lease ---------------------------------------------------------------------------
@@ -175,24 +180,30 @@ def _call(session: Session, key: bytes, request: ConditionalRequest) -> Steps[De
 
 def _with_lease(
     session: Session, key: bytes, plan: Plan, lease: leases.Lease
-) -> Steps[bool | None]:
-    """Rewrite a key as `rewrite` does, and release its lease. Return None to start over."""
+) -> Steps[Decision | None]:
+    """Read a key again, write its update, and release its lease.
+
+    Returns:
+        None after the write, or the key's state if it no longer needs a write under a lease.
+    """
     try:
-        seen = yield from _call(session, key, _READ)
-        is_leased_key = seen.verdict is Verdict.UNSUITABLE
-        update = (yield from plan(seen.value)) if is_leased_key else None
-        is_written = update is not None and not _changes_nothing(seen, update)
-        if update is not None and is_written:
-            if now_us() >= lease.ends_us:
-                raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
-            yield from _write(session, key, seen, update, max(lease.version, seen.version + 1))
+        generation = generation_of(session)  # A flush must not be followed by an older value.
+        seen = yield from _read(session, key)
+        update = yield from plan(seen.value)
+        if update is None or _changes_nothing(seen, update) or seen.verdict is Verdict.WON:
+            yield from leases.release(session, lease)
+            return seen
+        if now_us() >= lease.ends_us:
+            raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
+        update = update._replace(generation=update.generation or generation)
+        yield from _write(session, key, seen, update, max(lease.version, seen.version + 1))
     except CommandError:
         yield from leases.release(session, lease)
         raise
-    if not (yield from leases.release(session, lease)) and is_written:
+    if not (yield from leases.release(session, lease)):
         text = "the write was stored after the key's lease had ended, so another may overlap it"
         raise CommandError(text, "UNCERTAIN")
-    return update is not None if is_leased_key else None
+    return None
 
 
 def _write(
@@ -204,15 +215,12 @@ def _write(
         raise CommandError(f"keyspace {session.keyspace!r} does not exist")
     if update.keeps_ttl and seen.value is not None:
         update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
-    w = max(keyspace.w, keyspace.n // 2 + 1)
+    write = update.as_write(keyspace.name, key)._replace(w=max(keyspace.w, keyspace.n // 2 + 1))
     if (amount := _as_increment(keyspace, seen, update)) is not None:
-        write = Write(keyspace.name, key, Increment(b"%d" % amount, update.expires_ms), w=w)
+        write = write._replace(operation=Increment(b"%d" % amount, update.expires_ms))
         again = write._replace(operation=Increment(b"0", update.expires_ms))
     else:
-        operation = Delete() if update.stored is None else Put(update.stored, update.expires_ms)
-        write_id = os.urandom(WRITE_ID_BYTES)
-        write = Write(keyspace.name, key, operation, w=w, write_id=write_id, timestamp=timestamp)
-        again = write
+        write = again = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
     partition = partition_of(token(keyspace.name, key), topology.partition_bits)
     replicas = topology.current_replicas(partition, keyspace.n)
     acked = {*(yield from execute(write)).acked}

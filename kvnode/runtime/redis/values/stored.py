@@ -16,9 +16,10 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from typing import NamedTuple
 
 from kvnode.core.messages import GetResult
-from kvnode.core.writes.put import Put
+from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session
@@ -40,16 +41,42 @@ _WINDOW = 8
 """The number of parts that a command reads or writes at a time."""
 
 
-def store(session: Session, key: bytes, value: bytes) -> Steps[bytes]:
-    """Return the bytes to store under a key, after writing the value's parts if it needs any.
+class Update(NamedTuple):
+    """The new state of a key."""
+
+    stored: bytes | None
+    """The bytes to store, or None to delete the key."""
+    expires_ms: int = 0
+    """The expiry in ms since 1970, kvproto.expiry.NEVER, or 0 for the keyspace's default TTL."""
+    keeps_ttl: bool = False
+    """Whether a key that exists keeps its expiry instead."""
+    generation: int = 0
+    """As in `Write`. A manifest is valid only in the generation that has its parts."""
+
+    def as_write(self, keyspace: str, key: bytes) -> Write:
+        """Return the plain write of this state, which cannot keep a TTL."""
+        operation = Delete() if self.stored is None else Put(self.stored, self.expires_ms)
+        return Write(keyspace, key, operation, generation=self.generation)
+
+
+def generation_of(session: Session) -> int:
+    """Return the `generation` of a write that must fail if the keyspace is flushed from now on."""
+    keyspace = session.host.node.topology.keyspace(session.keyspace)
+    return 0 if keyspace is None else keyspace.generation + 1
+
+
+def store(
+    session: Session, key: bytes, value: bytes, expires_ms: int = 0, *, keeps_ttl: bool = False
+) -> Steps[Update]:
+    """Return the update that sets a key, after writing the value's parts if it needs any.
 
     Raises:
         CommandError: A part could not be written. The key itself has not changed.
     """
     stored, limit = whole(value), session.host.limits.value_bytes
     if len(stored) <= limit:
-        return stored
-    part_bytes = min(PART_BYTES, limit)
+        return Update(stored, expires_ms, keeps_ttl)
+    part_bytes, generation = min(PART_BYTES, limit), generation_of(session)
     with reserved(session.host, len(value)):
         checksum = yield from wait(asyncio.to_thread(digest, value))
         manifest = manifest_of(len(value), checksum, part_bytes)
@@ -59,7 +86,7 @@ def store(session: Session, key: bytes, value: bytes) -> Steps[bytes]:
         parts = zip(manifest.keys(key), pieces, strict=True)
         while window := list(islice(parts, _WINDOW)):
             yield from _write_parts(session, window)
-    return manifest.encoded()
+    return Update(manifest.encoded(), expires_ms, keeps_ttl, generation)
 
 
 def content(session: Session, key: bytes, stored: bytes | None) -> Steps[bytes | None]:
@@ -108,7 +135,7 @@ def read_range(
         return value[start:end]
     if end - start > (limit := session.host.limits.client_bytes):
         raise CommandError(
-            f"a reply must be at most {limit:,} bytes, but this one needs {end - start:,}: "
+            f"a command can read at most {limit:,} bytes of a value, not {end - start:,}: "
             "read the value in pieces with GETRANGE"
         )
     checksum = digest() if end - start == value.size else None

@@ -281,6 +281,29 @@ def test_counters_and_values_in_parts_are_refused(cluster, operation, cause):
     assert cause in failure.message
 
 
+def test_a_raw_request_gets_a_counters_value_and_changes_nothing(cluster):
+    write = cluster.write(Increment(b"7", 0))
+    writer = (cluster.wall_ms // 60_000 << 37).to_bytes(8) + (1).to_bytes(8)
+    cluster.run(write._replace(write_id=writer))
+    result = cluster.call(DELETE, is_raw=True)
+    assert result[:3] == (Verdict.UNSUITABLE, write.timestamp, b"7")
+    assert cluster.stats().accepts == 0
+
+
+def test_a_manifest_is_a_value_only_for_the_raw_requests_of_a_queue(cluster):
+    manifest = MANIFEST_MARK + b"x"
+    writes = [
+        cluster.attempt(PUT, value=manifest, is_raw=True),
+        cluster.attempt(READ),
+        cluster.attempt(READ, is_raw=True),
+    ]
+    cluster.send(*writes)
+    cluster.settle()
+    put, refused, read = map(cluster.result, writes)
+    assert (put.verdict, read.value) == (Verdict.WON, manifest)
+    assert refused.code is ErrorCode.INVALID_REQUEST
+
+
 def test_the_first_call_is_refused_until_every_member_has_announced_its_version():
     cluster = ConditionalCluster(is_enabled=False)
     failure = cluster.call(READ)

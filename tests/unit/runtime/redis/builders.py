@@ -12,7 +12,9 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.users.rights import User
 from kvnode.runtime.access.certificates import NODE_URI, USER_URI
 from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.access.principals import ANYBODY
 from kvnode.runtime.access.unauthenticated import Unauthenticated
+from kvnode.runtime.clients.requests import Caller, Request
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.service import RedisService
 from kvnode.runtime.topology_codec import encode_topology
@@ -126,6 +128,10 @@ class RedisSite(Site):
             on_alarm=self.alarms.append,
             fail=self.pump.fail,
         )
+
+    async def execute(self, request: Request) -> Any:
+        """Run a request as a caller other than a Redis client would."""
+        return (await self.clients.executor.execute([request], Caller(ANYBODY, "test")))[0]
 
     def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
         """Open a connection. `holder` is the client's certificate."""

@@ -162,6 +162,21 @@ def test_a_command_with_an_invalid_key_has_no_effect(key, text):
     on_a_node(test)
 
 
+def test_pipelined_increments_may_add_up_to_more_than_one_writers_total():
+    async def test(site):
+        redis, amount = site.connect(), 10**18 - 1
+        await redis("SET", "k", -9 * amount)
+        replies = await redis.pipeline(*[f"INCRBY k {amount}"] * 18)
+        assert replies == [amount * times for times in range(-8, 10)]
+
+    on_a_node(test)
+
+
+def test_a_former_counter_keeps_the_spelling_of_a_number():
+    script = [("INCR k", 1), ("SET k 007", OK), ("GET k", b"007"), ("APPEND k 0", 4)]
+    on_a_node(lambda site: check(site.connect(), [*script, ("GET k", b"0070")]))
+
+
 def test_msetnx_refuses_several_keys():
     async def test(site):
         redis = site.connect()
