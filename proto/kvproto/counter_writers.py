@@ -108,9 +108,13 @@ class CounterWriter(Generic[Rider]):
         """
         if self.in_flight is not None or not self.waiting:
             return None
-        added = sum(by for by, _ in self.waiting)
-        riders = tuple(rider for _, rider in self.waiting)
-        self.waiting = []
+        added = count = 0
+        for by, _ in self.waiting:
+            if count and abs(added + by) > TOTAL_MAX:
+                break  # The sum would not fit in a total, so the rest waits for the next write.
+            added, count = added + by, count + 1
+        riders = tuple(rider for _, rider in self.waiting[:count])
+        self.waiting = self.waiting[count:]
         retry_ms = int(min(max(timeout_ms, 0), LIFE_MS))
         last_ms = writer_end_ms(self._name) - min(_MARGIN_MS, self._life_ms // 2) - retry_ms
         is_usable = self._life_ms and self._born_ms <= now_ms < last_ms

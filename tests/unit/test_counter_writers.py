@@ -50,6 +50,15 @@ def test_total_drops_unapplied_increments_and_keeps_uncertain_ones() -> None:
     assert leaving.value == b"110"
 
 
+def test_increments_that_together_exceed_a_total_are_sent_in_several_writes() -> None:
+    tally: CounterWriter[str] = CounterWriter()
+    added(added(added(tally, TOTAL_MAX - 1, "a"), 1, "b"), TOTAL_MAX, "c")
+    for riders in (("a", "b"), ("c",)):
+        write = tally.next_write(NOW_MS, chance)
+        assert write is not None
+        assert (write.value, tally.end(may_count=True)) == (b"%d" % TOTAL_MAX, riders)
+
+
 def test_writer_changes_its_id_when_old_or_before_its_total_overflows() -> None:
     tally: CounterWriter[str] = CounterWriter()
     first = added(tally, TOTAL_MAX).next_write(NOW_MS, chance)

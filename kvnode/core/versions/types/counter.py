@@ -143,17 +143,17 @@ class CounterState(NamedTuple):
         """Return the value that a read of the counter sees.
 
         The result is the count in decimal digits, or None if the counter is deleted or expired. If
-        the last put wrote something other than a number, the result is that put's value.
+        the last put wrote something other than a number, or nothing was added since, the result is
+        that put's value.
         """
         base = self.base
         if base is None:
             return b"%d" % self.number()
         if 0 < base.expires_ms <= now_ms:
             return None
-        if base.value is None:
-            cut = self.cut()
-            if self.totals.of == cut.of and self.totals.folded == cut.folded:
-                return None
+        cut = self.cut()
+        if self.totals.of == cut.of and self.totals.folded == cut.folded:
+            return base.value
         is_number = base.value is None or _number(base.value) is not None
         return b"%d" % self.number() if is_number else base.value
 
