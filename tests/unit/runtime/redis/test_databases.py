@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from kvnode.core.constants import CHANGES_KNOWN
 from kvnode.core.features import FeatureLevel
+from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.clients.requests import Caller
@@ -125,5 +126,25 @@ def test_flush_is_refused_while_a_member_runs_an_older_version():
         site.node.peer_levels.record(site.node.number, FeatureLevel.V0_2)
         assert "0.3.0 or later, which is missing for n1" in (await site.connect()("FLUSHDB")).text
         assert not site.node.topology.has_flushes
+
+    on_a_node(test)
+
+
+def test_request_whose_generation_a_flush_has_ended_is_started_again(monkeypatch):
+    async def test(site):
+        db, executor = site.connect(), site.clients.executor
+        await db("FLUSHDB")
+        start = executor.start
+        outcomes = [Outcome.UNCERTAIN, Outcome.NOT_APPLIED]
+
+        def fail_once(requests, caller, on_response, **options):
+            monkeypatch.setattr(executor, "start", start)
+            on_response(0, Failure(1, ErrorCode.UNKNOWN_KEYSPACE, outcomes.pop(), "flushed", 0, ()))
+
+        monkeypatch.setattr(executor, "start", fail_once)
+        assert await db("SET a 1") == b"OK"
+        monkeypatch.setattr(executor, "start", fail_once)
+        assert (await db("SET a 2")).code == "UNCERTAIN"
+        assert await db("GET a") == b"1"
 
     on_a_node(test)
