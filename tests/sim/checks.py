@@ -51,6 +51,7 @@ from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.record import metadata_of
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.answers import Answers
+from tests.sim.cleanup_checks import CleanupChecks
 from tests.sim.conditional_checks import ConditionalChecks
 from tests.sim.excuses import Excuse, Excuses, Granted, Rule
 from tests.sim.floor_history import FloorHistory
@@ -112,6 +113,7 @@ class Watch:
         self.steps = Steps(cluster, self)
         self.answers = Answers(cluster, self)
         self.conditional = ConditionalChecks(cluster)
+        self.cleanup = CleanupChecks(cluster)
         self._cluster = cluster
         self._keys: dict[StorageKey, KeyHistory] = {}
         self._only_copy_failed_us: dict[str, int] = {}
@@ -251,6 +253,8 @@ class Watch:
         """Return whether an entry belongs to a key that the rules for single writes skip."""
         if family not in KEY_IN or not self._cluster.is_unchecked(key := KEY_IN[family](name)):
             return False
+        if family is Family.RECORDS:
+            self.cleanup.on_write(node, key, data)
         if family is Family.RECORDS and data is not None:
             self._cluster.passing.on_stored(node, key)
         return True
@@ -312,6 +316,7 @@ class Watch:
         read = None
         if isinstance(request, ClientWrite):
             self._cluster.passing.on_request(request)
+            self.cleanup.on_request(request)
         if self._cluster.is_unchecked(request.key):
             self._open_requests[node, session, request.id] = (request, None)
             return
@@ -334,9 +339,9 @@ class Watch:
             return
         if isinstance(request, ClientGet):
             self._cluster.passing.on_get_result(request, result)
+        self._note(request.key, "answer", node, session, Answer(request.key, result))
         if self._cluster.is_unchecked(request.key):
             return
-        self._note(request.key, "answer", node, session, Answer(request.key, result))
         if isinstance(request, ClientWrite) and isinstance(result, PutResult):
             write = self.writes_by_id.get(request.write_id)
             if write is not None:

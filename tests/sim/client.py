@@ -235,12 +235,13 @@ class Client:
         by: int,
         *,
         keyspace: str = "",
+        ttl_ms: int = 0,
         timeout_us: int = DEADLINE_US,
         then: Callable[[str, str, int, str | None, bytes], None],
     ) -> None:
         """Increment a counter, then call `then` with keyspace, key, amount, outcome and total."""
         keyspace = keyspace or self.cluster.keyspace.name
-        operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by)
+        operation = Operation(keyspace, name_of(key), kinds.INCREMENT, by=by, ttl_ms=ttl_ms)
         report = partial(then, keyspace, key.decode(), by)
         self._submit(operation, Adding(self, operation, report), None, timeout_us)
 

@@ -197,12 +197,12 @@ class ConditionalChecks:
                     and max(wall_ms(one.timestamp), one.expires_ms) < due_ms
                     for one in record.versions
                 )
-                if is_due and not self._has_permanent_gap(key, record, granted):
+                if is_due and not self.has_permanent_gap(key, record, granted):
                     text = f"node {node} holds {brief_record(record)} of {brief_key(key)}"
                     return Finding("12-nothing-remains", text)
         return None
 
-    def _has_permanent_gap(self, key: StorageKey, record: Record, granted: Granted) -> bool:
+    def has_permanent_gap(self, key: StorageKey, record: Record, granted: Granted) -> bool:
         """Return whether a replica's node clock may never cover a record's context."""
         cluster, partition = self._cluster, self._cluster.partition_of(key)
         incarnations = [cluster.hosts[node].incarnation for node in cluster.owners(key)]

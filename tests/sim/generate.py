@@ -20,11 +20,14 @@ from typing import Any
 
 from kvnode.core.ring.topology import Durability, Keyspace, Resolve
 from tests.sim import knobs, mishaps
+from tests.sim.cleanup_plans import with_counter_cleanup
 from tests.sim.conditional_plans import with_conditional_calls
 from tests.sim.plan import ClientPlan, Fault, Operation, Plan
 
 CONDITIONAL_SEEDS = 10_000_000_000
-"""The first seed whose plan consists mostly of conditional calls. All higher seeds are such."""
+"""The first seed whose plan consists mostly of conditional calls."""
+CLEANUP_SEEDS = 20_000_000_000
+"""The first seed whose plan deletes and cleans up counters instead. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -144,15 +147,22 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    if seed >= CLEANUP_SEEDS:
+        return with_counter_cleanup(plan)
     return plan if seed < CONDITIONAL_SEEDS else with_conditional_calls(plan)
 
 
 def seeds_from(first: int) -> Iterator[int]:
-    """Yield the seeds from `first` on, and a conditional plan's seed after every second one."""
+    """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
+
+    A conditional plan follows every second seed, and a plan of counter cleanup every eighth.
+    """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
         if number % 2 and seed < CONDITIONAL_SEEDS:
             yield CONDITIONAL_SEEDS + seed
+        if number % 8 == 7 and seed < CONDITIONAL_SEEDS:
+            yield CLEANUP_SEEDS + seed
 
 
 def _setting(

@@ -106,7 +106,10 @@ These are the timeouts whose defaults exceed a run, so that they would hardly ev
 reads and writes during conflict resolution.
 """
 
-_MODULES = ("kvnode.core.", "kvnode.runtime.pump", "tests.support.spaces", "tests.sim.")
+_MODULES = (
+    "kvnode.core.", "kvnode.runtime.pump", "kvproto.counter_writers", "tests.support.spaces",
+    "tests.sim.",
+)  # fmt: skip
 
 
 def check(knobs: Mapping[str, float]) -> None:

@@ -36,6 +36,8 @@ _PAXOS_WEIGHTS = {
     "wipe": 4, "restore": 2, "client_cut": 2, "clock": 2, "garble": 1, "noisy_disks": 1,
 }  # fmt: skip
 """The kinds of fault that make proposers change in the middle of a round, or lose their state."""
+_CLEANUP_AHEADS_MS = (-20_000, -2_000, -500, -100, 100, 500, 2_000, 20_000)
+"""The clock offsets in plans of counter cleanup, whose times are about a sixtieth of the real."""
 _NEW = 2
 """Faults may target this many node numbers beyond the initial ones, since nodes may join."""
 _AHEADS_MS = (-300_000, -50_000, -2_000, -100, 100, 2_000, 50_000, 300_000)
@@ -79,6 +81,40 @@ def draw_for_paxos(plan: Plan) -> tuple[Fault, ...]:
     faults += _moves(seed, nodes=nodes, safety_us=safety_us)
     faults += _alters(seed, nodes=nodes, safety_us=safety_us)
     return tuple(replace(fault, id=f"x{fault.id}") for fault in faults)
+
+
+def draw_for_cleanup(plan: Plan, bursts_us: list[int], burst_us: int) -> tuple[Fault, ...]:
+    """Return the faults of a plan of counter cleanup.
+
+    Most begin during a burst of operations, so that replicas and hints differ afterwards. The rest
+    begin at any time, and so meet the cleanup. There are few, because cleanup needs all nodes.
+    """
+    chance = random.Random(f"{plan.seed} faults for cleanup")
+    seed, nodes, safety_us = chance.getrandbits(64), plan.nodes, plan.safety_us
+    kinds = _kinds(chance) | {chance.choice(("split", "cut", "clock", "restore", "pause")): 6}
+    faults = []
+    for number in range(chance.choice((0, 2, 4, 6, 9, 12))):
+        longest_us = chance.choice((3, 20)) * _SECOND_US
+        fault = _fault(seed, number, kinds, nodes=nodes, safety_us=safety_us, longest_us=longest_us)
+        if chance.random() < 0.7:
+            at_us = chance.choice(bursts_us) + chance.randrange(-burst_us // 2, burst_us)
+            fault = replace(fault, at_us=max(0, at_us))
+        if chance.random() < 0.25:  # It outlasts the cleanup of the counters.
+            fault = replace(fault, for_us=chance.randint(8, 20) * _SECOND_US)
+        if "ahead_ms" in fault.args:
+            fault.args["ahead_ms"] = chance.choice(_CLEANUP_AHEADS_MS)
+        faults.append(fault)
+    increments = [item for item in plan.operations if item.kind == "count"]
+    for item in chance.sample(increments, min(len(increments), chance.choice((0, 1, 2)))):
+        # The client is paused with this increment in flight.
+        args = {"clients": [item.client], "nodes": [*range(1, nodes + 1)]}
+        at_us, for_us = item.at_us - 1, chance.randint(2, 16) * _SECOND_US
+        faults.append(
+            Fault(id=f"p{item.id}", at_us=at_us, kind="client_cut", args=args, for_us=for_us)
+        )
+    faults += _moves(seed, nodes=nodes, safety_us=safety_us)
+    faults += _alters(seed, nodes=nodes, safety_us=safety_us)
+    return tuple(faults)
 
 
 def _kinds(chance: random.Random) -> dict[str, int]:

@@ -20,8 +20,9 @@ from dataclasses import dataclass
 from itertools import repeat
 
 from tests.sim.bugs import MUTANTS
+from tests.sim.bugs.cleanup import CLEANUP_MUTANTS
 from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
-from tests.sim.generate import CONDITIONAL_SEEDS, generate
+from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, generate
 from tests.sim.planted import Mutant, noted, planted
 from tests.sim.run import run
 
@@ -98,13 +99,13 @@ def main(words: Sequence[str] | None = None) -> int:
     """Search for the named mutants, a sample or all of them, and return the exit status."""
     parser = _parser()
     args = parser.parse_args(words)
-    known = CONDITIONAL_MUTANTS if args.conditional else MUTANTS
+    known, offset = args.family
     names = args.mutant or list(known)
     if unknown := [name for name in names if name not in known]:
         parser.error(f"no mutant {unknown[0]!r}; there are: {'; '.join(known)}")
     if args.sample:
         names = sample(names, args.sample, args.first)
-    first = args.first + CONDITIONAL_SEEDS * args.conditional
+    first = args.first + offset
     seeds = range(first, first + args.seeds)
     print("| mutant | seeds | breaks | took |\n|---|---|---|---|", flush=True)
     hunts = []
@@ -132,7 +133,7 @@ def _hunt_named(names: Sequence[str], seeds: Sequence[int]) -> list[Hunt]:
 
 
 def _named(name: str) -> Mutant:
-    return MUTANTS.get(name) or CONDITIONAL_MUTANTS[name]
+    return (MUTANTS | CONDITIONAL_MUTANTS | CLEANUP_MUTANTS)[name]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -144,9 +145,13 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
     parser.add_argument("--sample", type=int, default=0, help="so many mutants, by chance")
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
-    parser.add_argument(
-        "--conditional", action="store_true", help="the mutants and plans of conditional writes"
-    )
+    for flag, family, subject in (
+        ("--conditional", (CONDITIONAL_MUTANTS, CONDITIONAL_SEEDS), "conditional writes"),
+        ("--cleanup", (CLEANUP_MUTANTS, CLEANUP_SEEDS), "counter cleanup"),
+    ):
+        text = f"the mutants and plans of {subject}"
+        parser.add_argument(flag, action="store_const", dest="family", const=family, help=text)
+    parser.set_defaults(family=(MUTANTS, 0))
     parser.add_argument("--stories", action="store_true", help="tell how each was found")
     return parser
 

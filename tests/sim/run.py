@@ -415,6 +415,8 @@ class Running:
         }
         keys = sorted(named)
         self.world.watch.conditional.check_histories()
+        if self.workloads.cleanup.calls:  # Cleanup must end before two full reads can agree.
+            self.workloads.cleanup.check_healed(end_well(self.world, ()))
         reader = end_well(self.world, keys)
         self.workloads.check_sets(reader)
         self.workloads.conditional.check_healed(reader)

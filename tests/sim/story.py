@@ -36,6 +36,7 @@ from kvnode.core.messages import (
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version
 from kvnode.core.versions.paxos_note import ballot_of, is_proposal, split_ballot
 from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
+from kvnode.core.versions.types.counter import COUNTER, CounterState, WriterTotals
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
 
@@ -218,12 +219,28 @@ def brief_record(record: Record) -> str:
 def brief_version(version: Version) -> str:
     """Format a version's dot, value, timestamp and expiry."""
     value = "deleted" if version.is_tombstone else brief_value(version.value)
+    if version.type_tag == COUNTER.tag:
+        value = _brief_counter(COUNTER.decode(version.value)) + " closed" * version.is_tombstone
     expires = f" until {version.expires_ms}" if version.expires_ms else ""
     how = " explicitly" if version.is_explicit else ""
     if is_proposal(version.extension):
         how = f" under {brief_ballot(ballot_of(version))}"
     write = version.write_id.hex()[:6]
     return f"{brief_dot(version.dot)}={value}{how} at {version.timestamp}{expires} as {write}"
+
+
+def _brief_counter(state: CounterState) -> str:
+    """Format a counter's totals and base. Totals are in hexadecimal, to show each increment."""
+
+    def totals(of: WriterTotals) -> str:
+        each = [f"{writer % 0x1000:03x}:{one.total:x}" for writer, one in sorted(of.of.items())]
+        return f"[{' '.join([*each, *[f'folded:{of.folded:x}'] * bool(of.horizon)])}]"
+
+    if (base := state.base) is None:
+        return totals(state.totals)
+    cut = "" if base.cut is None else f" cut {totals(base.cut)}"
+    expires = f" until {base.expires_ms}" if base.expires_ms else ""
+    return f"{totals(state.totals)} on {base.value!r} of {base.stamp}{cut}{expires}"
 
 
 def brief_ballot(ballot: bytes) -> str:

@@ -9,13 +9,16 @@ import pytest
 
 from kvnode.core.ring.topology import Durability
 from tests.sim import knobs
+from tests.sim.cleanup_workloads import KINDS as CLEANUP_KINDS
 from tests.sim.conditional_workloads import KINDS
-from tests.sim.generate import CONDITIONAL_SEEDS, generate, seeds_from
+from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, generate, seeds_from
 from tests.sim.plan import Plan
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3)])
+@pytest.mark.parametrize(
+    "seed", [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3), CLEANUP_SEEDS]
+)
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
     plan = generate(seed)
 
@@ -81,7 +84,7 @@ def test_some_plans_have_a_keyspace_with_periodic_durability() -> None:
     assert durabilities == {*Durability}
 
 
-def test_only_the_plans_of_high_seeds_have_conditional_calls() -> None:
+def test_conditional_calls_and_counter_cleanup_have_their_own_seeds() -> None:
     def kinds(first: int) -> set[str]:
         return {
             item.kind for seed in range(first, first + 20) for item in generate(seed).operations
@@ -89,9 +92,12 @@ def test_only_the_plans_of_high_seeds_have_conditional_calls() -> None:
 
     assert kinds(CONDITIONAL_SEEDS) >= KINDS.keys()
     assert kinds(1).isdisjoint(KINDS)
+    assert kinds(CLEANUP_SEEDS) >= {*CLEANUP_KINDS}
+    assert (kinds(1) | kinds(CONDITIONAL_SEEDS)).isdisjoint(CLEANUP_KINDS)
 
 
-def test_every_third_plan_of_a_long_run_is_conditional() -> None:
+def test_long_run_includes_plans_of_conditional_calls_and_counter_cleanup() -> None:
     high = CONDITIONAL_SEEDS
     assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
+    assert [*islice(seeds_from(7), 13)][-3:] == [14, high + 14, CLEANUP_SEEDS + 14]
     assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

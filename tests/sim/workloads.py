@@ -10,7 +10,8 @@
 - list: a scan of the keyspace, or of the key's collection.
 - put_many, get_many: several keys in one call.
 
-The conditional kinds are in tests/sim/conditional_workloads.py.
+The conditional kinds are in tests/sim/conditional_workloads.py, and those for counters that are
+cleaned up are in tests/sim/cleanup_workloads.py.
 
 No two operations write the same value. An operation that begins with a read ends if that read
 fails. tests/sim/generate.py chooses the operations and their times.
@@ -25,6 +26,8 @@ from dataclasses import replace
 from functools import partial
 
 from kvproto import kv_pb2
+from tests.sim.cleanup_workloads import KINDS as CLEANUP_KINDS
+from tests.sim.cleanup_workloads import CleanupWorkloads
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.conditional_workloads import KINDS as CONDITIONAL_KINDS
@@ -53,25 +56,28 @@ class Workloads:
         self._world = world
         self.counters = Counters(world)
         self.conditional = ConditionalWorkloads(world, clients)
+        self.cleanup = CleanupWorkloads(world, clients)
         self._last_read: dict[tuple[int, str, str], Read] = {}
 
     def begin(self, item: Operation) -> None:
         """Begin an operation."""
         if item.kind in CONDITIONAL_KINDS:
             self.conditional.begin(item)
+        elif item.kind in CLEANUP_KINDS:
+            self.cleanup.begin(item)
         else:
             KINDS[item.kind](self, item)
 
     def are_over(self) -> bool:
         """Return whether every call has completed."""
-        if self.conditional.running:
+        if self.conditional.running or not self.cleanup.are_over():
             return False
         return all(call.outcome is not None for _, call in self.calls)
 
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
         plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
-        return plain + self.conditional.outcomes
+        return plain + self.conditional.outcomes + self.cleanup.outcomes()
 
     def check_sets(self, reader: Client) -> None:
         """Assert that a healed cluster has every acknowledged set element and increment.
