@@ -37,6 +37,8 @@ class Excuse(StrEnum):
     MIXED_WRITES = "mixed-writes"
     UNDETECTED_ROLLBACK = "undetected-rollback"
     LOST_DOT = "lost-dot"
+    COUNTER_ROLLBACK = "counter-rollback"
+    COUNTER_CLOCK_SKEW = "counter-clock-skew"
 
 
 Granted = frozenset[Excuse]
