@@ -230,7 +230,7 @@ def test_expired_and_deleted_counters_leave_no_record_and_their_keys_can_be_lock
             for key in keys[::2]:
                 rig.db.delete(key)
             for key in keys[1::2]:
-                rig.db.touch(key, 1)
+                rig.db.touch(key, ttl=1)
         rig.wait_total("counter_folds", len(keys))
         until(
             lambda: rig.total("records") == 0,
