@@ -5,13 +5,14 @@ the markers that the user may not read in everything the node returned, and comp
 its own model of the rights. After each user it compares the stored records, users and keyspaces.
 
 The routes come from the service descriptors and from the table of HTTP routes. A method for which
-`Requests` makes no request fails the test.
+`Requests` makes no request fails the test. The Redis commands come from the command table.
 """
 
 from __future__ import annotations
 
 import random
 import re
+import ssl
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -22,10 +23,12 @@ from google.protobuf import empty_pb2
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
+import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
+from kvnode.runtime.redis.table import Command, all_commands
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
 from kvproto.conditional import Action, ConditionalRequest, encode_request
@@ -33,6 +36,8 @@ from kvproto.parts import Card, is_card_key, is_part_key
 from tests.support import seeds
 from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
 from tests.support.nodes import wait_for_topology
+from tests.support.resp import Error, RespClient
+from tests.support.resp import packed as packed_command
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.slow
@@ -492,6 +497,166 @@ def contents(record: bytes) -> set[tuple[bytes, int, bool]]:
     return {(each.value, each.expires_ms, each.is_deleted) for each in saved_versions(record)}
 
 
+_HOUR_MS, _IN_2100_S = 3_600_000, 4_102_444_800
+REDIS_OPTIONS: dict[str, list[list[Any]]] = {
+    "AUTH": [["user", PASSWORD]],
+    "COMMAND GETKEYS": [["get", "a"]],
+    "CLIENT KILL": [["TYPE", "normal"], ["TYPE", "pubsub"], ["USER", "root"]],
+    "CONFIG GET": [["*"]],
+    "COPY": [["REPLACE"], ["DB", 0, "REPLACE"], ["DB", "other", "REPLACE"]],
+    "EXPIREAT": [[_IN_2100_S]],
+    "GETEX": [[], ["PX", _HOUR_MS]],
+    "GETRANGE": [[0, -1]],
+    "KEYS": [["*"], ["a:*"], ["*<<*"]],
+    "PEXPIREAT": [[1_000 * _IN_2100_S]],
+    "SCAN": [[0, "COUNT", 2_000], [0, "MATCH", "a:*"], [1 << 52]],
+    "SELECT": [[1], ["other"]],
+    "SET": [["v"], ["v", "GET"], ["v", "NX", "GET"], ["v", "XX"], ["v", "KEEPTTL"]],
+    "SETRANGE": [[0, "v"], [0, ""]],
+    "SUBSTR": [[0, -1]],
+}
+"""The arguments after the keys, where a number for each required argument would test too little."""
+REDIS_NAMES_A_CHANNEL = ("PUBLISH", "SPUBLISH", "SUBSCRIBE", "SSUBSCRIBE")
+
+
+class RedisUser:
+    """Sends every Redis command as one user, while root has connections to the same node."""
+
+    def __init__(self, cluster: Cluster, world: World, model: Model, rng: random.Random) -> None:
+        self._world, self._model, self._rng = world, model, rng
+        self._address = cluster.node(rng.choice(cluster.ids)).address
+        self._tls = ssl.create_default_context(cafile=cluster.directory / "certs" / "ca.crt")
+        self.read: set[tuple[str, bytes, bytes]] = set()
+        """The keys of commands that were not denied."""
+
+    def connect(self, name: str, keyspace: str) -> RespClient:
+        client = RespClient(self._address, tls=self._tls)
+        assert client.pipeline([("AUTH", name, PASSWORD), ("SELECT", keyspace)]) == [b"OK"] * 2
+        return client
+
+    def try_everything(self) -> None:
+        keyspace = self._rng.choice(KEYSPACES)
+        with self.connect("root", keyspace) as root, self.connect("root", keyspace) as listener:
+            root("CLIENT", "SETNAME", self._world.marker("root's connections", b""))
+            listener("SUBSCRIBE", channel := b"z:" + self._world.marker(keyspace, b"z:"))
+            if any(self._model.may("read", each, channel) for each in KEYSPACES):
+                listener("UNSUBSCRIBE")  # Channels belong to no keyspace, so the user may see it.
+            for space in KEYSPACES:
+                with self.connect("user", space) as user:
+                    for command in all_commands():
+                        if command.keys.first:
+                            self._try_with_keys(user, space, command)
+            with self.connect("user", keyspace) as user:
+                for command in sorted(all_commands(), key=lambda each: each.name == "QUIT"):
+                    if not command.keys.first:
+                        self._try_without_keys(user, keyspace, command)
+            self._listen(root, keyspace)
+            assert root("PING") == b"PONG" and listener("PING")
+
+    def _arguments(self, command: Command, keys: list[bytes]) -> list[Any]:
+        words: list[Any] = command.name.split()
+        for key in keys:
+            words += [key, "v"][: command.keys.step]
+        if options := REDIS_OPTIONS.get(command.name):
+            return words + self._rng.choice(options)
+        return words + [_HOUR_MS] * (abs(command.arity) - len(words))
+
+    def _check_reply(self, arguments: list[Any], reply: Any) -> None:
+        own = b" ".join(each for each in arguments if isinstance(each, bytes))
+        shown = b" ".join(flattened(reply))
+        leaks = [each for each in self._world.leaks(self._model, shown) if each not in own]
+        assert not leaks, (arguments, self._model.rights, reply)
+
+    def _try_with_keys(self, user: RespClient, keyspace: str, command: Command) -> None:
+        rng, model = self._rng, self._model
+        items = [i for i in self._world.items if i.keyspace == keyspace and not i.collection]
+        own = [each for each in items if model.reads(each) or model.writes(each)]
+        count = 1 if command.keys.first == command.keys.last else 2
+        chosen = [rng.choice(rng.choice((items, own or items))) for _ in range(count)]
+        arguments = self._arguments(command, [each.key for each in chosen])
+        if rng.random() < 0.25:
+            _, queued, replies = user.pipeline(["MULTI", arguments, "EXEC"])
+            reply = replies[0] if queued == b"QUEUED" else queued
+        else:
+            reply = user(*arguments)
+        self._check_reply(arguments, reply)
+        story, code = (arguments, model.rights, reply), getattr(reply, "code", "")
+        assert command.roles, f"{command.name} has keys but needs no right"
+        if not all(model.may(role, keyspace, i.key) for role in command.roles for i in chosen):
+            assert code == "NOPERM", story
+        elif all(model.has_all_of(each) for each in KEYSPACES):
+            assert code != "NOPERM", story
+        if code != "NOPERM":
+            self.read.update(each[:3] for each in chosen)
+
+    def _try_without_keys(self, user: RespClient, keyspace: str, command: Command) -> None:
+        """Send a command after undoing what the previous one has done to the connection."""
+        arguments, is_allowed = self._arguments(command, []), None
+        if command.name.startswith("FLUSH"):
+            if self._model.may("admin", keyspace if command.name == "FLUSHDB" else "default"):
+                return
+            is_allowed = False
+        elif command.name in REDIS_NAMES_A_CHANNEL:
+            arguments[1] = channel = self._rng.choice(PREFIXES)
+            if "PUBLISH" in command.name:
+                is_allowed = self._model.may("write", keyspace, channel)
+        *before, reply = user.pipeline(
+            ["RESET", ("AUTH", "user", PASSWORD), ("SELECT", keyspace), arguments]
+        )
+        assert before == [b"RESET", b"OK", b"OK"]
+        self._check_reply(arguments, reply)
+        assert (getattr(reply, "code", "") == "NOPERM") is not is_allowed, (arguments, reply)
+
+    def _listen(self, root: RespClient, keyspace: str) -> None:
+        with self.connect("user", keyspace) as user:
+            user("PSUBSCRIBE *")
+            for prefix in PREFIXES:
+                root("PUBLISH", prefix + b"news", self._world.marker(keyspace, prefix))
+            user.socket.sendall(packed_command("RESET"))
+            while (message := user.receive()) != b"RESET":
+                self._check_reply([], message)
+
+
+def flattened(reply: Any) -> Iterator[bytes]:
+    """Yield all text in a Redis reply."""
+    if isinstance(reply, Error):
+        yield reply.text.encode()
+    elif isinstance(reply, bytes):
+        yield reply
+    elif isinstance(reply, list):
+        for each in reply:
+            yield from flattened(each)
+
+
+def check_redis(cluster: Cluster, world: World, model: Model, rng: random.Random) -> int:
+    """Send every Redis command as the user. Return the number of records that have changed."""
+    records, settings = world.records(), world.settings(model)
+    user = RedisUser(cluster, world, model, rng)
+    user.try_everything()
+    after, items = world.records(), {item[:3]: item for item in world.items}
+    changed = [name for name in {*records, *after} if records.get(name) != after.get(name)]
+    for name in changed:
+        keyspace, collection, key = name
+        if name in user.read and contents(after[name]) == contents(records[name]):
+            continue  # A conditional read may store the same value again.
+        if name in items:
+            assert model.writes(items[name]), (name, model.rights)
+        else:  # A large value was copied, and its copy has new parts.
+            assert not collection and is_part_key(key), (name, model.rights)
+            assert any(model.writes(each) for each in world.items if each.keyspace == keyspace)
+    assert world.settings(model) == settings, model.rights
+    world.store([items[name] for name in changed if name in items])
+    return len(changed)
+
+
+def grant_random_rights(db: Any, rng: random.Random) -> Model:
+    model = Model(random_rights(rng))
+    rights = [Right(role, space or None, prefix) for role, space, prefix in model.rights]
+    db.alter_user("user", rights=rights)
+    wait_for_topology(db)
+    return model
+
+
 @pytest.fixture
 def secured() -> Iterator[Cluster]:
     with Cluster(3, links=False, is_secured=True) as cluster:
@@ -511,12 +676,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                 filler = [b"z:" + world.marker(keyspace, b"z:") for _ in range(500)]
                 db.keyspace(keyspace).put_many(dict.fromkeys(filler, b""))
             for _ in range(scaled(6, soak=100)):
-                model = Model(random_rights(rng))
-                rights = [
-                    Right(role, space or None, prefix) for role, space, prefix in model.rights
-                ]
-                db.alter_user("user", rights=rights)
-                wait_for_topology(db)
+                model = grant_random_rights(db, rng)
                 records, settings = world.records(), world.settings(model)
 
                 requests = Requests(world, model, rng, "user")
@@ -535,4 +695,7 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                 assert world.settings(model) == settings, model.rights
                 world.store(changed)
                 changes += len(changed)
+            # These come last, because they may leave parts that the node removes later.
+            for _ in range(scaled(2, soak=100)):
+                changes += check_redis(secured, world, grant_random_rights(db, rng), rng)
     assert world.returned and changes, "no user read or wrote anything, so nothing was tested"
