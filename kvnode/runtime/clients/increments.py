@@ -107,13 +107,15 @@ class IncrementCombiner:
         self, op_id: int, pending: PendingIncrement[_Waiter]
     ) -> tuple[ClientWrite, Caller]:
         """Return the write for some increments, and the caller that can wait longest for it."""
-        last, expires_ms = pending.riders[0], 0
+        last, expires_ms, w = pending.riders[0], 0, 0
         for waiter in pending.riders:
             if waiter.write.deadline_us > last.write.deadline_us:
                 last = waiter
             expires_ms = max(expires_ms, waiter.write.operation.expires_ms)
+            w = max(w, waiter.write.w)
         write = last.write._replace(
             id=op_id,
+            w=w,
             write_id=pending.write_id,
             timestamp=self._clock.tick(self._wall_ms()),
             operation=Increment(pending.value, expires_ms),

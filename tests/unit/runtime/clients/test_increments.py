@@ -64,6 +64,12 @@ def test_increments_that_arrive_during_a_write_are_combined_and_numbered_in_orde
     assert [(each.id, each.number) for each in core.results] == [(5, b"5"), (1, b"6"), (2, b"8")]
 
 
+def test_combined_increments_wait_for_the_largest_w_among_them() -> None:
+    core = FakeCore()
+    core.combiner.add([put()._replace(w=w, operation=Increment(b"1")) for w in (1, 3, 2)], core)
+    assert [write.w for write in core.sent[0][0]] == [3]
+
+
 def test_increments_of_different_counters_share_a_batch() -> None:
     core = FakeCore()
     writes = [put()._replace(key=key, operation=Increment(b"1")) for key in (b"a", b"b")]
