@@ -139,7 +139,7 @@ def _move(session: Session, source: bytes, target: bytes, *, replaces: bool) -> 
     try:
         yield from execute(Write(session.keyspace, source, Delete()))
     except CommandError as error:
-        text = f"the new key was written, but the old one may still exist: {error}"
+        text = f"the destination was written, but the source may still exist: {error}"
         raise CommandError(text, "UNCERTAIN") from None
     return True
 
