@@ -68,6 +68,11 @@ class Processes:
                 raise BenchError(f"timed out after {READY_TIMEOUT_S:.0f} s waiting for {what}")
             time.sleep(_POLL_S)
 
+    def wait_exited(self, name: str) -> None:
+        """Wait for a process that was signalled on purpose, and stop watching it."""
+        self._running[name].wait(_STOP_TIMEOUT_S)
+        del self._running[name], self.pids[name]
+
     def stop(self) -> None:
         """Send SIGTERM to all processes, and kill those that do not exit in time."""
         for process in self._running.values():

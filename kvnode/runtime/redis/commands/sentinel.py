@@ -19,9 +19,9 @@ _FLAGS = {Health.UP: "", Health.SUSPECTED: "s_down,", Health.DOWN: "s_down,disco
 @command(
     "SENTINEL GET-MASTER-ADDR-BY-NAME",
     3,
-    differences="The service name is the cluster's name or `mymaster`. A node that is stopping, is "
-    "leaving the cluster or cannot serve clients names another node. A node that is cut off from "
-    "the others returns an error, so that the client asks the next one.",
+    differences="The service name is the cluster's name or `mymaster`. A node that is leaving the "
+    "cluster, or whose clock is wrong, names another node. A node that is cut off from the others "
+    "returns an error, so that the client asks the next one.",
 )
 def get_master_addr_by_name(session: Session, arguments: list[bytes]) -> Reply:
     """Return the address of the node that was asked."""
