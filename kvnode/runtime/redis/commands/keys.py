@@ -79,9 +79,9 @@ def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "RENAME", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="It reads the key, writes the new key and then deletes the old one, which is not "
+    differences="It reads the source, writes the destination and deletes the source, which is not "
     "atomic. Other clients can see both keys, two concurrent commands can both succeed, and a "
-    "write to the old key in between is lost. After an UNCERTAIN error both keys may exist.",
+    "write to the source in between is lost. After an UNCERTAIN error both keys may exist.",
 )  # fmt: skip
 def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Rename a key, and replace any key with the new name."""
@@ -91,7 +91,7 @@ def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "RENAMENX", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="Only one command can create the new key. Otherwise the differences of RENAME "
+    differences="Only one command can create the destination. Otherwise the differences of RENAME "
     "apply.",
 )  # fmt: skip
 def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
