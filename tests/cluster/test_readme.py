@@ -30,6 +30,7 @@ ROOT = Path(__file__).resolve().parents[2]
 UP = "python3 dev.py up"
 THE_SUITE = "python3 dev.py test"
 """This command is not typed, because it would run this test again."""
+_SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
 _END = "--- end of output"
 _NEVER_CLONED = shutil.ignore_patterns(".*", "__pycache__", "bench", "docs")
 
@@ -98,6 +99,7 @@ def adapted(text: str, base: int) -> str:
     """
     if not is_soak():
         text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test'")
+    text = text.replace("redis-cli ", "redis-cli --no-raw ")  # as on a terminal
     return with_ports(text, base)
 
 
@@ -117,7 +119,7 @@ class Terminal:
         self.process = subprocess.Popen(
             ["bash", "--norc"],
             cwd=folder,
-            env=kept | {"PATH": f"{home}:/usr/local/bin:/usr/bin:/bin"},
+            env=kept | {"PATH": f"{home}:{_SYSTEM_PATH}"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -163,6 +165,8 @@ def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -
             if line.startswith(UP):
                 first.type(f"exec {line}")
                 first.until("Ctrl-C")
+            elif line.startswith("redis-cli") and not shutil.which("redis-cli", path=_SYSTEM_PATH):
+                continue  # The quick tier must pass on a machine that has only Python.
             elif not line.startswith(THE_SUITE):
                 assert normalized(second.run(adapted(line, base))) == normalized(printed), line
         first.process.send_signal(signal.SIGINT)
