@@ -73,7 +73,8 @@ def main(words: Sequence[str] | None = None) -> int:
         folder, began = Path(tempfile.mkdtemp(prefix="kvmodel-")), time.monotonic()
         result = runner.run(steps, folder)
         if result.failure is not None:
-            print(f"{name}: {result.failure.kind}; shrinking in {folder}", flush=True)
+            print(f"{name}: {result.failure.kind}; shrinking in {folder}")
+            print(result.failure, flush=True)  # Shrinking takes long, and may be interrupted.
             print(runner.report(result, folder), f"{name} failed: {result.failure.kind}", sep="\n")
             return 1
         shutil.rmtree(folder)

@@ -21,6 +21,7 @@ from tests.model.reference.model import Attempt
 from tests.model.reference.versions import Interval
 from tests.model.steps.base import Step, step
 from tests.model.world import World
+from tests.support.nodes import without_progress
 
 _ATTEMPTS = 3
 _REPORTED_INTERRUPT = 130
@@ -154,7 +155,7 @@ def _check_interrupt_report(output: str) -> None:
     """Check that a command reports the interrupt, and claims success only if it had finished."""
     if "kvnode: interrupted" not in output:
         raise Failure("wrong report", f"the command does not report the interrupt:\n{output}")
-    if _SUCCESS.search(output) and not re.search("had finished|was saved;", output):
+    if _SUCCESS.search(without_progress(output)) and not re.search("had finished|was saved;", output):
         raise Failure("wrong report", f"an unfinished command reports success:\n{output}")
 
 

@@ -18,6 +18,7 @@ from tests.model.replay import format_steps, parse_steps
 from tests.model.runner import Runner
 from tests.model.shrinking import shrink
 from tests.model.steps.base import STEP_TYPES
+from tests.model.steps.jobs import _check_interrupt_report
 from tests.model.steps.keys import Get, Put
 from tests.model.steps.nodes import Converge, Kill
 
@@ -167,3 +168,10 @@ def test_each_complete_log_line_is_read_once_across_a_rotation(tmp_path):
     log.rename(tmp_path / "node.log.1")
     log.write_text("three\n")
     assert tail.read() == "two\nthree\n"
+
+
+def test_progress_line_of_a_slow_command_is_not_taken_for_a_report_of_success():
+    interrupted = "kvnode: interrupted: the restore is incomplete\n"
+    _check_interrupt_report(f"restored 1,200 of 5,000 keys, 1.2 MB\n{interrupted}")
+    with pytest.raises(Failure, match="reports success"):
+        _check_interrupt_report(f"restored 5,000 keys of b1 in 3 s: 0 had expired\n{interrupted}")
