@@ -155,7 +155,9 @@ def _check_interrupt_report(output: str) -> None:
     """Check that a command reports the interrupt, and claims success only if it had finished."""
     if "kvnode: interrupted" not in output:
         raise Failure("wrong report", f"the command does not report the interrupt:\n{output}")
-    if _SUCCESS.search(without_progress(output)) and not re.search("had finished|was saved;", output):
+    if _SUCCESS.search(without_progress(output)) and not re.search(
+        "had finished|was saved;", output
+    ):
         raise Failure("wrong report", f"an unfinished command reports success:\n{output}")
 
 
