@@ -86,6 +86,8 @@ class _History:
     """The time and the increments of each record that a replica has reaped."""
     held: dict[NodeNumber, _Held] = field(default_factory=dict)
     agreed_us: int = -1
+    requested_us: int = -1
+    """When a node last received a write from a client."""
 
 
 class _Shown(NamedTuple):
@@ -106,6 +108,7 @@ class CleanupChecks:
         """How often a replica folded or reaped a counter, and a reaped counter was used again."""
         self._cluster = cluster
         self._keys: dict[StorageKey, _History] = {}
+        self._restored_us = -1
 
     def track(self, key: StorageKey) -> None:
         """Apply these rules to a key."""
@@ -118,6 +121,7 @@ class CleanupChecks:
         if (history := self._keys.get(request.key)) is None:
             return
         cluster = self._cluster
+        history.requested_us = cluster.now_us
         if isinstance(request.operation, Put | Delete):
             write = cluster.watch.writes_by_id[request.write_id]
             history.removals.append(_Removal(cluster.now_us, request.deadline_us, write))
@@ -126,6 +130,10 @@ class CleanupChecks:
             history.removals.append(
                 _Removal(ends_us, max(ends_us + 2_000, request.deadline_us), None)
             )
+
+    def on_restore(self) -> None:
+        """Record that a node's disk is replaced by an old copy."""
+        self._restored_us = self._cluster.now_us
 
     def on_write(self, node: NodeNumber, key: StorageKey, data: bytes | None) -> None:
         """Observe a record that a node is about to store or remove."""
@@ -229,6 +237,8 @@ class CleanupChecks:
                 continue
             if watch.may_be_lost_since(shown.key, each.began_us, granted):
                 continue
+            if self._may_return(shown.key, granted):
+                continue
             if not (is_earlier and self._may_be_stale(shown, granted)):
                 return Finding("13-increment-stays", f"{describe(shown.number)} lacks {each}")
         return None
@@ -278,8 +288,17 @@ class CleanupChecks:
         )
 
     def _may_return(self, key: StorageKey, granted: Granted) -> bool:
-        """Return whether the increments of a reaped record may have come back."""
-        return False
+        """Return whether a state from before a counter's cleanup may have come back.
+
+        Such a state can bring back removed increments, and hide new ones.
+        """
+        limits, history = self._cluster.limits, self._keys[key]
+        grace_ms = 2 * limits.max_skew_ms + limits.cleanup_grace_ms
+        if Excuse.COUNTER_CLOCK_SKEW in granted and self._cluster.watch.lag_ms > grace_ms:
+            return True
+        if Excuse.COUNTER_ROLLBACK not in granted or not history.reaped:
+            return False
+        return history.reaped[0][0] <= min(self._restored_us, history.requested_us)
 
     # ---- rules for a healed cluster ------------------------------------------------------------
 

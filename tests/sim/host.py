@@ -378,6 +378,7 @@ class Host:
         self.disk.restore(image)
         self.is_on_copy = True
         self._trace("restore")
+        self._world.watch.cleanup.on_restore()
 
     def mark_unproven(self) -> None:
         """Mark the store as unproven. The node must not be running."""

@@ -25,6 +25,7 @@ from tests.sim.cleanup_workloads import CleanupWorkloads
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.conditional_stage import is_exchange
+from tests.sim.excuses import Excuse
 from tests.sim.history import OK
 from tests.sim.keys import storage_key
 from tests.sim.plan import Operation
@@ -340,7 +341,7 @@ def hint_carries_a_state_from_before_the_delete():
 
 
 @finds("old copy")
-def replica_starts_from_a_copy_made_before_the_delete():
+def replica_starts_from_a_copy_made_before_the_delete(*, is_used_again=False):
     stage = Stage()
     a, _, c = stage.nodes
     host = stage.world.hosts[c]
@@ -351,9 +352,24 @@ def replica_starts_from_a_copy_made_before_the_delete():
     stage.run(1)
     stage.call(stage.client(a), "count_delete")
     stage.until_reaped()
+    if is_used_again:
+        stage.call(stage.client(a), "count")
     host.kill()
     host.restore(image)
     host.start()
+    return stage
+
+
+def put_replaces_a_tombstone_that_one_replica_has_missed():
+    stage = Stage()
+    a, b, c = stage.nodes
+    client = stage.client(a)
+    stage.call(client, "count")
+    stage.call(client, "count_delete")
+    stage.hold(is_write, (a, b), (c,))
+    stage.hold(is_request, (c,), (a, b))
+    stage.until_closed(b)
+    stage.call(client, "count_reset")
     return stage
 
 
@@ -361,9 +377,21 @@ def replica_starts_from_a_copy_made_before_the_delete():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("history", dict.fromkeys(HISTORIES.values()))
+@pytest.mark.parametrize(
+    "history",
+    [*dict.fromkeys(HISTORIES.values()), put_replaces_a_tombstone_that_one_replica_has_missed],
+)
 def test_scripted_history_breaks_no_invariant(history):
-    history().check()
+    stage = history()
+    stage.check()
+    assert stage.world.watch.excuses.used.keys() <= {Excuse.SLOPPY_STALE_READ}
+
+
+@pytest.mark.slow
+def test_old_copy_brings_increments_back_if_the_key_was_used_again():
+    stage = replica_starts_from_a_copy_made_before_the_delete(is_used_again=True)
+    stage.check()
+    assert stage.world.watch.excuses.used[Excuse.COUNTER_ROLLBACK]
 
 
 @pytest.mark.slow
