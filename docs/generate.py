@@ -490,10 +490,10 @@ def general_redis_differences() -> dict[str, str]:
         "part of its effect, and a failure can leave a part of it.",
         "Pipelines": "Replies keep their order, and so do the commands on one key. Commands on "
         "different keys run concurrently, so other clients can see their effects in any order.",
-        "Sizes": f"A key has 1 to {constants.KEY_BYTES_MAX:,} bytes. A value that a command writes "
-        f"has at most `value_bytes` ({amount(limits.value_bytes, 'bytes')} by default). A command "
-        f"of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by default) closes "
-        "the connection, as malformed input does.",
+        "Sizes": f"A key has 1 to {constants.KEY_BYTES_MAX:,} bytes. A value above "
+        f"`value_bytes` ({amount(limits.value_bytes, 'bytes')} by default) is stored in parts. "
+        f"A command of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by "
+        "default) closes the connection, as malformed input does.",
         "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
         "default TTL, a value that is written without an expiry gets that TTL.",
         "Error texts": "An unknown command or subcommand gets the reason after its name, and not "
