@@ -109,12 +109,12 @@ def closed(state: CounterState) -> CounterState:
 
 
 def _witness(state: CounterState) -> int | None:
-    """Return the newest writer that has incremented a counter since it was deleted, if any.
+    """Return the newest writer since a counter's delete, if the increments since add up to 0.
 
-    This writer is never folded. Increments that add up to 0 would otherwise look like none, and the
-    key would seem to be deleted still.
+    This writer is not folded. Those increments would otherwise look like none, and the key would
+    seem to be deleted still.
     """
-    if state.base is None or state.base.value is not None:
+    if state.base is None or state.base.value is not None or state.number():
         return None
     cut = state.cut().of
     since = (writer for writer, total in state.totals.of.items() if cut.get(writer) != total)

@@ -96,6 +96,12 @@ def test_increments_that_add_up_to_zero_do_not_look_deleted_after_a_fold() -> No
     assert cleanup_due(folded) is None
 
 
+def test_writers_from_before_a_delete_are_folded_although_an_earlier_id_has_counted_since() -> None:
+    state = counted(*[1] * 12).put(base(END - 1)).add(first_writer_id(END), WriterTotal(2, 4))
+    assert cleanup_due(state) is not None
+    assert (cleanup(state).value(WALL_MS), cleanup(state).totals.of) == (b"3", {})
+
+
 @GONE
 def test_a_gone_counter_becomes_a_tombstone(gone: CounterState) -> None:
     assert not COUNTER.is_tombstone(gone)
