@@ -118,10 +118,10 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         _note_denial(session, session.last_command, error)
         if transaction is not None:
             transaction.has_error = True
-            if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
-                session.transaction = None
-                why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
-                return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
+        if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
+            session.transaction = None
+            why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
+            return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
     order = command.order
     return Call(command, arguments, order if isinstance(order, Order) else order(arguments), keys)

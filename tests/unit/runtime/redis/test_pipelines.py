@@ -134,3 +134,10 @@ def test_lockstep_passes_other_steps_and_their_exceptions_to_the_right_command()
     with pytest.raises(StopIteration) as done:
         steps.send([1, 2])
     assert done.value.value == [[1], "failed", [2]]
+
+
+def test_exec_with_an_argument_is_aborted_even_without_multi():
+    async def test(site):
+        assert (await site.connect()("EXEC now")).code == "EXECABORT"
+
+    on_a_node(test)
