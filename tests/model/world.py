@@ -17,6 +17,7 @@ from tests.model.calls import Caller, is_transient
 from tests.model.clients import NEW, Clients, EventLoop
 from tests.model.commands import CommandProcess
 from tests.model.health import Health
+from tests.model.redis_clients import RedisClients
 from tests.model.reference.copies import Contents, Snapshot
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import FOUNDERS, NODES, Layout
@@ -44,7 +45,11 @@ class World:
         change: the membership change that runs in the background.
         exports: the checked contents of each export file.
         backup: the expected contents of the latest backup.
-        supports_conditional_writes: False for another version, which may not have them.
+        redis: makes the calls of the Redis steps. Its clients are named after their nodes.
+        may_be_behind: the nodes that may have missed a change of the topology.
+        uncertain_writers: the node, keyspace and key of each uncertain Redis increment.
+        is_this_version: False for another version, which may have neither conditional writes nor
+            the Redis protocol.
         has_conditional_writes: the cluster has answered its first conditional call.
     """
 
@@ -85,11 +90,16 @@ class World:
         stack.callback(self.health.close)
         self.notes: Counter[str] = Counter()
         self.caller = Caller(self.clients, self.model, self.health.check, self.notes)
+        self.redis_clients = RedisClients(self.cluster, is_secured=is_secured)
+        stack.callback(self.redis_clients.close)
+        self.redis = Caller(self.redis_clients, self.model, self.health.check, self.notes)
+        self.may_be_behind: set[str] = set()
+        self.uncertain_writers: set[tuple[str, str, str]] = set()
         self.job: Any = None
         self.change: Future | None = None
         self.exports: dict[str, Contents] = {}
         self.backup: dict[str, Snapshot] = {}
-        self.supports_conditional_writes = kvnode is None
+        self.is_this_version = kvnode is None
         self.has_conditional_writes = False
 
     def seeds(self) -> list[str]:
@@ -137,5 +147,6 @@ class World:
         self.model.confirm_calm(now)
 
     def end_step(self) -> None:
+        self.may_be_behind |= self.layout.impaired
         self.clients.disconnect(NEW)
         self.health.check()

@@ -11,6 +11,7 @@ from tests.model.steps import (
     keyspaces,
     listings,
     nodes,
+    redis,
     users,
 )
 
@@ -25,5 +26,6 @@ __all__ = [
     "keyspaces",
     "listings",
     "nodes",
+    "redis",
     "users",
 ]

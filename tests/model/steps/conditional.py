@@ -33,10 +33,10 @@ def _draw_key(rng, layout, keys):
     }
 
 
-def _begin(world, place, keys, *, is_exclusive=False):
+def begin_conditional(world, place, keys, *, is_exclusive=False):
     """Return whether the model can predict conditional calls on these keys now."""
     layout, model = world.layout, world.model
-    if not world.supports_conditional_writes:
+    if not world.is_this_version:
         return False
     if not world.has_conditional_writes:
         # The cluster's first conditional call needs every member, and changes the topology.
@@ -52,7 +52,7 @@ def _begin(world, place, keys, *, is_exclusive=False):
     return True
 
 
-def _may_fail(world):
+def may_lack_majority(world):
     """Return whether a call may lack its majority although plain calls have their quorums.
 
     A replica that receives a partition takes part only after exchanges with the other replicas.
@@ -65,7 +65,7 @@ def _write(world, step, call, rule, client=None):
         rule(result if attempt.is_acknowledged else None, attempt)
 
     result = world.caller.write(
-        client or step.client, step.place, call, checked, may_fail=_may_fail(world)
+        client or step.client, step.place, call, checked, may_fail=may_lack_majority(world)
     )
     require_quorum(world, step.keyspace)
     return result
@@ -76,7 +76,7 @@ def _get_latest(world, step):
         step.client,
         step.place,
         lambda db, timeout: db.get_latest(step.key_bytes, timeout=timeout),
-        may_fail=_may_fail(world),
+        may_fail=may_lack_majority(world),
     )
     seen = Observation.of(latest.value, expiry_at(latest.expires_ms)) if latest else MISSING
     conditional.check_latest(world.model, step.place, step.key_bytes, seen, attempt)
@@ -86,7 +86,7 @@ def _get_latest(world, step):
 def _write_if(world, step, value, ttl):
     """Make the conditional put of a step, or its delete if the value is None."""
     model, place, key, kind = world.model, step.place, step.key_bytes, step.condition
-    if not _begin(world, place, [key], is_exclusive=step.exclusive):
+    if not begin_conditional(world, place, [key], is_exclusive=step.exclusive):
         return
     latest = None if kind in ("absent", "present") else _get_latest(world, step)
     old, version = (latest.value, latest.version) if latest else (b"never written", 2)
@@ -178,7 +178,7 @@ class GetLatest(KeyStep):
         return [Get(**fields), cls(**fields)]
 
     def run(self, world):
-        if _begin(world, self.place, [self.key_bytes]):
+        if begin_conditional(world, self.place, [self.key_bytes]):
             _get_latest(world, self)
 
 
@@ -192,7 +192,7 @@ class NextNumber(KeyStep):
 
     def run(self, world):
         place, key = self.place, self.key_bytes
-        if _begin(world, place, [key], is_exclusive=True):
+        if begin_conditional(world, place, [key], is_exclusive=True):
             _write(
                 world,
                 self,
@@ -215,7 +215,7 @@ class Lock(KeyStep):
         return cls(**_draw_key(rng, layout, [values.LOCK]), keeps=rng.random() < 0.2)
 
     def run(self, world):
-        if not _begin(world, self.place, [self.key_bytes], is_exclusive=True):
+        if not begin_conditional(world, self.place, [self.key_bytes], is_exclusive=True):
             return
         if (lease := self._acquire(world, self.client)) is not None:
             # The rule alone would allow this while an earlier release is uncertain.
@@ -291,7 +291,7 @@ class ClaimEntry(DataStep):
 
     def run(self, world):
         model, place = world.model, self.place
-        if not _begin(world, place, list(model.places[place])):
+        if not begin_conditional(world, place, list(model.places[place])):
             return
 
         def rule(result, attempt):
@@ -307,7 +307,7 @@ class ClaimEntry(DataStep):
             place,
             lambda db, timeout: db.claim(timeout=timeout),
             rule,
-            may_fail=_may_fail(world),
+            may_fail=may_lack_majority(world),
         )
 
 
@@ -358,7 +358,7 @@ class ConditionalAsUser(KeyStep):
         roles = ("read",) if self.action == "get_latest" else ("read", "write")
         if all(allows(rights, role, self.keyspace, name) for role in roles):
             self._as_step().run(world)
-        elif world.supports_conditional_writes:
+        elif world.is_this_version:
             try:
                 result, _ = world.caller.read(self.client, self.place, self._call)
             except kvclient.PermissionDenied:
