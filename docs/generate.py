@@ -497,7 +497,7 @@ def general_redis_differences() -> dict[str, str]:
         "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
         "default TTL, a value that is written without an expiry gets that TTL.",
         "Error texts": "An unknown command or subcommand gets the reason after its name, and not "
-        "its arguments.",
+        "its arguments. Bytes that are not valid UTF-8 are replaced where an error quotes them.",
     }
 
 

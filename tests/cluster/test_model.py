@@ -150,3 +150,34 @@ def test_rights_that_change_while_a_node_is_down_agree_with_the_model(tmp_path):
     result = Runner().run(steps, tmp_path)
     assert result.failure is None
     assert result.notes["denied as expected"] == 2
+
+
+@pytest.mark.slow
+def test_redis_commands_agree_with_the_model_over_tls_and_across_a_missed_flush(tmp_path):
+    steps = parse_steps(
+        """
+        Put(key='k1', size=3000000, tag=1)
+        RedisGet(key='k1')
+        CreateKeyspace(keyspace='red', settings={'ttl': 3600, 'resolve': 'siblings'})
+        RedisSet(keyspace='red', key='k1', via=1)
+        RedisGet(keyspace='red', key='k1', command='PTTL')
+        RedisExpire(keyspace='red', key='k1', ttl=7200)
+        GetTtl(keyspace='red', key='k1')
+        RedisSetIf(keyspace='red', key='key:0')
+        RedisSetIf(keyspace='red', key='key:0')
+        RedisIncrement(keyspace='red', key='count:0', by=7)
+        Increment(keyspace='red', key='count:0')
+        RedisScan(keyspace='red')
+        SetRights(user='ada', rights=[['read', 'red', '']])
+        Kill(node='n1')
+        RedisGetMany(keyspace='red', count=5)
+        RedisDelete(keyspace='red', key='k1')
+        RedisFlush(keyspace='red')
+        Revive(node='n1')
+        RedisGet(keyspace='red', key='count:0')
+        RedisScan(keyspace='red', command='DBSIZE')
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert len(result.steps) == len(steps) + 1

@@ -31,7 +31,7 @@ TIMEOUT_S = 3_600
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A named run of pytest, the simulator or the fuzzers."""
+    """A named run of pytest, the simulator, the fuzzers or an outside suite."""
 
     name: str
     tests: tuple[str, ...] = ()
@@ -39,6 +39,8 @@ class Job:
     """Simulated hours to run in the simulator, instead of tests."""
     fuzz_s: float = 0
     """CPU seconds for each target of tests/soak/fuzz, instead of tests."""
+    outside: tuple[str, ...] = ()
+    """The arguments of `python -m tests.outside`, instead of tests."""
     runs: int = 1
     """The number of runs, each with its own seed."""
     settings: dict[str, str] = field(default_factory=dict)
@@ -94,6 +96,11 @@ JOBS = (
         f"{RETURNING}::test_all_hints_are_delivered_under_load_within_the_rate_limit",
     )),
     Job("hint kills", (f"{HINTS}::test_acknowledged_hint_survives_a_power_cut_during_any_sync",)),
+    Job("same replies as Redis", ("tests/cluster/test_redis_differential.py",)),
+    Job("Django's cache tests", outside=("django",)),
+    Job("Django's cache tests with a node killed", outside=("django", "--kill")),
+    Job("redis-py's tests with RESP 2", outside=("redis-py-resp2",)),
+    Job("redis-py's tests with RESP 3", outside=("redis-py-resp3",)),
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
@@ -169,6 +176,8 @@ def run(job: Job, seed: int) -> Result:
 
 
 def _command(job: Job, data: Path, seed: int) -> list[str]:
+    if job.outside:
+        return [sys.executable, "-m", "tests.outside", *job.outside]
     if job.fuzz_s:
         seconds = job.fuzz_s * float(os.environ.get(SHARE, "1"))
         return [sys.executable, "-m", "tests.soak.fuzz", f"--seconds={seconds}", f"--seed={seed}"]
