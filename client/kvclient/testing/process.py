@@ -32,7 +32,9 @@ END_S = 20.0
 """Seconds that a node may take to finish its requests, sync and exit."""
 _PAUSE_S = 5.0
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
-_ANSWER_S = 1.0
+_READY_ANSWER_S = 1.0
+_PAGE_ANSWER_S = 5.0
+"""A busy node can take over a second to render its thousands of metrics."""
 _LOG_TAIL = 2_000
 _REMOVED = "was removed"
 """The text that a node prints if it finds at startup that it was removed from the cluster."""
@@ -167,7 +169,8 @@ class NodeProcess:
         if self.pid is None:
             raise self._died()
         try:
-            return self._http_get("/ready")[0] == http.client.OK or self.standing == "joining"
+            status, _ = self._http_get("/ready", _READY_ANSWER_S)
+            return status == http.client.OK or self.standing == "joining"
         except (OSError, http.client.HTTPException):
             return False
 
@@ -184,7 +187,7 @@ class NodeProcess:
             KitError: The node does not respond.
         """
         try:
-            return self._http_get(path)[1]
+            return self._http_get(path, _PAGE_ANSWER_S)[1]
         except (OSError, http.client.HTTPException) as error:
             raise KitError(f"{self.files.id} does not answer: {error}") from error
 
@@ -265,8 +268,8 @@ class NodeProcess:
         log_tail = self.files.log_text()[-_LOG_TAIL:]
         return KitError(f"{self.files.id} died ({self.exit_status}): {log_tail}")
 
-    def _http_get(self, path: str) -> tuple[int, str]:
-        connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET)
+    def _http_get(self, path: str, timeout_s: float) -> tuple[int, str]:
+        connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET, timeout_s)
         try:
             connection.request("GET", path)
             answer = connection.getresponse()
@@ -274,11 +277,11 @@ class NodeProcess:
         finally:
             connection.close()
 
-    def _connection(self, host: str, port: int) -> http.client.HTTPConnection:
+    def _connection(self, host: str, port: int, timeout_s: float) -> http.client.HTTPConnection:
         if self._tls is None:
-            return http.client.HTTPConnection(host, port, timeout=_ANSWER_S)
+            return http.client.HTTPConnection(host, port, timeout=timeout_s)
         context = self._tls.context()
-        return http.client.HTTPSConnection(host, port, timeout=_ANSWER_S, context=context)
+        return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=context)
 
     def _has_stopped(self) -> bool:
         assert self._child is not None
