@@ -184,7 +184,7 @@ def test_joining_node_is_ready_once_it_responds_and_a_member_once_it_serves(
     made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = node(made, tmp_path)
-    monkeypatch.setattr(one, "_http_get", lambda path: (503, "n1 is no member"))
+    monkeypatch.setattr(one, "_http_get", lambda *_: (503, "n1 is no member"))
     one.welcome()
     assert one.is_ready()
     one.standing = "inside"
