@@ -21,6 +21,8 @@ class ForwardOp:
     sent_to: list[NodeNumber]
     epoch: int
     """The epoch of the topology with which the write was last forwarded."""
+    is_optional: bool = False
+    """Whether the node was only preferred, so that its refusal is not the write's result."""
     failed: dict[NodeNumber, Outcome] = field(default_factory=dict)
     """For each node that failed to complete the write, whether it may have applied the write. The
     outcome is UNCERTAIN if the node's response was lost.

@@ -1,9 +1,9 @@
 """Forwards writes to a node that can coordinate them: a replica of the key, or a fallback node.
 
-A write goes to a second node only if the first is suspected, or runs an older version that rejects
-the request as invalid. A node that replies that the topology has changed has not applied the write.
-The forwarding node has the new topology by then, and starts the write again without involving the
-client.
+A write goes to a second node only if the first is suspected or disconnects, or runs an older
+version that rejects the request as invalid. A node that replies that the topology has changed has
+not applied the write. The forwarding node has the new topology by then, and starts the write again
+without involving the client. It does the same if a node that was merely preferred refuses.
 
 A conditional operation is never outstanding at two nodes, because one could report a failed
 condition while the other still succeeds. It goes to the next replica only after a refusal that had
@@ -45,14 +45,17 @@ class Forwards:
         self._ops = ops
         self._start = start
 
-    def forward(self, origin: int, request: ClientWrite, node: NodeNumber) -> None:
+    def forward(
+        self, origin: int, request: ClientWrite, node: NodeNumber, *, is_optional: bool = False
+    ) -> None:
         """Send a write to the node that will coordinate it.
 
         If `node` is this node, the write is retried in the next iteration of the node's loop.
+        `is_optional` means that the write starts again here if `node` refuses it.
         """
         ops = self._ops
         op_id = ops.take_id()
-        ops.table[op_id] = op = ForwardOp(request, origin, [node], ops.epoch)
+        ops.table[op_id] = op = ForwardOp(request, origin, [node], ops.epoch, is_optional)
         ops.wake_by(request.deadline_us, op_id)
         if not ops.is_healthy(node):
             ops.wait_for_suspects(op_id, op)
@@ -63,6 +66,11 @@ class Forwards:
     ) -> None:
         """Handle the result of a forwarded write: relay it to the client, or retry the write."""
         if isinstance(reply, Failure) and self._try_next_proposer(op_id, op, node, reply):
+            return
+        is_refusal = isinstance(reply, Failure) and reply.outcome is Outcome.NOT_APPLIED
+        if is_refusal and op.is_optional and op.sent_to == [node]:
+            del self._ops.table[op_id]
+            self._start(op.origin, (op.request,))
             return
         if isinstance(reply, Failure) and reply.code is ErrorCode.STALE_EPOCH:
             if op.epoch < self._ops.epoch and reply.outcome is Outcome.NOT_APPLIED:
@@ -82,7 +90,9 @@ class Forwards:
         self._complete(op_id, op, op.on_answer(node, reply))
 
     def on_unreachable(self, op_id: int, op: ForwardOp, node: NodeNumber) -> None:
-        """Handle the loss of the link to the coordinator."""
+        """Send a forwarded write to another node, because the link to its coordinator is lost."""
+        if not any(op.is_awaiting(other) for other in op.sent_to if other != node):
+            self._try_another(op_id, op)
         self._complete(op_id, op, op.on_unreachable(node, "the connection to it was lost"))
 
     def on_suspect(self, op_id: int, op: ForwardOp) -> None:

@@ -39,6 +39,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.writes.conditional import Conditional
+from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import InvalidWrite, RemoteRecord
 
 _BATCH_MAX = 128
@@ -127,6 +128,8 @@ class WriteCoordinator:
             return None
         if type(operation) is Conditional:
             self._find_proposer(origin, write, operation)
+        elif type(operation) is Increment and (first := self._preferred(write, operation)):
+            self.forwards.forward(origin, write, first, is_optional=True)
         elif not route.is_holder:
             self._forward(origin, write, route, _NO_REPLICA)
         elif not replica.has_fetched(write.key) or (
@@ -151,6 +154,15 @@ class WriteCoordinator:
             else:
                 return applied
         return None
+
+    def _preferred(self, write: ClientWrite, increment: Increment) -> NodeNumber | None:
+        """Return the other node that should coordinate an increment, if there is one."""
+        if not increment.prefers_first_replica:
+            return None
+        increment.prefers_first_replica = False  # The choice is made once.
+        owners = self._ops.owners(write.key, write.keyspace.n)
+        first = next(filter(self._ops.is_healthy, owners), None)
+        return None if first == self._replica.number else first
 
     def _on_unreadable(self, origin: int, write: ClientWrite, route: Route) -> AppliedWrite | None:
         """Handle a write whose local record is unreadable by forwarding it to another replica.

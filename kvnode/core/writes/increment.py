@@ -64,6 +64,12 @@ class Increment(Operation):
     Clients of release 0.2.0 keep their totals across a flush. If r replicas do not know such a
     writer, its client is told that the id is taken, and repeats the increment as a new writer.
     """
+    prefers_first_replica: bool = False
+    """Whether the key's first healthy replica should coordinate. It is never sent.
+
+    Increments with one coordinator get consecutive numbers. With several, two callers can get the
+    same number, and nobody may get the 1 at which a rate limiter sets its TTL.
+    """
 
     reveals_value = True
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"

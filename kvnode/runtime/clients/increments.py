@@ -7,6 +7,7 @@ counter, and combines the increments that arrive in the meantime into the next w
 Invariants:
 - An increment is counted exactly once, or its caller learns that it may have been counted.
 - An increment that is cancelled before it is sent adds nothing.
+- While no node fails, one replica coordinates all nodes' increments of a counter.
 - Combined increments get the numbers that they would have got one after the other.
 """
 
@@ -118,7 +119,7 @@ class IncrementCombiner:
             w=w,
             write_id=pending.write_id,
             timestamp=self._clock.tick(self._wall_ms()),
-            operation=Increment(pending.value, expires_ms),
+            operation=Increment(pending.value, expires_ms, prefers_first_replica=True),
         )
         return write, last.requester.caller
 

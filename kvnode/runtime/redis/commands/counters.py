@@ -37,8 +37,9 @@ def _order_of_amount(arguments: list[bytes]) -> Order:
 @command(
     "INCR", 2, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.ADD,
     availability=Availability.COUNTER,
-    differences="No increment is lost, but clients of different nodes can get the same number, so "
-    "it is not a unique id. Values such as `+1` and `007` count as integers. An increment that "
+    differences="No increment is lost. While a node fails or rejoins, two clients can get the same "
+    "number and another number can be skipped, so it is not a unique id. "
+    "Values such as `+1` and `007` count as integers. An increment that "
     "overflows 64 bits is applied and then undone, so concurrent commands, also those of the same "
     "pipeline, can see it and fail too. A counter without a TTL gets its keyspace's default TTL, "
     "if there is one.",

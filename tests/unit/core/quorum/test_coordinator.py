@@ -475,11 +475,12 @@ def test_write_is_not_applied_if_no_replica_is_reachable() -> None:
     )
 
 
-def test_forwarded_write_is_uncertain_when_the_connection_breaks() -> None:
+def test_forwarded_write_is_uncertain_when_the_last_connection_breaks() -> None:
     desk, key = elsewhere()
     desk.put(key=key)
     owner, _ = sent_on(desk)
-    desk.lose(ME if owner != ME else 2)
+    for other in sorted({2, 3, 4, 5} - {owner}):
+        desk.lose(other)
     assert desk.answers == []
     desk.lose(owner)
     failure = desk.failure()

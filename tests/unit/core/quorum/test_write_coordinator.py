@@ -581,8 +581,14 @@ def test_forwarded_write_is_uncertain_if_a_disconnected_target_may_have_applied_
 def test_forwarded_write_is_uncertain_once_all_targets_are_disconnected() -> None:
     desk, first, second = passing_on()
     desk.lose(second)
-    assert desk.answers == []
     desk.lose(first)
+    lost = [first, second]
+    while desk.passed_on:
+        assert desk.answers == []
+        [target] = desk.passed_on
+        lost.append(target)
+        desk.lose(target)
+    assert len(set(lost)) == len(lost) > 2
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
