@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 RATE = scaled(20, soak=200)
 """The number of new counters per second."""
 WINDOW_S = 60
-BATCHES_PER_S = 10
+BATCHES_PER_S = 2
 SAMPLE_EVERY_S = scaled(1, soak=5)
 FULL_S = 1_500
 LEVEL_FROM_S = 900

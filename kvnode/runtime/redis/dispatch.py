@@ -1,7 +1,8 @@
 """Finds a command in the table, checks it, and runs it together with its neighbours in a pipeline.
 
-Consecutive commands of a connection run concurrently as one *wave*, as long as none of them writes
-a key that another one uses. A wave begins when the previous one has ended.
+Consecutive commands of a connection form a *wave*, which begins when the previous one has ended.
+The commands of a wave run concurrently. If two of them use the same key and one writes it, the
+second runs in a later *stage* of the wave.
 
 Invariants:
 - A connection gets the replies that it would get if its commands ran one after the other.
@@ -36,6 +37,8 @@ WAVE_READS_MAX = 128
 
 Each key may have a value of the largest size, and all values are held until the wave ends.
 """
+WAVE_STAGES_MAX = 4
+"""The most stages of a wave. Its first reply is sent only when its last stage has ended."""
 _NAME_BYTES_MAX = 32
 _DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
 _QUEUED = Status("QUEUED")
@@ -52,29 +55,39 @@ class Call(NamedTuple):
 
 
 class Wave:
-    """Consecutive commands of one connection that can run concurrently."""
+    """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
 
-    __slots__ = ("_key_count", "_orders", "calls", "is_full")
+    __slots__ = ("_key_count", "_last_uses", "_stages", "calls", "is_full")
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.is_full = False
         self._key_count = 0
-        self._orders: dict[bytes, Order] = {}
+        self._stages: list[list[int]] = [[]]
+        """For each stage, the positions of its calls."""
+        self._last_uses: dict[bytes, tuple[int, Order]] = {}
+        """For each key, the last stage that uses it, and how."""
 
     def add(self, call: Call) -> bool:
         """Add a call, unless it must wait for the next wave. Return whether it was added."""
-        order, orders = call.order, self._orders
+        order, last_uses, stage = call.order, self._last_uses, 0
         key_count = self._key_count + len(call.keys)
         if self.calls:
             most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
             if order is Order.ALONE or key_count > most:
                 return False
             for key in call.keys:
-                if key in orders and (order is Order.WRITE or orders[key] is not order):
-                    return False
+                if key in last_uses:
+                    used_in, used_as = last_uses[key]
+                    must_wait = order is Order.WRITE or order is not used_as
+                    stage = max(stage, used_in + must_wait)
+            if stage == WAVE_STAGES_MAX:
+                return False
+            if stage == len(self._stages):
+                self._stages.append([])
         for key in call.keys:
-            orders[key] = order
+            last_uses[key] = stage, order
+        self._stages[stage].append(len(self.calls))
         self.calls.append(call)
         self._key_count = key_count
         self.is_full = order is Order.ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
@@ -83,9 +96,14 @@ class Wave:
     def run(self, session: Session) -> Steps[list[Reply]]:
         """Run the calls, and return their replies."""
         run = _run_call if session.host.begin_trace is None else self._run_with_span
-        if len(self.calls) == 1:
-            return [(yield from run(session, self.calls[0]))]
-        return (yield from together([run(session, call) for call in self.calls]))
+        calls = self.calls
+        if len(calls) == 1:
+            return [(yield from run(session, calls[0]))]
+        replies: dict[int, Reply] = {}
+        for stage in self._stages:
+            results = yield from together([run(session, calls[place]) for place in stage])
+            replies.update(zip(stage, results, strict=True))
+        return [replies[place] for place in range(len(calls))]
 
     def _run_with_span(self, session: Session, call: Call) -> Steps[Reply]:
         steps, command, begin = _run_call(session, call), call.command, session.host.begin_trace

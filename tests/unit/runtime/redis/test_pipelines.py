@@ -8,6 +8,7 @@ import pytest
 
 from kvnode.runtime.redis import table
 from kvnode.runtime.redis.connection import READ_AHEAD_BYTES
+from kvnode.runtime.redis.dispatch import WAVE_STAGES_MAX
 from kvnode.runtime.redis.steps import together
 from tests.support.resp import Error, packed
 from tests.unit.runtime.builders import turns
@@ -33,6 +34,28 @@ def test_commands_on_different_keys_share_a_batch_and_those_on_one_key_do_not() 
         )
         assert replies == [b"OK", None, b"OK", b"1", b"1", b"OK", b"OK", b"PONG", b"3"]
         assert sizes == [3, 2, 1, 1, 1]
+
+    on_a_node(test)
+
+
+def test_commands_that_depend_on_their_neighbours_share_batches_with_those_of_other_keys() -> None:
+    async def test(site) -> None:
+        sizes, keys = record_batches(site), range(5)
+        commands = [each for key in keys for each in (f"SET {key} {key}", f"GET {key}")]
+        replies = await site.connect().pipeline(*commands, "MGET 0 4", "SET 0 new", "GET 0")
+        assert replies[1:10:2] == [b"%d" % key for key in keys]
+        assert replies[10:] == [[b"0", b"4"], b"OK", b"new"]
+        assert sizes == [5, 7, 1, 1]
+
+    on_a_node(test)
+
+
+def test_long_chain_of_commands_on_one_key_keeps_its_order() -> None:
+    async def test(site) -> None:
+        numbers = range(2 * WAVE_STAGES_MAX)
+        commands = [each for number in numbers for each in (f"SET a {number}", "GET a")]
+        replies = await site.connect().pipeline(*commands)
+        assert replies[1::2] == [b"%d" % number for number in numbers]
 
     on_a_node(test)
 
@@ -98,9 +121,9 @@ def test_commands_that_arrived_before_the_end_of_input_are_answered() -> None:
 def test_reading_pauses_while_too_many_commands_wait() -> None:
     async def test(site) -> None:
         redis, value = site.connect(), bytes(READ_AHEAD_BYTES // 4)
-        redis.send(packed("SET", "a", value) * 8)
+        redis.send(packed("SET", "a", value) * 16)
         assert redis.is_read_paused
-        assert [await redis.receive() for _ in range(8)] == [b"OK"] * 8
+        assert [await redis.receive() for _ in range(16)] == [b"OK"] * 16
         assert not redis.is_read_paused
 
     on_a_node(test)
