@@ -136,6 +136,7 @@ class Plan:
                 "other",
                 "stage",
                 "since",
+                "flushed",
             ):  # run-time state is not part of a plan
                 del keyspace[name]
         operations = [_compact(item, Operation) for item in data.pop("operations")]
