@@ -26,7 +26,7 @@ from bench.peers.processes import free_ports, is_listening, processes, program
 from bench.target import Wanted
 from kvnode.bench.store import TIMEOUT_S
 
-FORMAT = 1
+FORMAT = 2
 COMMANDS = ("SET", "GET", "INCR")
 SHAPES = ((1, 1), (1, 16), (50, 1), (50, 16))
 """The numbers of connections, and of pipelined commands on each."""
