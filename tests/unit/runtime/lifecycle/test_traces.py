@@ -14,6 +14,7 @@ import kvclient
 from kvclient._base import tracing
 from kvclient._routing import operation
 from kvproto import kv_pb2
+from kvproto.token import partition_of, token
 from kvproto.traces import Trace, of_header
 from tests.unit.runtime.builders import run, turns
 from tests.unit.runtime.lifecycle.test_server import Cluster, Node
@@ -36,10 +37,20 @@ async def put_by_client(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         await db.put("k", b"v", w=3)
 
 
+def key_with_first_replica(node: Node) -> bytes:
+    """Return a key whose increments this node coordinates itself, without forwarding them."""
+    core = node.server.node
+    for key in (b"%d" % number for number in range(1_000)):
+        partition = partition_of(token("default", key), core.topology.partition_bits)
+        if core.topology.current_replicas(partition, 1)[0] == core.number:
+            return key
+    raise AssertionError("the node is the first replica of no key")
+
+
 async def increment_by_hand(node: Node, _: pytest.MonkeyPatch) -> None:
     async with grpc.aio.insecure_channel(node.address) as channel:
         increment = channel.unary_unary("/kvnode.v1.KV/Increment")
-        request = kv_pb2.IncrementRequest(key=b"k", w=3).SerializeToString()
+        request = kv_pb2.IncrementRequest(key=key_with_first_replica(node), w=3).SerializeToString()
         await increment(request, metadata=[("traceparent", HEADER)], timeout=10)
 
 
