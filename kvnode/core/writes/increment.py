@@ -62,7 +62,8 @@ class Increment(Operation):
     """The writer, if its total may include increments from before a flush of the keyspace.
 
     Clients of release 0.2.0 keep their totals across a flush. If r replicas do not know such a
-    writer, its client is told that the id is taken, and repeats the increment as a new writer.
+    writer, the result says that the id is taken. The client then repeats the increment as a new
+    writer.
     """
     prefers_first_replica: bool = False
     """Whether the key's first healthy replica should coordinate. It is never sent.

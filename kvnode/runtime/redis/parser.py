@@ -57,11 +57,6 @@ class CommandParser:
         """The declared size so far of the command that is being parsed, or of the last one."""
 
     @property
-    def unparsed_bytes(self) -> int:
-        """The bytes that `next_command` has not looked at."""
-        return len(self._data)
-
-    @property
     def buffered_bytes(self) -> int:
         """The memory held by input that has not been returned as a command."""
         is_partial = self._missing_arguments or self._missing_bytes
