@@ -108,6 +108,7 @@ class Background:
         self.record_cleanup = RecordCleanup(
             registry, replica, limits, is_healthy=is_healthy, has_hints=self._has_hints
         )
+        self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 
     def on_topology(self, tick: Tick) -> None:

@@ -52,6 +52,8 @@ class FeatureLevel(IntEnum):
     """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
     PUBLICATIONS = V0_3
     """Delivers the messages of Redis's PUBLISH (kvnode.runtime.peers.publications)."""
+    TYPED_KEYS = V0_3
+    """Keeps the headers of typed keys (kvnode.core.versions.types.header)."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

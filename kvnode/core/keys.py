@@ -22,6 +22,7 @@ from functools import lru_cache
 from typing import NamedTuple, NewType
 
 from kvproto.token import token_bytes
+from kvproto.typed_keys import MEMBER_MARK
 
 StorageKey = NewType("StorageKey", bytes)
 Partition = NewType("Partition", int)
@@ -150,6 +151,11 @@ def is_part(key: bytes) -> bool:
 def is_entry(key: bytes) -> bool:
     """Return whether this is the key of an entry of a collection."""
     return sort_part_at(key) < len(key)
+
+
+def is_member(key: bytes) -> bool:
+    """Return whether this is the key of an entry that holds a member of a typed key."""
+    return key.find(MEMBER_MARK) > 0 and key.startswith(MEMBER_MARK, sort_part_at(key))
 
 
 def has_head(key: bytes, head: bytes) -> bool:

@@ -135,6 +135,8 @@ class ClientGet(NamedTuple):
     """The causal context of the field `seen` in its encoded and signed form, as the client sent
     it.
     """
+    with_header: bool = False
+    """Whether the result gets `Detail.header`. Otherwise a read of a typed key fails."""
 
 
 class ClientDigest(NamedTuple):

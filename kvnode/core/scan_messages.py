@@ -16,6 +16,7 @@ from typing import NamedTuple
 from kvnode.core.codes import Status
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.topology import Keyspace
+from kvproto.typed_keys import KeyType
 
 
 class ScanDetail(IntEnum):
@@ -143,6 +144,8 @@ class ListedKey(NamedTuple):
     timestamp: int = 0
     expires_ms: int = 0
     confidence: int = 0
+    key_type: KeyType | None = None
+    """The type of a typed key. Only a scan for keys returns such a key."""
 
 
 class ListResult(NamedTuple):

@@ -177,6 +177,8 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     """The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
     result. kvproto/conditional.py describes both formats.
     """
+    PUT_JOIN: _Flag.ValueType  # 256
+    """Only between nodes: `value` is a state to merge, such as the header of a typed key."""
 
 class Flag(_Flag, metaclass=_FlagEnumTypeWrapper): ...
 
@@ -204,6 +206,8 @@ PUT_CONDITIONAL: Flag.ValueType  # 128
 """The put is a conditional operation. `value` is the encoded request, and the result's `number` is the encoded
 result. kvproto/conditional.py describes both formats.
 """
+PUT_JOIN: Flag.ValueType  # 256
+"""Only between nodes: `value` is a state to merge, such as the header of a typed key."""
 Global___Flag: _TypeAlias = Flag  # noqa: Y015
 
 class _Confidence:

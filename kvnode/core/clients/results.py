@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.codes import ErrorCode, Outcome
+from kvnode.core.versions.types.header import Header
 
 NodeNumber = int
 
@@ -75,6 +76,8 @@ class Detail(NamedTuple):
     """A signed causal context that covers all siblings. It is set only if `GetResult.context` does
     not cover them all.
     """
+    header: Header | None = None
+    """The key's header, if the read has asked for it. It is never sent to a client."""
 
 
 class GetResult(NamedTuple):

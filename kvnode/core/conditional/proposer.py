@@ -40,7 +40,7 @@ from kvnode.core.conditional.register import (
 )
 from kvnode.core.conditional.round import Call, Phase, Round
 from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
-from kvnode.core.keys import Partition, StorageKey, keyspace_of
+from kvnode.core.keys import Partition, StorageKey, is_member, keyspace_of
 from kvnode.core.messages import (
     ClientWrite,
     ErrorCode,
@@ -339,7 +339,9 @@ class KeyProposer:
             return False
         site = replica.site(key)
         try:
-            current = current_version(record, keyspace.resolve, site, is_raw=round_.is_raw)
+            current = current_version(
+                record, keyspace.resolve, site, is_raw=round_.is_raw, takes_newest=is_member(key)
+            )
         except InvalidWrite as exc:
             self._refuse_batch(round_, str(exc), unsuitable(record, keyspace.resolve, site))
             return True

@@ -29,10 +29,16 @@ from kvnode.core.versions.paxos_note import (
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import decide, is_conflict
-from kvnode.core.versions.types.table import type_of, without_replaced_tombstones
+from kvnode.core.versions.types.table import (
+    has_header,
+    type_of,
+    visible,
+    without_replaced_tombstones,
+)
 from kvnode.core.writes.operation import InvalidWrite, Site
 from kvproto.conditional import ConditionalResult, Verdict
 from kvproto.reserved import MANIFEST_MARK
+from kvproto.typed_keys import type_in, wrong_type
 
 _EARLIEST = timestamp(1)
 """The lowest timestamp of a tombstone, because the tombstone index reserves the time 0."""
@@ -51,11 +57,18 @@ class Register(NamedTuple):
 
 
 def current_version(
-    record: Record, resolve: Resolve, site: Site, *, is_raw: bool = False
+    record: Record,
+    resolve: Resolve,
+    site: Site,
+    *,
+    is_raw: bool = False,
+    takes_newest: bool = False,
 ) -> Version | None:
     """Return the version that holds the key's current value, or None if the record is empty.
 
-    With `is_raw`, that value may be the manifest of a large value.
+    With `is_raw`, that value may be the manifest of a large value. `takes_newest` is for the
+    members of typed keys, of which a read shows the newest version. An older tombstone from the
+    cleanup job would otherwise replace a proposal.
 
     Raises:
         InvalidWrite: Conditional operations cannot work on this key.
@@ -65,11 +78,11 @@ def current_version(
     if type_of(record).is_convergent:
         record = without_replaced_tombstones(record, site.now_ms)
         if type_of(record).is_convergent:
-            raise InvalidWrite(
-                "the key is or was a counter, and counters have no conditional calls"
-            )
+            raise InvalidWrite(_why_unsuitable(record, site.now_ms))
     current = record.versions[0]
-    if len(record.versions) > 1:
+    if takes_newest:
+        current = max(record.versions, key=lambda one: (one.timestamp, one.dot))
+    elif len(record.versions) > 1:
         current = _among_siblings(record, resolve, site.now_ms)
     is_large = current.value.startswith(MANIFEST_MARK) and not current.is_absence(site.now_ms)
     if is_large and not is_raw:
@@ -78,6 +91,14 @@ def current_version(
             "read or replace"
         )
     return current
+
+
+def _why_unsuitable(record: Record, now_ms: int) -> str:
+    if not has_header(record):
+        return "the key is or was a counter, and counters have no conditional calls"
+    if (found := type_in(visible(record, now_ms)[0].value)) is not None:
+        return wrong_type(found)
+    return "the key was a typed key, and has no conditional calls until its record is purged"
 
 
 def unsuitable(record: Record, resolve: Resolve, site: Site) -> ConditionalResult:

@@ -40,6 +40,7 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, Record, find
 from kvnode.core.versions.record import decode
+from kvnode.core.versions.resolve import rule_for
 
 _SEED = 0x736C6F67  # The hash seed: "slog" in ASCII.
 
@@ -156,7 +157,7 @@ class Pruner(Service):
         self._rows.follow(topology)
         if not self._rows.since(partition) <= epoch <= topology.epoch:
             return None  # The key's owners may have been different in the requester's epoch.
-        if keyspace.resolve is Resolve.SIBLINGS:
+        if rule_for(keyspace, key) is Resolve.SIBLINGS:
             return None  # The keyspace was switched to keeping siblings after the requester began.
         is_owner = replica.number in topology.current_replicas(partition, keyspace.n)
         if not is_owner or not replica.proofs.is_proven(partition):

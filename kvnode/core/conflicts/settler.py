@@ -45,7 +45,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
-from kvnode.core.versions.resolve import settle
+from kvnode.core.versions.resolve import rule_for, settle
 
 _SLICE = 64
 _PURGE_SLICE = 128
@@ -294,7 +294,7 @@ class Settler(Service):
         examine the conflict now.
         """
         keyspace, owners = self._place(key)
-        if keyspace is None or keyspace.resolve is Resolve.SIBLINGS:
+        if keyspace is None or rule_for(keyspace, key) is Resolve.SIBLINGS:
             return False
         if not self._is_settler(owners) or not all(map(self._is_healthy, owners)):
             return False
@@ -403,7 +403,7 @@ class Settler(Service):
             decode(job.key, job.record),
             owners=job.owners,
             now_ms=self._wall_ms,
-            resolve=keyspace.resolve,
+            resolve=rule_for(keyspace, job.key),
         )
         agreed = self._agreed.get(job.key)
         if verdict is None:

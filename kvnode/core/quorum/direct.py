@@ -29,6 +29,7 @@ from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, covers_all
 from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, digest_of
 from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.table import visible
+from kvproto.typed_keys import type_in
 
 NO_DIGEST = 0
 """The digest that a node returns when its record of a key must not count towards r."""
@@ -101,6 +102,8 @@ class DirectReader:
             now_ms = self._ops.wall_ms
             (version,) = visible(record, now_ms)
             value = None if version.is_absence(now_ms) else version.value
+            if type_in(value) is not None:
+                return None  # The quorum read reports the wrong type.
             stamp, expires_ms = version.timestamp, version.expires_ms
         if record.context != NOTHING_SEEN:
             sealed = sign_context(self._cluster_key, get.key, record.context)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from kvnode.core.messages import (
     Detail,
+    Failure,
     GetResult,
     NodeNumber,
     ReplicaReport,
@@ -16,6 +17,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.quorum.read import UNREADABLE, ReadOp
+from kvnode.core.quorum.typed_results import typed_result
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import (
@@ -29,7 +31,7 @@ from kvnode.core.versions.dvvset import (
     without_hidden,
 )
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.core.versions.resolve import Decision, counted_votes, losers_to
+from kvnode.core.versions.resolve import Decision, counted_votes, losers_to, rule_for
 from kvnode.core.versions.types.table import type_of
 
 
@@ -57,7 +59,9 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
     )
 
 
-def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -> GetResult:
+def answer(
+    op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes
+) -> GetResult | Failure:
     """Return the client's result for a finished read, with signed contexts."""
     winner = decision.winner
     received, shown = contexts(op, decision, merged)
@@ -66,7 +70,7 @@ def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -
     detail = describe(op, decision, merged) if has_story else None
     if detail is not None and shown is not received:
         detail = detail._replace(merged=_sign(cluster_key, op, received))
-    return GetResult(
+    result = GetResult(
         op.request.id,
         None if winner is None or winner.is_absence(op.expiry_time_ms) else winner.value,
         context,
@@ -75,6 +79,9 @@ def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -
         detail,
         0 if winner is None else winner.expires_ms,
     )
+    if op.request.with_header or type_of(merged).is_convergent:
+        return typed_result(op.request, result, merged.versions)
+    return result
 
 
 def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, Context]:
@@ -89,7 +96,7 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
     alive = [version.dot for version in merged.versions]
     if op.replies.reaped is not NOTHING_SEEN:
         received = trim_context(join(received, op.replies.reaped), alive)
-    if len(alive) < 2 or op.request.keyspace.resolve is Resolve.SIBLINGS:
+    if len(alive) < 2 or rule_for(op.request.keyspace, op.request.key) is Resolve.SIBLINGS:
         return received, received
     hidden = losers_to(decision.winner, merged, op.expiry_time_ms)
     if not hidden:

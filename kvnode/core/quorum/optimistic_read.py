@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from kvnode.core.messages import (
     ClientGet,
+    Detail,
     GetResult,
     Instant,
     NodeNumber,
@@ -23,8 +24,9 @@ from kvnode.core.quorum.read import ReadOp
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import sign_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
-from kvnode.core.versions.record import metadata_of, visible_value
+from kvnode.core.versions.record import DamagedRecord, decode, metadata_of, visible_value
 from kvnode.core.versions.resolve import Confidence
+from kvnode.core.versions.types.counter import COUNTER
 
 _DONE, _AGREED = Status.DONE, Confidence.AGREED  # Access to enum members is slow.
 
@@ -76,8 +78,10 @@ class OptimisticRead:
         if not any(records):
             return GetResult(request_id, None, b"", 0, _AGREED, None)
         # This verifies the first record. The others count only by their metadata.
-        if not records[0] or (visible := visible_value(key, records[0])) is None:
+        if not records[0]:
             return None
+        if (visible := visible_value(key, records[0])) is None:
+            return self._header_result(records, wall_ms) if self.request.with_header else None
         metadata = metadata_of(records[0])
         for record in records:
             if not record.startswith(metadata):
@@ -86,6 +90,24 @@ class OptimisticRead:
         shown = None if is_tombstone or 0 < expires_ms <= wall_ms else value
         context = sign_vector(cluster_key, key, vector)
         return GetResult(request_id, shown, context, stamp, _AGREED, None, expires_ms)
+
+    def _header_result(self, records: Sequence[bytes], wall_ms: int) -> GetResult | None:
+        """Return the result if all replicas hold the same typed key, and otherwise None."""
+        try:
+            versions = decode(self.request.key, records[0]).versions
+        except DamagedRecord:
+            return None
+        metadata = metadata_of(records[0])
+        if not versions or not all(record.startswith(metadata) for record in records):
+            return None
+        state = COUNTER.state_of(versions)
+        if (header := state.ruling_header()) is None:
+            return None
+        detail = Detail((), (), "", (), (), False, False, header=header)
+        value = state.value(wall_ms)
+        return GetResult(
+            self.request.id, value, b"", header.created, _AGREED, detail, header.expiry
+        )
 
     def expanded(self, limits: Limits, own: NodeNumber) -> ReadOp:
         """Return the general form of this read, in the same state."""

@@ -47,7 +47,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.resolve import Decision, is_conflict
+from kvnode.core.versions.resolve import Decision, is_conflict, rule_for
 
 UNREADABLE = ("abstained", "damaged")
 """If an owner's record is damaged, the text reported for that owner starts with one of these words.
@@ -291,9 +291,9 @@ class ReadOp:
             self._request_for_session(now, fx)
             return
         self.expiry_time_ms = fx.wall_ms()
-        majority = self.request.keyspace.resolve is Resolve.MAJORITY
         if self.replies.is_disputed or (
-            majority and is_conflict(self.replies.merged, self.expiry_time_ms)
+            is_conflict(self.replies.merged, self.expiry_time_ms)
+            and rule_for(self.request.keyspace, self.request.key) is Resolve.MAJORITY
         ):
             self._vote(now, fx)
         else:

@@ -27,7 +27,7 @@ from kvnode.core.versions.record import (
     is_metadata_only,
     metadata_of,
 )
-from kvnode.core.versions.resolve import Confidence, Decision, decide
+from kvnode.core.versions.resolve import Confidence, Decision, decide, rule_for
 
 KEEPS_NOTHING = "keeps nothing"
 UNREACHED = "unreached"
@@ -192,7 +192,7 @@ class ReadReplies:
             owners=self._holders,
             unanswered=len(self._owners) - self.usable_owners,
             now_ms=now_ms,
-            resolve=request.keyspace.resolve,
+            resolve=rule_for(request.keyspace, request.key),
         )
         if self.usable_owners >= request.r:
             return decision

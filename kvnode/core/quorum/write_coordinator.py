@@ -259,7 +259,7 @@ class WriteCoordinator:
         """
         healthy = [node for node in route.holders if self._ops.is_healthy(node)]
         away = [node for node in by_need(route.joint, route.holders) if node not in healthy]
-        if not away or not write.keyspace.sloppy or write.operation.requires_read:
+        if not away or not write.keyspace.sloppy or write.operation.requires_replica:
             return False
         if not self._fallback.can_coordinate(away[0], write.key):
             return False

@@ -12,6 +12,9 @@ first replica of a partition runs a round over the entries that are due:
 3. Read each record from all n replicas. Together they now have every update up to the cutoff.
 4. Store the cleaned state as a new version, and send it to the other replicas as a repair.
 
+A typed key whose members need a sweep is handed to the runtime after step 2
+(kvnode.core.reaping.typed_work). Steps 3 and 4 follow once its header says that it is swept.
+
 A round runs only while every member is up and supports cleanup, and no data is moving. It can be
 abandoned at any point: a queue entry stays until its record changes, and anti-entropy delivers a
 cleaned state that a replica has missed. See docs/internals/anti-entropy.md.
@@ -29,7 +32,7 @@ from kvnode.core.batch import Family, is_end
 from kvnode.core.features import FeatureLevel
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.keys import Partition, StorageKey, keyspace_of
+from kvnode.core.keys import Partition, StorageKey, is_member, keyspace_of, sort_part_at
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -42,14 +45,15 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.pacing import rests_until
+from kvnode.core.reaping.typed_work import TypedWork
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import CLEANUP, due_at, due_time, key_at, queued
 from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.merge import sync
-from kvnode.core.versions.record import DamagedRecord, encode, has_typed_version
+from kvnode.core.versions.record import DamagedRecord, decode, encode, has_typed_version
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.types.table import cleaned, type_of
+from kvnode.core.versions.types.table import cleaned, has_header, needs_sweep, type_of
 from kvnode.core.writes.crdt import with_state
 
 _BATCH = 32
@@ -116,7 +120,7 @@ class RecordCleanup(Service):
 
     __slots__ = (
         "_has_hints", "_interval_us", "_is_healthy", "_next_round", "_replica", "_round",
-        "_wakes_at", "_with_hints", "folds", "grace_ms",
+        "_wakes_at", "_with_hints", "folds", "grace_ms", "typed",
     )  # fmt: skip
 
     job = JobName.REAPING
@@ -144,6 +148,7 @@ class RecordCleanup(Service):
         """The other members that reported hints in the latest round."""
         self.folds = 0
         """The number of cleaned states that this node has written."""
+        self.typed = TypedWork()
 
     def obstacles(self) -> list[tuple[NodeNumber, str]]:
         """Return the members whose state prevents any cleanup, each with the reason."""
@@ -185,15 +190,24 @@ class RecordCleanup(Service):
 
     def on_scrubbed(self, records: Iterable[tuple[StorageKey, bytes]], tick: Tick) -> None:
         """Queue the overdue records that the scrub has read. Releases up to 0.2.0 stored counters
-        without a queue entry.
+        without a queue entry. Also have the typed keys among them checked.
         """
         replica, latest = self._replica, CLEANUP + tick.wall_ms - self.grace_ms
         for key, data in records:
+            if is_member(key) or (has_typed_version(data) and has_header(decode(key, data))):
+                self.check_typed_key(key, tick.wall_ms)
             due = due_time(key, data)
             if due is not None and CLEANUP <= due <= latest and not replica.is_dropped(key):
                 partition = replica.trees.partition_of(key)
                 if self._is_first_replica(partition):
                     replica.tombstones.queue(partition, due, key, replica.batch)
+
+    def check_typed_key(self, key: StorageKey, now_ms: int) -> None:
+        """Have the typed key of a header or member checked, if this node is responsible for it."""
+        if self._is_first_replica(self._replica.trees.partition_of(key)):
+            # Tombstones are reaped once per interval, so a key in use is postponed again and again.
+            due_ms = now_ms + 2 * self._interval_us // 1_000
+            self.typed.check(StorageKey(key[: sort_part_at(key)]), due_ms)
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` must be called next, or None if the queue is empty."""
@@ -307,6 +321,9 @@ class RecordCleanup(Service):
             return
         if not has_typed_version(data):
             return  # An ordinary value, whose expiry is so late that it looks like a cleanup time.
+        if needs_sweep(replica.decoded(key, data), current.cutoff_ms):
+            self.typed.sweep(key, current.cutoff_ms)
+            return
         replicas = replica.topology.holders(replica.trees.partition_of(key), keyspace.copies)
         read = _Read(key, replicas, [replica.number])
         if has_all_replicas(read.replied, replicas):

@@ -45,7 +45,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.batch import Family, is_end
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Message, Needs, Registry, Service, Tick
-from kvnode.core.keys import Partition
+from kvnode.core.keys import Partition, StorageKey, is_member
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.cleanup import members_without_cleanup
@@ -139,6 +139,7 @@ class Reaper(Service):
         "_wakes_at",
         "_wall_ms",
         "expiry",
+        "on_member_reaped",
         "proof",
         "reaped",
         "reaped_counters",
@@ -190,6 +191,8 @@ class Reaper(Service):
         """
         self._is_busy = False
         self.reaped = self.reaped_counters = 0
+        self.on_member_reaped: Callable[[StorageKey, int], None] = lambda *_: None
+        """Gets the key of a typed key's member that was reaped, and the wall-clock time in ms."""
 
     @property
     def tombstones(self) -> int:
@@ -476,6 +479,8 @@ class Reaper(Service):
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)
             self.reaped += 1
             self.reaped_counters += is_crdt
+            if is_member(key):
+                self.on_member_reaped(key, self._wall_ms)
 
     def _leave_for(self, partition: Partition, name: bytes, blocker: ReapBlocker) -> None:
         """Record the first thing that an owner must do before a tombstone can be purged."""

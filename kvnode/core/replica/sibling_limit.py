@@ -31,7 +31,7 @@ from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.merge import prune
 from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.resolve import losers_to
+from kvnode.core.versions.resolve import losers_to, rule_for
 from kvnode.core.versions.types.table import is_convergent
 
 CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
@@ -136,7 +136,7 @@ def _decides(owner: Owner, key: StorageKey) -> bool:
     siblings for clients to merge.
     """
     keyspace = owner.topology.stored(keyspace_of(key))
-    return keyspace is not None and keyspace.resolve is not Resolve.SIBLINGS
+    return keyspace is not None and rule_for(keyspace, key) is not Resolve.SIBLINGS
 
 
 def _age(version: Version) -> tuple[int, Dot]:

@@ -364,7 +364,7 @@ class ScanCoordinator:
                 rows[key] = self._decoded_item(key, record)
                 continue
             context = b"" if request.is_bare else sign_vector(self._cluster_key, key, found.vector)
-            item = key, found.value, context, found.timestamp, found.expires_ms, 0
+            item = key, found.value, context, found.timestamp, found.expires_ms, 0, None
             rows[key] = _new(ListedKey, item)
         return rows
 
@@ -402,6 +402,7 @@ class ScanCoordinator:
                 NOTHING_SEEN,
                 b"",
                 explain=False,
+                with_header=not is_entry(key),
             )
             self._coordinator.on_get(INSIDE, get)
 

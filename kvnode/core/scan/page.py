@@ -43,6 +43,7 @@ from kvnode.core.scan_messages import (
     SliceResponse,
 )
 from kvnode.core.versions.resolve import Confidence
+from kvproto.typed_keys import type_in
 
 _SMALL = 128
 """A scan of one collection with a limit of at most this many entries is not throttled."""
@@ -192,6 +193,11 @@ class PagePart:
         left = result.detail if result.confidence == Confidence.SIBLINGS else None
         if result.value is None and (left is None or all(s.is_tombstone for s in left.siblings)):
             del self.rows[key]
+        elif result.detail and result.detail.header and (key_type := type_in(result.value)):
+            if what is ScanDetail.ITEMS:
+                del self.rows[key]
+            else:
+                self.rows[key] = ListedKey(key, expires_ms=result.expires_ms, key_type=key_type)
         elif what is ScanDetail.ITEMS:
             self.rows[key] = ListedKey(
                 key,

@@ -27,7 +27,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, assert_never
 
-from kvnode.core.ring.topology import Resolve
+from kvnode.core.keys import is_member
+from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import timestamp, wall_ms
 from kvnode.core.versions.types.table import type_of
@@ -70,6 +71,11 @@ class SettlementDecision(NamedTuple):
     losers: tuple[Dot, ...]
     """The sorted ids (dots) of the versions whose value differs from the winner's."""
     rule: str
+
+
+def rule_for(keyspace: Keyspace, key: bytes) -> Resolve:
+    """Return the rule that resolves a key's conflicts. The members of typed keys have their own."""
+    return Resolve.NEWEST if is_member(key) else keyspace.resolve
 
 
 def is_conflict(record: Record, now_ms: int) -> bool:

@@ -1,5 +1,5 @@
-"""A client's write operations (put, delete, increment, touch), as pure functions of a record.
+"""A client's write operations (put, delete, increment, touch, join), as pure functions of a record.
 
-The module `operation` defines the interface, and `put`, `increment` and `touch` implement it.
-kvnode.core.quorum.write_coordinator runs the operations.
+The module `operation` defines the interface, and `put`, `increment`, `touch` and `join`
+implement it. kvnode.core.quorum.write_coordinator runs the operations.
 """

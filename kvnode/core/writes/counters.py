@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import reduce
 
+from kvnode.core.keys import is_member
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.types.counter import COUNTER, CounterState, merge
 from kvnode.core.writes.crdt import with_state
@@ -25,9 +26,13 @@ def known_count(write: ClientWrite, record: Record) -> tuple[CounterState, bool]
 
 
 def with_count(write: ClientWrite, record: Record, count: CounterState, site: Site) -> Change:
-    """Return the change that replaces a record's versions with this counter state."""
-    state = COUNTER.encoded(count)
-    return with_state(write.key, record, COUNTER, state, write.timestamp, site)
+    """Return the change that replaces a record's versions with this counter state.
+
+    A counting field of a hash keeps the timestamp at which it began. An increment that races with
+    the hash's deletion therefore cannot bring the old count back.
+    """
+    stamp = count.base.stamp if count.base is not None and is_member(write.key) else write.timestamp
+    return with_state(write.key, record, COUNTER, COUNTER.encoded(count), stamp, site)
 
 
 def merged_count(change: Change, states: Sequence[Record]) -> CounterState | None:

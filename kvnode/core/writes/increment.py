@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.features import FeatureLevel
+from kvnode.core.keys import is_member
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import (
@@ -27,6 +28,7 @@ from kvnode.core.versions.types.counter import (
     CounterState,
     NotCountable,
     WriterTotal,
+    merge,
 )
 from kvnode.core.versions.types.table import type_of
 from kvnode.core.writes.counters import known_count, merged_count, with_count
@@ -39,6 +41,7 @@ from kvnode.core.writes.operation import (
     WriteOutcome,
 )
 from kvproto.counter_writers import writer_end_ms
+from kvproto.typed_keys import wrong_type
 
 
 def has_ended(writer: int, now_ms: int) -> bool:
@@ -96,8 +99,11 @@ class Increment(Operation):
         if self.suspect_writer and self._lacks_suspect(record):
             return True
         if type_of(record) is not COUNTER:
-            return self.expires_ms > 0  # Other replicas may hold a counter that has expired.
+            # Other replicas may hold a counter that has expired, or a field that has begun.
+            return self.expires_ms > 0 or is_member(write.key)
         count = COUNTER.state_of(record.versions)
+        if count.header is not None and count.ruling_header() is not None:
+            return True
         return self._restarts(count, now_ms) or self._sets_expiry(write, count)
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
@@ -141,6 +147,17 @@ class Increment(Operation):
         """
         count, is_complete = known_count(write, record)
         base = count.base
+        if count.header is not None and (header := count.ruling_header()) is not None:
+            if (found := header.type_at(now_ms)) is not None:
+                raise InvalidWrite(wrong_type(found))
+            stamp = header.least_stamp(now_ms) + 1
+            return count.put(
+                CounterBase(stamp, bytes(len(CLOSED_ID)), None, self.expires_ms, None, is_complete)
+            )
+        is_unused = not count.totals.of and (base is None or base.write_id == CLOSED_ID)
+        if is_unused and is_member(write.key):
+            # This base resets nothing, so fields that begin on several nodes at once add up.
+            return merge(count, CounterState(CounterBase(write.timestamp, write.write_id, None)))
         if base is not None and self._restarts(count, now_ms):
             ended = max(timestamp(base.expires_ms), base.stamp + 1)
             # Only a closed counter's own base has this id, and takes over the expiry of a touch.

@@ -133,12 +133,14 @@ class Operation:
     """
     feature_name: ClassVar[str] = ""
     """The name of the required feature, for the error that a cluster with older nodes returns."""
+    requires_replica: ClassVar[bool] = False
+    """Whether only a replica may coordinate the operation, and never a fallback node."""
     requires_read: ClassVar[bool] = False
     """Whether the operation must see the key's current record, as a TTL update must.
 
     If so, the write fails unless a read quorum responds with everything that the client's session
-    has seen. The coordinator merges the responses into its own record before `apply`, so the
-    coordinator must be a replica of the key.
+    has seen. The coordinator merges the responses into its own record before `apply`, so
+    `requires_replica` must be set too.
     """
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:

@@ -99,6 +99,8 @@ class _Overwrite(Operation):
         if change.is_superseded:
             return WriteOutcome(latest=latest_of(change.record, self._identity(write)))
         if (count := merged_count(change, states)) is not None:
+            if (header := count.ruling_header()) is not None:
+                return WriteOutcome(newer=header.created)
             if count.base is None or count.base.write_id == write.write_id:
                 return WriteOutcome()
             return WriteOutcome(newer=count.base.stamp)

@@ -32,6 +32,8 @@ from kvnode.core.writes.counters import merged_count, with_count
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
 
 NO_SUCH_KEY = WriteOutcome(number=b"0")
+TYPED_KEY = b"1"
+"""The `number` in the result of a touch that has found a typed key."""
 
 
 @dataclass(slots=True)
@@ -41,7 +43,7 @@ class Touch(Operation):
     expires_ms: int
 
     feature, feature_name = FeatureLevel.COUNTERS, "counters and touches"
-    requires_read = True
+    requires_read = requires_replica = True
 
     def outcome_without_write(self, remote: Record, now_ms: int) -> WriteOutcome | None:
         """Return "no such key" if the record read from the replicas has no live value, else
@@ -80,6 +82,9 @@ class Touch(Operation):
     ) -> WriteOutcome:
         """Return the timestamp of any later write or touch that prevented this TTL update."""
         if (count := merged_count(change, states)) is not None:
+            if (header := count.ruling_header()) is not None:
+                latest = max(header.created, header.touched)
+                return WriteOutcome(latest if latest > write.timestamp else 0, number=TYPED_KEY)
             latest = max(count.base.stamp, count.base.touched) if count.base else 0
             return WriteOutcome(newer=latest if latest > write.timestamp else 0)
         later = [touched_after(one.versions, change.version, write.timestamp) for one in states]

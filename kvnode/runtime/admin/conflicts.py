@@ -54,7 +54,7 @@ from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, make_version
-from kvnode.core.versions.resolve import decide, is_conflict
+from kvnode.core.versions.resolve import decide, is_conflict, rule_for
 from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
@@ -269,7 +269,7 @@ class Conflicts:
             owners=topology.owner_numbers[partition][: keyspace.n],
             unanswered=0,
             now_ms=now_ms,
-            resolve=keyspace.resolve,
+            resolve=rule_for(keyspace, key),
         )
         conflict = self._conflict(key, record)
         conflict.siblings.extend(map(encode_sibling, sibling_reports(record, decision, now_ms)))

@@ -28,6 +28,7 @@ from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.put import Put
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
 from kvnode.runtime.clients.conditional_calls import ConditionalRunner
@@ -52,6 +53,7 @@ from kvproto.conditional import Action
 from kvproto.counter_writers import TOTAL_MAX, is_total
 from kvproto.expiry import NEVER
 from kvproto.timestamps import ms_of_hlc, should_restamp
+from kvproto.typed_keys import MemberKey
 
 OnResponse = Callable[[int, Response], None]
 """Receives the position of a request in its batch, and the request's result."""
@@ -197,6 +199,8 @@ class Executor:
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
         timestamp = self.clock.tick(now_ms) if request.timestamp is None else request.timestamp
+        if type(request.key) is MemberKey and type(operation) is Put:
+            validator.require_timely(timestamp, now_ms)
         write = validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w,
             validator.deadline(timeout_ms), request.context, write_id, timestamp,

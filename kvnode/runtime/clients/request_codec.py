@@ -28,8 +28,11 @@ from kvnode.core.messages import (
     ReplyReport,
 )
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.versions.types.blob import BLOB
+from kvnode.core.versions.types.table import TYPES
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.join import Join
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
@@ -45,6 +48,7 @@ from kvproto import kv_pb2, peer_pb2
 from kvproto.conditional import MalformedConditional
 from kvproto.counter_writers import is_total
 from kvproto.expiry import requested_expiry
+from kvproto.typed_keys import MemberKey
 
 
 def _increment(value: bytes, expires_ms: int) -> Increment:
@@ -72,6 +76,12 @@ def _conditional(value: bytes, expires_ms: int) -> Conditional:
         raise InvalidOperation(str(exc)) from exc
 
 
+def _join(value: bytes, _: int) -> Join:
+    if not value or not TYPES.get(value[0], BLOB).is_convergent:
+        raise InvalidOperation("a join must name a convergent value type that this node knows")
+    return Join(value)
+
+
 _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]], ...] = (
     (0, Put, Put),
     (kv_pb2.PUT_EXPLICIT, Put, partial(Put, is_explicit=True)),
@@ -80,6 +90,7 @@ _OPERATIONS: tuple[tuple[int, type[Operation], Callable[[bytes, int], Operation]
     (kv_pb2.PUT_INCREMENT, Increment, _increment),
     (kv_pb2.PUT_TOUCH, Touch, _touch),
     (kv_pb2.PUT_CONDITIONAL, Conditional, _conditional),
+    (kv_pb2.PUT_JOIN, Join, _join),
 )
 """Each write operation's flags, its type, and how it is built from a value and an expiry."""
 
@@ -179,6 +190,10 @@ def decode_puts(
                 _check_entry_flags(flags, collection)
             if (build := _BUILDERS.get(flags & _WRITE_FLAGS)) is None:
                 raise InvalidOperation(f"a write cannot combine the flags {flags & _WRITE_FLAGS}")
+            if is_forwarded and collection:
+                key = MemberKey(key)
+            elif build is _join and not is_forwarded:
+                raise InvalidOperation(f"flags {flags} are reserved for nodes")
             is_final = is_forwarded and not flags & _CONDITIONAL
             operation = build(value, requested_expiry(expires_ms) if is_final else expires_ms)
             if spaces[space].flushed and not generation and type(operation) is Increment:

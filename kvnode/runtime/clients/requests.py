@@ -27,6 +27,8 @@ class Read(NamedTuple):
     context: bytes = b""
     """From an earlier read or write of the key. The result is at least as recent."""
     explain: bool = False
+    with_header: bool = False
+    """Whether to return a typed key's header in `detail`, instead of a wrong-type error."""
 
 
 class Write(NamedTuple):

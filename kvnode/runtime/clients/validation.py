@@ -52,6 +52,7 @@ from kvnode.runtime.clients.requests import Read
 from kvproto.expiry import NEVER
 from kvproto.parts import is_part_key
 from kvproto.timestamps import LOGICAL_BITS
+from kvproto.typed_keys import MEMBER_MARK, MemberKey
 
 Op = TypeVar("Op", ClientGet, ClientWrite)
 
@@ -113,7 +114,9 @@ class Validator:
             op_id, self.keyspace(request.keyspace), request.key, request.collection, request.r,
             self.deadline(timeout_ms), request.context, b"", request.explain, 0,
         )  # fmt: skip
-        return self.require_permission(get)
+        return self.require_permission(
+            get._replace(with_header=True) if request.with_header else get
+        )
 
     def build_get(
         self, op_id: int, keyspace: Keyspace, key: bytes, collection: bytes, r: int,
@@ -135,7 +138,7 @@ class Validator:
                 raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, stored_key, keyspace, r or keyspace.r, deadline_us, seen, watermark, explain,
-            direct_epoch, context,
+            direct_epoch, context, False,
         ))  # fmt: skip
 
     def build_write(
@@ -181,6 +184,18 @@ class Validator:
             op_id, stored_key, keyspace, w or keyspace.w, deadline_us, seen, write_id, timestamp,
             operation, None,
         ))  # fmt: skip
+
+    def require_timely(self, timestamp: int, now_ms: int) -> None:
+        """Refuse a member whose timestamp is so old that the cleanup job may have passed it.
+
+        Raises:
+            InvalidOperation: The write is too late.
+        """
+        if (
+            now_ms - (timestamp >> LOGICAL_BITS)
+            > self._limits.max_skew_ms + self._limits.timeout_ms
+        ):
+            raise InvalidOperation("the command was delayed for too long", ErrorCode.TIMEOUT)
 
     def authorize(self, ops: list[Op], failures: list[Failure]) -> list[Op]:
         """Return the operations that the caller may run, and add a failure for each other one."""
@@ -244,12 +259,14 @@ def storage_key(keyspace: Keyspace, key: bytes, collection: bytes) -> StorageKey
     """Return the storage key of a plain key or, if `collection` is not empty, of an entry.
 
     Raises:
-        InvalidOperation: The key is empty or too long.
+        InvalidOperation: The key is empty, too long or reserved.
     """
     if not 1 <= len(key) <= KEY_BYTES_MAX:
         raise InvalidOperation(f"key must be 1 to {KEY_BYTES_MAX:,} bytes, got {len(key):,}")
     if not collection:
         return encode_key(keyspace.name, key, generation=keyspace.generation)
+    if not key[0] and key.startswith(MEMBER_MARK) and type(key) is not MemberKey:
+        raise InvalidOperation(r"entry keys that begin with '\x00kvnode.m\x00' are reserved")
     if (size := len(collection) + len(key)) > KEY_BYTES_MAX:
         raise InvalidOperation(
             "a collection name and its entry key together must be at most "

@@ -23,12 +23,13 @@ from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.logins import Login
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
-from kvnode.runtime.redis.replies import CommandError, Reply, Status, shown
+from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.spans import with_span
 from kvnode.runtime.redis.stats import UNKNOWN, outcome_of
 from kvnode.runtime.redis.steps import Steps, together
 from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Availability, Command, Order
+from kvnode.runtime.redis.values.headers import retire_if_empty
 
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
@@ -57,7 +58,7 @@ class Call(NamedTuple):
 class Wave:
     """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
 
-    __slots__ = ("_key_count", "_last_uses", "_stages", "calls", "is_full")
+    __slots__ = ("_key_count", "_last_uses", "_members", "_stages", "calls", "is_full")
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -67,6 +68,8 @@ class Wave:
         """For each stage, the positions of its calls."""
         self._last_uses: dict[bytes, tuple[int, Order]] = {}
         """For each key, the last stage that uses it, and how."""
+        self._members: dict[tuple[int, bytes], tuple[Command | None, set[bytes]]] = {}
+        """For a stage and a key, the command of `Order.MEMBERS` and the members that it writes."""
 
     def add(self, call: Call) -> bool:
         """Add a call, unless it must wait for the next wave. Return whether it was added."""
@@ -80,6 +83,8 @@ class Wave:
                 if key in last_uses:
                     used_in, used_as = last_uses[key]
                     must_wait = order is Order.WRITE or order is not used_as
+                    if order is Order.MEMBERS and not must_wait:
+                        must_wait = self._shares_member(used_in, call)
                     stage = max(stage, used_in + must_wait)
             if stage == WAVE_STAGES_MAX:
                 return False
@@ -87,11 +92,19 @@ class Wave:
                 self._stages.append([])
         for key in call.keys:
             last_uses[key] = stage, order
+        if order is Order.MEMBERS:
+            written = self._members.setdefault((stage, call.keys[0]), (call.command, set()))[1]
+            written.update(_members_of(call))
         self._stages[stage].append(len(self.calls))
         self.calls.append(call)
         self._key_count = key_count
         self.is_full = order is Order.ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
         return True
+
+    def _shares_member(self, stage: int, call: Call) -> bool:
+        """Return whether a stage has another command for the call's key, or one of its members."""
+        command, written = self._members[stage, call.keys[0]]
+        return command is not call.command or not written.isdisjoint(_members_of(call))
 
     def run(self, session: Session) -> Steps[list[Reply]]:
         """Run the calls, and return their replies."""
@@ -112,6 +125,11 @@ class Wave:
         return with_span(
             steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
         )
+
+
+def _members_of(call: Call) -> list[bytes]:
+    assert call.command is not None and call.command.members is not None
+    return call.arguments[call.command.members]
 
 
 def prepare(session: Session, arguments: list[bytes]) -> Call:
@@ -167,9 +185,16 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
         return call.reply
     stats, began_ns = session.host.stats, monotonic_ns()
     try:
-        reply: Any = command.handler(session, call.arguments)
-        if type(reply) is GeneratorType:
-            reply = yield from reply
+        try:
+            reply: Any = command.handler(session, call.arguments)
+            if type(reply) is GeneratorType:
+                reply = yield from reply
+        except WrongType:
+            if not (yield from _retire_empty_keys(session, call.keys)):
+                raise
+            reply = command.handler(session, call.arguments)
+            if type(reply) is GeneratorType:
+                reply = yield from reply
     except CommandError as error:
         stats.note(command.name, began_ns, outcome_of(error))
         _note_denial(session, command.name, error)
@@ -182,6 +207,14 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
     stats.note(command.name, began_ns)
     result: Reply = reply
     return result
+
+
+def _retire_empty_keys(session: Session, keys: Sequence[bytes]) -> Steps[bool]:
+    """Make the typed keys without members absent. Return whether there was one."""
+    has_retired = False
+    for key in dict.fromkeys(keys):
+        has_retired |= yield from retire_if_empty(session, key)
+    return has_retired
 
 
 def _find(arguments: list[bytes]) -> Command:

@@ -22,7 +22,7 @@ from kvnode.runtime.redis.steps import AsNode, Steps, Traced
 
 _SMALL_VALUE_BYTES = 4 << 10
 """Values of up to this size do not count towards the limit on the values of running steps."""
-_THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
+THIS_NODE = Caller(ANYBODY, share="the node's Redis commands")
 _REPEATS_MAX = 16
 """The most flushes after which one request is started again."""
 
@@ -93,7 +93,7 @@ class Driver:
             if type(step) is list:
                 self._enqueue(run, step, run.caller)
             elif type(step) is AsNode:
-                self._enqueue(run, step.requests, _THIS_NODE)
+                self._enqueue(run, step.requests, THIS_NODE)
             elif type(step) is Traced:
                 self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
             else:

@@ -18,6 +18,7 @@ _OPERATIONS: Final = {
     Availability.WRITE: "redis_write",
     Availability.READ_AND_WRITE: "redis_write",
     Availability.COUNTER: "redis_write",
+    Availability.MERGE: "redis_write",
     Availability.MAJORITY: "redis_write",
     # Health checks and handshakes would dilute the error rate, and hide the latency of real work.
     Availability.LOCAL: None,

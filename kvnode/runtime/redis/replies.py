@@ -40,6 +40,10 @@ class Members(list[Any]):
     """An unordered collection. RESP 3 sends it as a set."""
 
 
+class Pairs(list[tuple[Any, Any]]):
+    """Pairs, such as members with their scores. RESP 2 sends them as one flat array."""
+
+
 class Push(list[Any]):
     """A message that is not the reply to a command. RESP 2 sends it as an array."""
 
@@ -68,6 +72,16 @@ class CommandError(Exception):
     def __init__(self, message: str, code: str = "ERR", cause: ErrorCode | None = None) -> None:
         super().__init__(f"{code} {message}")
         self.code, self.cause = code, cause
+
+
+class WrongType(CommandError):
+    """The key has another type. A command must raise this before it has had any effect.
+
+    Dispatch runs the command again if the key turns out to be a typed key without members.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("Operation against a key holding the wrong kind of value", "WRONGTYPE")
 
 
 Reply: TypeAlias = (
@@ -110,6 +124,8 @@ def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
         )
     elif kind is Encoded:
         out += reply
+    elif kind is Pairs and protocol == 2:
+        encode([each for pair in reply for each in pair], protocol, out)
     elif kind is dict:
         out.append(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
         for pair in reply.items():

@@ -19,13 +19,16 @@ from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.redis.connection import RedisConnection, Shared
 from kvnode.runtime.redis.discovery import Discovery
-from kvnode.runtime.redis.driver import Driver
+from kvnode.runtime.redis.driver import THIS_NODE, Driver
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import EVERYBODY, NOBODY, Callers, Login
 from kvnode.runtime.redis.metrics import new_stats
 from kvnode.runtime.redis.rejections import TOO_MANY_CLIENTS, error_line
+from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session
 from kvnode.runtime.redis.spans import BeginTrace
+from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.typed.sweeper import Sweeper
 from kvnode.runtime.sockets import host_of, keep_alive
 
 log = logging.getLogger(__name__)
@@ -89,10 +92,14 @@ class RedisService:
             gate=gate,
             keyspaces=keyspaces,
             wall_ms=wall_ms,
+            clock=executor.clock,
+            why_closed=why_closed,
+            spawn=self._spawn,
             on_bug=self._on_bug,
             stats=new_stats(latencies or Latencies()),
             begin_trace=begin_trace,
         )
+        self.sweeper = Sweeper(self.host)
 
     @property
     def is_idle(self) -> bool:
@@ -140,11 +147,12 @@ class RedisService:
             session.client.close()
 
     async def watch(self) -> None:
-        """Send clients away whenever this node can no longer serve them."""
+        """Send clients away whenever this node can no longer serve them, and start sweeps."""
         while True:
             await asyncio.sleep(_POLL_S)
             self.check()
             self.host.discovery.check(self.end_connections)
+            self.sweeper.poll()
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
@@ -181,6 +189,17 @@ class RedisService:
         del self.host.sessions[connection.session.id]
         self.host.broker.unsubscribe_all(connection.session)
         on_closed()
+
+    def _spawn(self, steps: Steps[None]) -> None:
+        self._driver.run(self._guarded(steps), THIS_NODE, lambda _: None)
+
+    def _guarded(self, steps: Steps[None]) -> Steps[None]:
+        try:
+            yield from steps
+        except CommandError as error:
+            log.debug("redis_background_work_failed why=%s", error)
+        except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
+            self._on_bug("in the background", bug)
 
     def _on_bug(self, name: str, bug: Exception) -> None:
         log.error("redis_command_failed command=%s", name, exc_info=bug)

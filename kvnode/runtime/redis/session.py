@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from random import Random
 from time import monotonic
 from typing import Protocol
 
@@ -12,10 +13,12 @@ from kvnode.core.node import Node
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import User
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.clients.requests import Caller
 from kvnode.runtime.redis.broker import Broker, Output
 from kvnode.runtime.redis.discovery import Discovery
+from kvnode.runtime.redis.driver import THIS_NODE
 from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import NOBODY, Login
@@ -23,6 +26,7 @@ from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.stats import CommandStats
+from kvnode.runtime.redis.steps import Steps
 
 
 @dataclass(slots=True)
@@ -45,6 +49,13 @@ class Host:
     """Authenticates users. It is None in a cluster without certificates."""
     keyspaces: KeyspaceChanges
     wall_ms: Callable[[], int]
+    clock: HybridClock
+    """Issues the timestamps of members."""
+    why_closed: Callable[[], str]
+    """Returns why the node rejects all requests, or "" if it accepts them."""
+    spawn: Callable[[Steps[None]], None]
+    """Runs a generator in the background, with all permissions."""
+    random: Random = field(default_factory=Random)
     on_bug: Callable[[str, Exception], None]
     """Reports an unexpected exception in the command with this name."""
     key_queues: KeyQueues = field(default_factory=KeyQueues)
@@ -90,6 +101,27 @@ class Client(Output, Protocol):
         """Close the connection once the commands that are running have been answered."""
 
 
+class NoConnection:
+    """The `Client` of a session that has no connection, such as that of a background job."""
+
+    is_closing = False
+    address = local_address = ""
+    opened_at = active_at = 0.0
+    input_bytes = unsent_bytes = 0
+
+    def hold(self, size: int) -> None:
+        """Do nothing, because the limits on connections do not apply."""
+
+    def push(self, data: bytes) -> None:
+        """Drop a message, because nobody could read it."""
+
+    def close(self) -> None:
+        """Note that no further command should begin."""
+        self.is_closing = True
+
+    abort = close
+
+
 @dataclass(slots=True)
 class Transaction:
     """The commands that a connection has queued since MULTI."""
@@ -123,6 +155,8 @@ class Session:
     transaction: Transaction | None = None
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
+    may_block: bool = True
+    """Whether commands such as BLPOP wait. They do not inside a transaction or a script."""
 
     def become(self, caller: Caller) -> None:
         """Run the following commands as another caller."""
@@ -137,3 +171,11 @@ class Session:
         if (user := self.caller.principal.find()) is None:
             raise CommandError("the user was removed after this connection was opened", "NOAUTH")
         return user
+
+
+def node_session(host: Host, keyspace: str) -> Session:
+    """Return a session with all rights, for the node's own work in a keyspace."""
+    return Session(
+        id=0, host=host, client=NoConnection(), caller=THIS_NODE, is_authenticated=True,
+        keyspace=keyspace,
+    )  # fmt: skip

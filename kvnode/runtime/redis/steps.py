@@ -14,13 +14,15 @@ batch of the executor, without a task for each.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Sequence
+import asyncio
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.clients.requests import Request
-from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvproto.traces import Trace
+from kvproto.typed_keys import WRONG_TYPE
 
 T = TypeVar("T")
 
@@ -59,6 +61,8 @@ def error_of(failure: Failure) -> CommandError:
     """Return the error reply for a failed request."""
     if failure.outcome is Outcome.UNCERTAIN:
         return CommandError(failure.message, "UNCERTAIN")
+    if failure.message.startswith(WRONG_TYPE):
+        return WrongType()
     return CommandError(failure.message, _ERROR_CODES.get(failure.code, "ERR"), failure.code)
 
 
@@ -74,8 +78,12 @@ def execute(request: Request) -> Steps[Any]:
     return response
 
 
-def read_all(requests: Sequence[Request]) -> Steps[list[Any]]:
+def read_all(
+    requests: Sequence[Request], keep: Callable[[Any], Any] | None = None
+) -> Steps[list[Any]]:
     """Run any number of requests that change nothing, and return their results.
+
+    `keep` reduces each result to the part that the caller needs.
 
     Raises:
         CommandError: A request failed.
@@ -86,7 +94,7 @@ def read_all(requests: Sequence[Request]) -> Steps[list[Any]]:
         for response in responses:
             if isinstance(response, Failure):
                 raise error_of(response)
-        results += responses
+        results += responses if keep is None else map(keep, responses)
     return results
 
 
@@ -114,6 +122,26 @@ def wait(work: Coroutine[Any, Any, T]) -> Steps[T]:
     """Run a coroutine in a task, with the command's caller as `CALLER`, and return its result."""
     result: T = yield work
     return result
+
+
+def sleep(seconds: float) -> Steps[None]:
+    """Wait for some time. With 0, only let the other connections run."""
+    return wait(asyncio.sleep(seconds))
+
+
+def as_node(command: Steps[T]) -> Steps[T]:
+    """Run a generator's requests with all permissions, and return its result."""
+    try:
+        step = next(command)
+        while True:
+            step = yield from _pass_on(
+                AsNode(step) if step and type(step) is list else step, command
+            )
+    except (StopIteration, _Returned) as done:
+        result: T = done.value
+        return result
+    finally:
+        command.close()
 
 
 def together(commands: Sequence[Steps[T]]) -> Steps[list[T]]:

@@ -11,6 +11,7 @@ from enum import Enum, Flag, auto
 from typing import Final, NamedTuple, TypeVar
 
 from kvnode.core.users.rights import Role
+from kvnode.runtime.redis.arguments import integer_or_none
 from kvnode.runtime.redis.replies import Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
@@ -27,6 +28,8 @@ class Order(Enum):
     """All commands that do not write its keys."""
     ADD = auto()
     """Those on other keys, and other commands of this kind, which the executor keeps in order."""
+    MEMBERS = auto()
+    """Those on other keys, and the same command on other members (`Command.members`)."""
     WRITE = auto()
     """Only those on other keys."""
     ALONE = auto()
@@ -41,6 +44,7 @@ class Availability(Enum):
     WRITE = "Works on both sides, as a put does. The later write wins."
     READ_AND_WRITE = "Needs r replicas. The later write wins."
     COUNTER = "Works on both sides, and the increments add up."
+    MERGE = "Works on both sides, wherever one replica and a write quorum are reachable."
     MAJORITY = "Needs a majority of the key's replicas."
     ALL_PARTITIONS = "Needs r replicas of every partition."
     MEMBERS = "Needs a majority of the cluster's nodes."
@@ -65,10 +69,24 @@ class Keys(NamedTuple):
     last: int = 0
     """The position of the last key, or -1 for the last argument."""
     step: int = 0
+    find: Callable[[list[bytes]], list[bytes]] | None = None
+    """Returns the keys if other arguments decide where they are. It must not raise."""
 
     def of(self, arguments: list[bytes]) -> list[bytes]:
         """Return the keys among a command's arguments."""
+        if self.find is not None:
+            return self.find(arguments)
         return arguments[self.first : self.last + 1 or None : self.step] if self.first else []
+
+
+def counted_keys(at: int, *, with_first: bool = False) -> Keys:
+    """Return the keys that follow their number at position `at`, and perhaps the first argument."""
+
+    def find(arguments: list[bytes]) -> list[bytes]:
+        count = max(0, integer_or_none(arguments[at]) or 0)
+        return arguments[1 : 1 + with_first] + arguments[at + 1 : at + 1 + count]
+
+    return Keys(1, 1, 1, find) if with_first else Keys(find=find)
 
 
 NO_KEYS: Final = Keys()
@@ -96,6 +114,8 @@ class Command:
     """The roles that the caller needs for each of the keys."""
     order: Order | Callable[[list[bytes]], Order]
     """A function of the arguments, if options change the order."""
+    members: slice | None
+    """With `Order.MEMBERS`, the arguments that name the members which the command writes."""
     allowed: Allowed
     availability: Availability
     differences: str
@@ -115,6 +135,7 @@ def command(
     keys: Keys = NO_KEYS,
     roles: tuple[Role, ...] = (),
     order: Order | Callable[[list[bytes]], Order] = Order.ALONE,
+    members: slice | None = None,
     allowed: Allowed = Allowed.NORMALLY,
     availability: Availability = Availability.LOCAL,
     differences: str = "",
@@ -127,7 +148,7 @@ def command(
         assert (second or first) not in table, f"{name} is defined twice"
         table[second or first] = Command(
             name=name, handler=handler, arity=arity, keys=keys, roles=roles, order=order,
-            allowed=allowed, availability=availability, differences=differences,
+            members=members, allowed=allowed, availability=availability, differences=differences,
         )  # fmt: skip
         return handler
 

@@ -16,10 +16,14 @@ of the counter remains as an ordinary sibling, and acts as a base. A state is en
     base:   u64 timestamp | 16 write id | u64 expires ms | u64 touch timestamp | u32 bytes | value
     cut:    u64 horizon | i128 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
     totals: the same layout as the cut
+    header: only if the key has been a typed key (kvnode.core.versions.types.header)
 
 Integers are little-endian. Writer ids are ordered by the time at which they end. Writers below the
 *horizon* have ended, and `folded` is the sum of their totals
 (kvnode.core.versions.types.counter_cleanup).
+
+While the header was created after the last put or delete, it hides the base and the totals. The
+key is then a typed key, or absent.
 
 Invariants:
 - `merge` is commutative, associative and idempotent.
@@ -39,8 +43,11 @@ from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
 from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
+from kvnode.core.versions.types.header import Header, cleared_by
 from kvproto.counter_writers import WRITER_ID
+from kvproto.typed_keys import TYPED_MARK
 
 FORMAT = 1
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8
@@ -131,6 +138,7 @@ class CounterBase(NamedTuple):
 
 
 _NO_BASE = CounterBase(0, bytes(16), None)
+_NO_HEADER = Header()
 
 
 class CounterState(NamedTuple):
@@ -138,14 +146,35 @@ class CounterState(NamedTuple):
 
     base: CounterBase | None = None
     totals: WriterTotals = NO_TOTALS
+    header: Header | None = None
+    """Set once the key has been a typed key. Its `created` is never 0."""
+
+    def full_header(self) -> Header:
+        """Return the key's header, in which the last put or delete has raised the watermark."""
+        header, cleared = self.header or _NO_HEADER, cleared_by(self.base.stamp if self.base else 0)
+        return header._replace(cleared=cleared) if cleared > header.cleared else header
+
+    def ruling_header(self) -> Header | None:
+        """Return the full header if it is newer than the last put or delete, and otherwise None."""
+        header = self.header
+        if header is None or (self.base and cleared_by(self.base.stamp) >= header.created):
+            return None
+        return self.full_header()
+
+    def sweep_due(self) -> int | None:
+        """Return the cutoff from which the key's members need a sweep, or None for never."""
+        return None if self.header is None else self.full_header().sweep_due()
 
     def value(self, now_ms: int) -> bytes | None:
         """Return the value that a read of the counter sees.
 
         The result is the count in decimal digits, or None if the counter is deleted or expired. If
         the last put wrote something other than a number, or nothing was added since, the result is
-        that put's value.
+        that put's value. The value of a typed key is `TYPED_MARK` and its type.
         """
+        if self.header is not None and (header := self.ruling_header()) is not None:
+            key_type = header.type_at(now_ms)
+            return None if key_type is None else TYPED_MARK + key_type.letter
         base = self.base
         if base is None:
             return b"%d" % self.number()
@@ -206,7 +235,7 @@ class CounterState(NamedTuple):
             )
         if known is not None and known.number >= total.number:
             return self
-        return CounterState(base, totals._replace(of={**totals.of, writer: total}))
+        return CounterState(base, totals._replace(of={**totals.of, writer: total}), self.header)
 
     def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete that resets all increments in this state."""
@@ -216,10 +245,12 @@ class CounterState(NamedTuple):
         """Return the state after a touch (a TTL update), which is ignored if a put or touch with a
         later timestamp has been applied.
         """
+        if (header := self.ruling_header()) is not None:
+            return self._replace(header=header.touch(stamp, expires_ms))
         base = self.base or _NO_BASE
         if max(base.stamp, base.touched) >= stamp:
             return self
-        return CounterState(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
+        return self._replace(base=base._replace(expires_ms=expires_ms, touched=stamp))
 
     def fold(self, horizon: int) -> CounterState:
         """Return the state with the totals of all writers with ids below `horizon` replaced by one
@@ -230,12 +261,15 @@ class CounterState(NamedTuple):
         base = self.base
         if base is not None and base.cut is not None:
             base = base._replace(cut=self.cut().fold(horizon), is_sure=True)
-        return CounterState(base, self.totals.fold(horizon))
+        return CounterState(base, self.totals.fold(horizon), self.header)
 
 
 def merge(left: CounterState, right: CounterState) -> CounterState:
     """Merge two counter states (the CRDT join)."""
-    return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
+    header = left.header or right.header
+    if left.header is not None and right.header is not None:
+        header = headers.merge(left.header, right.header)
+    return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals), header)
 
 
 def encode(state: CounterState) -> bytes:
@@ -250,7 +284,10 @@ def encode(state: CounterState) -> bytes:
         parts += (put, value)
         parts += () if base.cut is None else (_pack(base.cut),)
     parts[0] = _HEAD.pack(FORMAT, has)
-    return b"".join((*parts, _pack(state.totals)))
+    parts.append(_pack(state.totals))
+    if state.header is not None:
+        parts.append(headers.encode(state.header))
+    return b"".join(parts)
 
 
 @lru_cache(maxsize=_DECODED_MAX)
@@ -267,7 +304,8 @@ def decode(data: bytes) -> CounterState:
         if has & _CUT:
             cut, at = _unpack(data, at)
         base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
-    return CounterState(base, _unpack(data, at)[0])
+    totals, at = _unpack(data, at)
+    return CounterState(base, totals, headers.decode(data, at) if at < len(data) else None)
 
 
 def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase | None:
@@ -359,12 +397,19 @@ class Counter(Crdt[CounterState]):
 
     def value(self, state: CounterState, now_ms: int) -> tuple[bytes | None, int]:
         """Return the counter's value (None if absent), and its expiry in ms (0 for none)."""
+        if state.header is not None and (header := state.ruling_header()) is not None:
+            return state.value(now_ms), header.expiry
         return state.value(now_ms), state.base.expires_ms if state.base else 0
 
     def is_tombstone(self, state: CounterState) -> bool:
-        """Return whether the counter is deleted, and has no writers, folded sum or expiry."""
-        base, totals = state
+        """Return whether the counter is deleted, and has no writers, folded sum or expiry.
+
+        The members of a former typed key must also have been swept.
+        """
+        base, totals, header = state
         if totals.of or totals.folded or base is None:
+            return False
+        if header is not None and (state.ruling_header() or state.sweep_due()):
             return False
         return not base.expires_ms and state.value(0) is None
 

@@ -10,6 +10,9 @@ otherwise bring its whole total back. A writer's id says when the writer ends
   without writers, sum or expiry. It adds nothing to a counter that starts again under the same key,
   so each replica can purge it independently.
 
+A former typed key is closed in the same way, once its members have been swept
+(kvnode.runtime.redis.typed.sweeps).
+
 Invariants:
 - The result includes (dominates) the state from which it was computed.
 - The result depends only on that state and the cutoff. Two results with the same horizon have the
@@ -32,11 +35,16 @@ from kvnode.core.versions.types.counter import (
     CounterState,
     WriterTotals,
 )
+from kvnode.core.versions.types.header import cleared_by
 from kvproto.counter_writers import writer_end_ms
 
 
 def gone_at(state: CounterState) -> int | None:
     """Return when a counter was deleted or expires, in ms since 1970, or None if it stays."""
+    if state.sweep_due() is not None:
+        return None
+    if (header := state.ruling_header()) is not None:
+        return None if header.type_at(0) else wall_ms(Timestamp(header.changed(0)))
     base = state.base
     if base is None:
         return None
@@ -70,6 +78,8 @@ def cleanup_due(state: CounterState) -> int | None:
     A counter with few writers is not folded, because that would save less than it costs.
     """
     times, writers = [], state.totals.of
+    if (at := state.sweep_due()) is not None:
+        times.append(at)
     if (at := closable_at(state)) is not None:
         times.append(at)
     if len(writers) >= COUNTER_WRITERS_KEPT:
@@ -97,15 +107,18 @@ def cleaned(state: CounterState, cutoff_ms: int) -> CounterState | None:
 
 def closed(state: CounterState) -> CounterState:
     """Return the tombstone for a deleted or expired counter whose writers have all ended."""
-    base, totals = state.base, state.totals
-    assert base is not None
+    base, totals, header = state
+    stamp, touched = (base.stamp, base.touched) if base else (0, 0)
+    if header is not None:
+        # The header stops ruling, so that it does not hide a counter that starts afresh.
+        stamp = max(stamp, header.created)
+        header = header._replace(swept=max(header.swept, cleared_by(stamp)))
     # The horizon exceeds that of any fold of the same writers, so the sum 0 wins a merge.
     nothing = WriterTotals({}, max([totals.horizon, *(writer + 1 for writer in totals.of)]) + 1)
     # The new base wins against the old one, but loses to any put or restart that replaces that.
-    touched = max(base.stamp, base.touched) + 1
-    return CounterState(
-        CounterBase(base.stamp, CLOSED_ID, None, 0, nothing, is_sure=True, touched=touched), nothing
-    )
+    touched = max(stamp, touched) + 1
+    base = CounterBase(stamp, CLOSED_ID, None, 0, nothing, is_sure=True, touched=touched)
+    return CounterState(base, nothing, header)
 
 
 def _witness(state: CounterState) -> int | None:

@@ -64,6 +64,17 @@ def cleaned(record: Record, cutoff_ms: int) -> EncodedState | None:
     return None if rule is None else rule.clean(record.versions, cutoff_ms)
 
 
+def has_header(record: Record) -> bool:
+    """Return whether a record is that of a typed key, or of a key that has been one."""
+    return type_of(record) is COUNTER and COUNTER.state_of(record.versions).header is not None
+
+
+def needs_sweep(record: Record, cutoff_ms: int) -> bool:
+    """Return whether a record has a header whose members are due for a sweep at the cutoff."""
+    due = COUNTER.state_of(record.versions).sweep_due() if type_of(record) is COUNTER else None
+    return due is not None and due <= cutoff_ms
+
+
 def without_replaced_tombstones(record: Record, now_ms: int) -> Record:
     """Return a record without its CRDT versions, if those are all tombstones and the key has an
     ordinary value again. Another replica has then purged the tombstones already.

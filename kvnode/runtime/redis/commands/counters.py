@@ -17,7 +17,7 @@ from kvnode.runtime.redis.steps import Steps, error_of, execute
 from kvnode.runtime.redis.table import ONE_KEY, READS_AND_WRITES, Availability, Order, command
 from kvnode.runtime.redis.values import floats
 from kvnode.runtime.redis.values.access import checked
-from kvnode.runtime.redis.values.rewrites import rewrite
+from kvnode.runtime.redis.values.rewrites import Target, rewrite
 from kvnode.runtime.redis.values.stored import Update, decode, length_of, read_range, store
 from kvproto.counter_writers import TOTAL_MAX
 
@@ -95,7 +95,7 @@ def incrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         total = floats.add((yield from read_range(session, key, value, 0, length)), arguments[2])
         return (yield from store(session, key, total, keeps_ttl=True))
 
-    yield from rewrite(session, key, plan)
+    yield from rewrite(session, Target(key), plan)
     return total
 
 

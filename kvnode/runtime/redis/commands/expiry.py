@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from kvnode.core.users.rights import Role
 from kvnode.core.writes.put import Delete
-from kvnode.core.writes.touch import NO_SUCH_KEY, Touch
-from kvnode.runtime.clients.requests import Read, Write
+from kvnode.core.writes.touch import NO_SUCH_KEY, TYPED_KEY, Touch
+from kvnode.runtime.clients.requests import Write
 from kvnode.runtime.redis.arguments import INT64_MAX, INT64_MIN
 from kvnode.runtime.redis.replies import CommandError, Reply, shown
 from kvnode.runtime.redis.session import Session
@@ -22,7 +22,8 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.values import times
-from kvnode.runtime.redis.values.access import checked, expiries_of, require
+from kvnode.runtime.redis.values.access import checked, require
+from kvnode.runtime.redis.values.headers import find_keys, retire_if_empty
 from kvproto.expiry import NEVER, stored_expiry
 
 _AS_EXPIRE = "The differences of EXPIRE apply."
@@ -78,7 +79,8 @@ def pexpireat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def persist(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove a key's TTL."""
     key = checked(arguments[1])
-    if not stored_expiry((yield from expiries_of(session, [key])).get(key, 0)):
+    found = (yield from find_keys(session, [key])).get(key)
+    if found is None or not stored_expiry(found.expires_ms):
         return 0
     return (yield from _touch(session, key, NEVER))
 
@@ -108,8 +110,7 @@ def pexpiretime(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _get_expiry(session: Session, key: bytes, unit: times.Unit) -> Steps[Reply]:
-    found = yield from execute(Read(session.keyspace, checked(key)))
-    if found.value is None:
+    if (found := (yield from find_keys(session, [checked(key)])).get(key)) is None:
         return -2
     if not (expires_ms := min(stored_expiry(found.expires_ms), INT64_MAX)):
         return -1
@@ -124,8 +125,8 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
     if options:
         require(session, Role.READ, key)
     if options or expires_ms <= now_ms:
-        old = (yield from expiries_of(session, [key])).get(key)
-        if old is None or not _allows(options, stored_expiry(old), expires_ms):
+        old = (yield from find_keys(session, [key])).get(key)
+        if old is None or not _allows(options, stored_expiry(old.expires_ms), expires_ms):
             return 0
     if expires_ms > now_ms:
         return (yield from _touch(session, key, expires_ms))
@@ -135,6 +136,8 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
 
 def _touch(session: Session, key: bytes, expires_ms: int) -> Steps[int]:
     result = yield from execute(Write(session.keyspace, key, Touch(expires_ms)))
+    if result.number == TYPED_KEY and (yield from retire_if_empty(session, key)):
+        return 0
     return int(result.number != NO_SUCH_KEY.number)
 
 

@@ -15,6 +15,7 @@ from kvnode.runtime.redis.replies import CommandError, Members, Reply, Status
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.table import (
     COMMANDS,
+    NO_KEYS,
     SUBCOMMANDS,
     Allowed,
     Availability,
@@ -173,7 +174,7 @@ def _with_keys(arguments: list[bytes]) -> Command:
         name += b"|" + arguments[1].upper()
     if (found := _own(name)) is None:
         raise CommandError("Invalid command specified")
-    if not found.keys.first:
+    if found.keys == NO_KEYS:
         raise CommandError("The command has no key arguments")
     if len(arguments) != found.arity and not len(arguments) >= -found.arity > 0:
         raise CommandError("Invalid number of arguments specified for command")
@@ -220,7 +221,7 @@ def _key_flags(each: Command) -> Members:
 
 
 def _key_specification(each: Command) -> dict[str, Any]:
-    first, last, step = each.keys
+    first, last, step, _ = each.keys
     return {
         "flags": _key_flags(each),
         "begin_search": {"type": "index", "spec": {"index": first}},
@@ -237,7 +238,7 @@ def _info(name: bytes) -> list[Any]:
         name.lower(),
         own.arity if own else -2,
         _statuses(_flags(name)),
-        *(own.keys if own else (0, 0, 0)),
+        *(own.keys[:3] if own else (0, 0, 0)),
         _statuses(_categories(name)),
         Members(),
         Members([_key_specification(own)] if own and own.keys.first else []),
@@ -261,7 +262,7 @@ def _docs(name: bytes) -> dict[str, Any]:
 def _arguments(each: Command) -> list[dict[str, Any]]:
     """Return the arguments as far as the table knows them, for the hints of redis-cli."""
     places = range(len(each.name.split()), abs(each.arity))
-    keys = each.keys.of([b"%d" % place for place in range(abs(each.arity))])
+    keys = each.keys._replace(find=None).of([b"%d" % place for place in range(abs(each.arity))])
     arguments: list[dict[str, Any]] = [
         {"name": "key", "type": "key", "key_spec_index": 0}
         if b"%d" % place in keys

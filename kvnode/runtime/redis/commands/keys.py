@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
 
 from kvnode.core.messages import GetResult
 from kvnode.core.writes.put import Delete
@@ -25,13 +26,25 @@ from kvnode.runtime.redis.table import (
     Order,
     command,
 )
-from kvnode.runtime.redis.values.access import checked, distinct, expiries_of, require
+from kvnode.runtime.redis.values.access import checked, distinct, require
+from kvnode.runtime.redis.values.headers import find_keys
 from kvnode.runtime.redis.values.rewrites import write_if
 from kvnode.runtime.redis.values.stored import content, store
 from kvproto.conditional import Condition
 from kvproto.expiry import requested_expiry
+from kvproto.typed_keys import KeyType
 
-_STRING, _NONE = Status("string"), Status("none")
+TYPE_NAMES: Final = {
+    None: Status("string"),
+    KeyType.HASH: Status("hash"),
+    KeyType.HYPERLOGLOG: Status("string"),
+    KeyType.LIST: Status("list"),
+    KeyType.SET: Status("set"),
+    KeyType.SORTED_SET: Status("zset"),
+    KeyType.STREAM: Status("stream"),
+}
+"""Redis's name of each type."""
+_NONE = Status("none")
 
 
 def _deletes(name: str) -> Callable[[Handler], Handler]:
@@ -50,7 +63,7 @@ def _deletes(name: str) -> Callable[[Handler], Handler]:
 def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete keys, and return how many of them existed."""
     keys = distinct(arguments[1:])
-    found = yield from expiries_of(session, keys)
+    found = yield from find_keys(session, keys)
     # A key that seems absent gets a tombstone too, because its value may still be in a hint.
     yield from write_all([Write(session.keyspace, key, Delete()) for key in keys])
     return len(found)
@@ -63,17 +76,18 @@ def delete(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command("EXISTS", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ)
 def exists(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return how many of the given keys exist."""
-    found = yield from expiries_of(session, distinct(arguments[1:]))
+    found = yield from find_keys(session, distinct(arguments[1:]))
     return sum([key in found for key in arguments[1:]])
 
 
 @command(
     "TYPE", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="The type is always `string`. Redis commands do not see kvnode's collections.",
+    differences="Redis commands do not see kvnode's collections.",
 )  # fmt: skip
 def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the type of a key's value."""
-    return _STRING if (yield from expiries_of(session, [checked(arguments[1])])) else _NONE
+    found = (yield from find_keys(session, [checked(arguments[1])])).get(arguments[1])
+    return _NONE if found is None else TYPE_NAMES[found.key_type]
 
 
 @command(

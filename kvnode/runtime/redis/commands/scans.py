@@ -21,17 +21,18 @@ from typing import Final
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import Failure
-from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.users.rights import Role
 from kvnode.runtime.access.principals import denial
 from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.arguments import integer, syntax_error
+from kvnode.runtime.redis.commands.keys import TYPE_NAMES
 from kvnode.runtime.redis.patterns import Pattern, literal_prefix
-from kvnode.runtime.redis.replies import CommandError, Reply
+from kvnode.runtime.redis.replies import CommandError, Reply, shown
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import AsNode, Steps, error_of, wait
 from kvnode.runtime.redis.table import Availability, command
+from kvnode.runtime.redis.values.headers import find_keys
 
 KEYS_MAX = 100_000
 """The most keys in a reply of KEYS."""
@@ -61,8 +62,10 @@ class _Listing:
     If the keyspace is flushed meanwhile, the listing ends as it would have at that moment: empty.
     """
 
-    def __init__(self, session: Session, prefix: bytes = b"", start: int = 0) -> None:
-        self._session = session
+    def __init__(
+        self, session: Session, prefix: bytes = b"", start: int = 0, type_name: str | None = None
+    ) -> None:
+        self._session, self._type = session, type_name
         self._generation = self._current_generation()
         self._prefixes = _readable_prefixes(session, prefix)
         self._request = ScanRequest(
@@ -77,23 +80,23 @@ class _Listing:
 
     def read(self, limit: int = 0) -> Steps[list[tuple[int, bytes]]]:
         """Return the next keys, each after its position. They may be few or none."""
-        if (page := (yield from self._next_page(ScanDetail.KEYS, limit))) is None:
+        if (page := (yield from self._next_page(limit))) is None:
             return []
+        rows = {
+            key: row
+            for key, row in zip(page.keys, page.rows, strict=True)
+            if key.startswith(self._prefixes) and self._type in (None, TYPE_NAMES[row.key_type])
+        }
+        typed = [key for key, row in rows.items() if row.key_type is not None]
+        existing = yield from find_keys(self._session, typed)
         return [
             (int.from_bytes(row.key[:8]) >> _SHIFT, key)
-            for key, row in zip(page.keys, page.rows, strict=True)
-            if key.startswith(self._prefixes)
+            for key, row in rows.items()
+            if row.key_type is None or key in existing
         ]
 
-    def count(self) -> Steps[int]:
-        """Read past the next keys, and return their number."""
-        if len(self._prefixes) > 1:
-            return len((yield from self.read()))
-        page = yield from self._next_page(ScanDetail.COUNT, 0)
-        return 0 if page is None else page.total
-
-    def _next_page(self, what: ScanDetail, limit: int) -> Steps[ScanResult | None]:
-        requests: list[Request] = [self._request._replace(what=what, limit=limit)]
+    def _next_page(self, limit: int) -> Steps[ScanResult | None]:
+        requests: list[Request] = [self._request._replace(limit=limit)]
         # One scan covers several prefixes only if it also passes keys that the user may not read.
         (page,) = yield (AsNode(requests) if len(self._prefixes) > 1 else requests)
         if self._current_generation() not in (self._generation, None):
@@ -124,8 +127,8 @@ def scan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         raise CommandError("invalid cursor")
     pattern, count, kind = _scan_options(arguments[2:])
     matcher = _Matcher(pattern)
-    listing = _Listing(session, literal_prefix(pattern), start)
-    if kind != b"string":
+    listing = _Listing(session, literal_prefix(pattern), start, kind)
+    if kind is not None and kind not in TYPE_NAMES.values():
         return [b"0", []]
     cursor, found = yield from _scan_page(listing, start, min(count, PAGE_KEYS))
     return [b"%d" % cursor, (yield from matcher.select(found))]
@@ -164,7 +167,7 @@ def dbsize(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Return the number of keys."""
     listing, total = _Listing(session), 0
     while not listing.is_complete:
-        total += yield from listing.count()
+        total += len((yield from listing.read()))
     return 0 if listing.was_flushed else total
 
 
@@ -184,9 +187,9 @@ def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
     return random.choice(sample[:_SAMPLE])[1] if sample else None
 
 
-def _scan_options(options: list[bytes]) -> tuple[bytes, int, bytes]:
+def _scan_options(options: list[bytes]) -> tuple[bytes, int, str | None]:
     """Return the values of MATCH, COUNT and TYPE."""
-    pattern, count, kind = b"*", _DEFAULT_COUNT, b"string"
+    pattern, count, kind = b"*", _DEFAULT_COUNT, None
     for place in range(0, len(options), 2):
         match [options[place].upper(), *options[place + 1 : place + 2]]:
             case [b"MATCH", value]:
@@ -194,7 +197,7 @@ def _scan_options(options: list[bytes]) -> tuple[bytes, int, bytes]:
             case [b"COUNT", value] if integer(value) > 0:
                 count = int(value)
             case [b"TYPE", value]:
-                kind = value.lower()
+                kind = shown(value).lower()
             case _:
                 raise syntax_error()
     return pattern, count, kind

@@ -27,7 +27,8 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.values.access import checked, distinct, require
-from kvnode.runtime.redis.values.rewrites import holds, rewrite, write_if
+from kvnode.runtime.redis.values.headers import header_read
+from kvnode.runtime.redis.values.rewrites import Target, holds, rewrite, write_if
 from kvnode.runtime.redis.values.stored import (
     Update,
     content,
@@ -41,6 +42,7 @@ from kvnode.runtime.redis.values.times import MILLISECONDS, SECONDS, UNITS, Unit
 from kvproto.conditional import Condition
 from kvproto.expiry import NEVER, stored_expiry
 from kvproto.parts import MARK
+from kvproto.typed_keys import type_in
 
 _CONDITIONS: Final = {b"NX": Condition.ABSENT, b"XX": Condition.PRESENT}
 _DEFAULT_TTL = "In a keyspace with a default TTL, the key gets that TTL."
@@ -90,9 +92,11 @@ def mget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
             if size > session.host.limits.value_bytes:  # They wait for the remaining reads.
                 held.enter_context(reserved(session.host, size))
             keys = arguments[start : start + REQUESTS_PER_STEP]
-            found = yield from read_all([Read(session.keyspace, key) for key in keys])
+            found = yield from read_all([header_read(session, key) for key in keys])
             for key, result in zip(keys, found, strict=True):
-                if (value := result.value) is not None:
+                if type_in(value := result.value) is not None:
+                    value = None
+                elif value is not None:
                     if value.startswith(MARK):
                         value = yield from content(session, key, value)
                     if (size := size + len(value)) > limit:
@@ -345,7 +349,7 @@ def _exchange(session: Session, key: bytes, condition: Condition, update: Update
         old = yield from content(session, key, stored)
         return update if holds(condition, stored) else None
 
-    yield from rewrite(session, key, plan)
+    yield from rewrite(session, Target(key), plan)
     return old
 
 
@@ -365,5 +369,5 @@ def _splice(
         new = b"".join((old[:start].ljust(start, b"\0"), data, old[end:]))
         return (yield from store(session, key, new, keeps_ttl=True))
 
-    yield from rewrite(session, key, plan)
+    yield from rewrite(session, Target(key), plan)
     return length

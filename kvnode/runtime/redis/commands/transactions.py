@@ -42,7 +42,11 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
         raise CommandError("EXEC without MULTI")
     if transaction.has_error:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
-    return (yield from _run(session, transaction))
+    session.may_block = False
+    try:
+        return (yield from _run(session, transaction))
+    finally:
+        session.may_block = True
 
 
 @command("DISCARD", 1, allowed=Allowed.IN_MULTI)

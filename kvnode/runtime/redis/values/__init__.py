@@ -1,1 +1,1 @@
-"""How the string commands read, store and rewrite the values of keys."""
+"""How commands find keys, and read, store and rewrite their values."""

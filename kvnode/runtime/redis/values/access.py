@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import TypeVar
 
 from kvnode.core.constants import KEY_BYTES_MAX
-from kvnode.core.messages import Failure, GetResult
 from kvnode.core.users.rights import Role
 from kvnode.runtime.access.principals import denial
-from kvnode.runtime.clients.requests import Read, Request
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, AsNode, Steps, error_of
+from kvnode.runtime.redis.steps import Steps, as_node
 from kvproto.reserved import HIDDEN_KEY_MARK
+
+T = TypeVar("T")
 
 
 def checked(key: bytes) -> bytes:
@@ -48,29 +49,12 @@ def require(session: Session, role: Role, key: bytes) -> None:
         raise CommandError(denial(user, action), "NOPERM")
 
 
-def expiries_of(session: Session, keys: Sequence[bytes]) -> Steps[dict[bytes, int]]:
-    """Return the stored expiry (0 for none) of each of the keys that exists.
+def for_writer(session: Session, keys: Sequence[bytes], reads: Steps[T]) -> Steps[T]:
+    """Return steps that read keys for a command which needs only the right to write them.
 
-    A caller that may only write the keys can use this too. Like a touch, it learns no values.
-
-    Raises:
-        CommandError: A read failed.
+    The command must not reveal the values that it reads.
     """
-    found = {}
-    for start in range(0, len(keys), REQUESTS_PER_STEP):
-        some = keys[start : start + REQUESTS_PER_STEP]
-        reads: list[Request] = [Read(session.keyspace, key) for key in some]
-        results: list[GetResult | Failure]
-        results = yield reads if _may_read(session, some) else AsNode(reads)
-        for key, result in zip(some, results, strict=True):
-            if isinstance(result, Failure):
-                raise error_of(result)
-            if result.value is not None:
-                found[key] = result.expires_ms
-    return found
-
-
-def _may_read(session: Session, keys: Sequence[bytes]) -> bool:
     if session.host.gate is None or (user := session.caller.principal.find()) is None:
-        return True  # The executor refuses a user that has been removed.
-    return all(user.may(Role.READ, session.keyspace, key) for key in keys)
+        return reads  # The executor refuses a user that has been removed.
+    may_read = all(user.may(Role.READ, session.keyspace, key) for key in keys)
+    return reads if may_read else as_node(reads)

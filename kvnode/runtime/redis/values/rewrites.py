@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
@@ -28,14 +28,16 @@ from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.arguments import integer_or_none
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps, execute, wait
+from kvnode.runtime.redis.steps import Steps, execute, sleep, wait
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import require
+from kvnode.runtime.redis.values.headers import retire_if_empty
 from kvnode.runtime.redis.values.stored import Update, generation_of
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.counter_writers import TOTAL_MAX
 from kvproto.expiry import requested_expiry, stored_expiry
 from kvproto.token import partition_of, token
+from kvproto.typed_keys import type_in
 
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.002, 0.1
 _READ = ConditionalRequest(Action.READ, is_raw=True)
@@ -48,6 +50,25 @@ It runs again after a conflict. Its last run is the one that has taken effect.
 """
 
 
+class Target(NamedTuple):
+    """What a command rewrites: a key, or one member of a typed key."""
+
+    key: bytes
+    member: bytes = b""
+    """The member's entry key."""
+    watermark: int = 0
+    """A member whose version is not above this counts as absent."""
+
+    @property
+    def address(self) -> tuple[bytes, bytes]:
+        """The `key` and the `collection` of a request."""
+        return (self.member, self.key) if self.member else (self.key, b"")
+
+    def value_in(self, seen: Decision) -> bytes | None:
+        """Return the stored bytes that count."""
+        return None if self.member and seen.version <= self.watermark else seen.value
+
+
 def write_if(session: Session, key: bytes, condition: Condition, update: Update) -> Steps[bool]:
     """Apply an update if the key is ABSENT, or PRESENT, or in any case (NONE).
 
@@ -58,7 +79,7 @@ def write_if(session: Session, key: bytes, condition: Condition, update: Update)
         CommandError: The update failed, or its outcome is unknown.
     """
     if update.stored is not None or condition is not Condition.ABSENT:
-        seen = yield from _try(session, key, update, condition)
+        seen = yield from _try(session, Target(key), update, condition)
         if seen.verdict is not Verdict.UNSUITABLE:
             return seen.verdict is Verdict.WON
         if not holds(condition, seen.value):
@@ -68,7 +89,7 @@ def write_if(session: Session, key: bytes, condition: Condition, update: Update)
         yield []
         return update if holds(condition, stored) else None
 
-    return (yield from rewrite(session, key, plan))
+    return (yield from rewrite(session, Target(key), plan))
 
 
 def holds(condition: Condition, stored: bytes | None) -> bool:
@@ -76,7 +97,7 @@ def holds(condition: Condition, stored: bytes | None) -> bool:
     return condition is Condition.NONE or (stored is None) == (condition is Condition.ABSENT)
 
 
-def rewrite(session: Session, key: bytes, plan: Plan) -> Steps[bool]:
+def rewrite(session: Session, target: Target, plan: Plan) -> Steps[bool]:
     """Apply the update that `plan` computes from a key's latest value.
 
     Returns:
@@ -85,29 +106,29 @@ def rewrite(session: Session, key: bytes, plan: Plan) -> Steps[bool]:
     Raises:
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
-    require(session, Role.READ, key)
+    require(session, Role.READ, target.key)
     # A command must be able to outlast the lease of a node that has died.
     deadline_us = now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
-    with session.host.key_queues.join((session.keyspace, key)) as turn:
+    with session.host.key_queues.join((session.keyspace, target.key, target.member)) as turn:
         if not turn.is_set():
             yield from wait(_await_turn(turn, deadline_us))
         seen, backoff_s, plan = None, _FIRST_BACKOFF_S, _remembering(plan)
         while now_us() < deadline_us:
-            seen = seen or (yield from _read(session, key))
-            if (update := (yield from plan(seen.value))) is None:
+            seen = seen or (yield from _read(session, target))
+            if (update := (yield from plan(target.value_in(seen)))) is None:
                 return False
             if _changes_nothing(seen, update):
                 return True
             if seen.verdict is not Verdict.UNSUITABLE:
-                seen = yield from _compare_and_set(session, key, seen, update)
+                seen = yield from _compare_and_set(session, target, seen, update)
                 if seen.verdict is Verdict.WON:
                     return True
                 if seen.value is None and seen.version:
                     seen = None  # A failure that is answered from its receipt has no value.
-            elif (lease := (yield from leases.acquire(session, key))) is None:
-                yield from wait(asyncio.sleep(random.uniform(0, backoff_s)))
+            elif (lease := (yield from leases.acquire(session, target.key))) is None:
+                yield from sleep(session.host.random.uniform(0, backoff_s))
                 seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
-            elif (seen := (yield from _with_lease(session, key, plan, lease))) is None:
+            elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
                 return True
     raise _contended()
 
@@ -144,18 +165,18 @@ def _changes_nothing(seen: Decision, update: Update) -> bool:
 
 
 def _compare_and_set(
-    session: Session, key: bytes, seen: Decision, update: Update
+    session: Session, target: Target, seen: Decision, update: Update
 ) -> Steps[Decision]:
     if seen.value is None:
-        return _try(session, key, update, Condition.ABSENT)
-    return _try(session, key, update, Condition.VERSION, seen.version)
+        return _try(session, target, update, Condition.ABSENT)
+    return _try(session, target, update, Condition.VERSION, seen.version)
 
 
 def _try(
-    session: Session, key: bytes, update: Update, condition: Condition, version: int = 0
+    session: Session, target: Target, update: Update, condition: Condition, version: int = 0
 ) -> Steps[Decision]:
     request = _request(update)._replace(condition=condition, version=version)
-    return execute(ConditionalCall(session.keyspace, key, request, generation=update.generation))
+    return _call(session, target, request, update.generation)
 
 
 def _request(update: Update) -> ConditionalRequest:
@@ -171,15 +192,28 @@ def _request(update: Update) -> ConditionalRequest:
     )
 
 
-def _read(session: Session, key: bytes) -> Steps[Decision]:
-    return execute(ConditionalCall(session.keyspace, key, _READ))
+def _read(session: Session, target: Target) -> Steps[Decision]:
+    return _call(session, target, _READ)
+
+
+def _call(
+    session: Session, target: Target, request: ConditionalRequest, generation: int = 0
+) -> Steps[Decision]:
+    key, collection = target.address
+    seen: Decision = yield from execute(
+        ConditionalCall(session.keyspace, key, request, collection, generation=generation)
+    )
+    is_typed = not collection and type_in(seen.value) is not None
+    if is_typed and (yield from retire_if_empty(session, key)):
+        return seen._replace(value=None, expires_ms=0)
+    return seen
 
 
 # ---- under a lease ---------------------------------------------------------------------------
 
 
 def _with_lease(
-    session: Session, key: bytes, plan: Plan, lease: leases.Lease
+    session: Session, target: Target, plan: Plan, lease: leases.Lease
 ) -> Steps[Decision | None]:
     """Read a key again, write its update, and release its lease.
 
@@ -188,15 +222,15 @@ def _with_lease(
     """
     try:
         generation = generation_of(session)  # A flush must not be followed by an older value.
-        seen = yield from _read(session, key)
-        update = yield from plan(seen.value)
+        seen = yield from _read(session, target)
+        update = yield from plan(target.value_in(seen))
         if update is None or _changes_nothing(seen, update) or seen.verdict is Verdict.WON:
             yield from leases.release(session, lease)
             return seen
         if now_us() >= lease.ends_us:
             raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
         update = update._replace(generation=update.generation or generation)
-        yield from _write(session, key, seen, update, max(lease.version, seen.version + 1))
+        yield from _write(session, target, seen, update, max(lease.version, seen.version + 1))
     except CommandError:
         yield from leases.release(session, lease)
         raise
@@ -207,7 +241,7 @@ def _with_lease(
 
 
 def _write(
-    session: Session, key: bytes, seen: Decision, update: Update, timestamp: int
+    session: Session, target: Target, seen: Decision, update: Update, timestamp: int
 ) -> Steps[None]:
     """Store an update with a plain write, on a majority of the key's replicas."""
     topology = session.host.node.topology
@@ -215,13 +249,17 @@ def _write(
         raise CommandError(f"keyspace {session.keyspace!r} does not exist")
     if update.keeps_ttl and seen.value is not None:
         update = update._replace(expires_ms=requested_expiry(seen.expires_ms))
-    write = update.as_write(keyspace.name, key)._replace(w=max(keyspace.w, keyspace.n // 2 + 1))
+    key, collection = target.address
+    write = update.as_write(keyspace.name, key)._replace(
+        collection=collection, w=max(keyspace.w, keyspace.n // 2 + 1)
+    )
+    seen = seen._replace(value=target.value_in(seen))
     if (amount := _as_increment(keyspace, seen, update)) is not None:
         write = write._replace(operation=Increment(b"%d" % amount, update.expires_ms))
         again = write._replace(operation=Increment(b"0", update.expires_ms))
     else:
         write = again = write._replace(write_id=os.urandom(WRITE_ID_BYTES), timestamp=timestamp)
-    partition = partition_of(token(keyspace.name, key), topology.partition_bits)
+    partition = partition_of(token(keyspace.name, target.key), topology.partition_bits)
     replicas = topology.current_replicas(partition, keyspace.n)
     acked = {*(yield from execute(write)).acked}
     if 2 * len(acked.intersection(replicas)) > len(replicas):

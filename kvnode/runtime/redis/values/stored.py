@@ -21,7 +21,7 @@ from typing import NamedTuple
 from kvnode.core.messages import GetResult
 from kvnode.core.writes.put import Delete, Put
 from kvnode.runtime.clients.requests import Read, Write
-from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import Host, Session
 from kvnode.runtime.redis.steps import Steps, execute, read_all, wait, write_all
 from kvproto.expiry import NEVER
@@ -36,6 +36,7 @@ from kvproto.parts import (
     split,
     whole,
 )
+from kvproto.typed_keys import type_in
 
 _WINDOW = 8
 """The number of parts that a command reads or writes at a time."""
@@ -105,8 +106,10 @@ def decode(session: Session, key: bytes, stored: bytes) -> Steps[bytes | Manifes
     """Return the string that the bytes under a key stand for, or the manifest of its parts.
 
     Raises:
-        CommandError: A read failed.
+        CommandError: The key is a typed key, or a read failed.
     """
+    if type_in(stored) is not None:
+        raise WrongType
     try:
         value = split(stored)
     except BadManifest:

@@ -17,6 +17,7 @@ from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.clients.requests import Caller, Request
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.service import RedisService
+from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.topology_codec import encode_topology
 from tests.support.resp import INCOMPLETE, as_arguments, packed, reply_reader
 from tests.unit.runtime.builders import Site, run
@@ -132,6 +133,19 @@ class RedisSite(Site):
     async def execute(self, request: Request) -> Any:
         """Run a request as a caller other than a Redis client would."""
         return (await self.clients.executor.execute([request], Caller(ANYBODY, "test")))[0]
+
+    async def run_steps(self, steps: Steps[Any]) -> Any:
+        """Run a generator as the node's own work, and return its result or raise its exception."""
+        done = asyncio.get_running_loop().create_future()
+
+        def report():
+            try:
+                done.set_result((yield from steps))
+            except Exception as exc:  # noqa: BLE001 (passed on to the test)
+                done.set_exception(exc)
+
+        self.redis.host.spawn(report())
+        return await done
 
     def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
         """Open a connection. `holder` is the client's certificate."""

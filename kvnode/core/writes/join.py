@@ -1,0 +1,45 @@
+"""Join: merges a state into a CRDT, such as the header of a typed key.
+
+Only a node issues this operation, because the state is not validated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from kvnode.core.features import FeatureLevel
+from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.types.base import Crdt, State
+from kvnode.core.versions.types.table import TYPES
+from kvnode.core.writes.crdt import with_state
+from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
+
+
+@dataclass(slots=True)
+class Join(Operation):
+    """Merges a state into a key's record. Applying it twice changes nothing."""
+
+    value: bytes
+    """The tag of the value type, followed by the encoded state."""
+
+    feature, feature_name = FeatureLevel.TYPED_KEYS, "hashes, sets, lists and the other data types"
+    requires_replica = True
+
+    @classmethod
+    def of(cls, value_type: Crdt[State], state: State) -> Join:
+        """Return the operation that merges `state`."""
+        return cls(bytes((value_type.tag,)) + value_type.encode(state))
+
+    def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
+        """Replace the record's versions by their merge with the state."""
+        crdt: Any = TYPES[self.value[0]]
+        state = crdt.merge(crdt.state_of(record.versions), crdt.decode(self.value[1:]))
+        return with_state(write.key, record, crdt, crdt.encoded(state), write.timestamp, site)
+
+    def outcome(
+        self, write: ClientWrite, change: Change, states: Sequence[Record], now_ms: int
+    ) -> WriteOutcome:
+        """Return an empty result, because no other write can prevent a join."""
+        return WriteOutcome()

@@ -1,0 +1,65 @@
+"""The types of typed keys, and the reserved bytes by which their records are recognized.
+
+A *typed key* is a hash, a set, a sorted set, a list, a stream or a HyperLogLog. The key's own
+record holds a *header*. Its *members* are entries of the collection with the same name, whose keys
+begin with `MEMBER_MARK` and a letter. See docs/internals/data-types.md.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+from kvproto.reserved import MARK
+
+MEMBER_MARK: Final = MARK + b"m\0"
+"""The start of the entry keys that hold members. Calls on collections neither see nor take them."""
+TYPED_MARK: Final = MARK + b"typed\0"
+"""The start of the value that a header has inside a node. No client receives that value."""
+WRONG_TYPE: Final = "wrong type: "
+"""The start of the message with which a node refuses to treat a typed key as a value."""
+
+
+class KeyType(IntEnum):
+    """The type of a typed key. The number is stored, and is also the letter of its members."""
+
+    HASH = ord("h")
+    LIST = ord("l")
+    HYPERLOGLOG = ord("p")
+    SET = ord("s")
+    STREAM = ord("x")
+    SORTED_SET = ord("z")
+
+    @property
+    def letter(self) -> bytes:
+        """The byte that follows `MEMBER_MARK` in the entry keys of this type's members."""
+        return bytes((self,))
+
+    @property
+    def label(self) -> str:
+        """The type's name in a sentence."""
+        return "HyperLogLog" if self is KeyType.HYPERLOGLOG else self.name.lower().replace("_", " ")
+
+
+class MemberKey(bytes):
+    """An entry key, or a prefix of such keys, that may begin with `MEMBER_MARK`.
+
+    No decoder of a client's request creates this type, so only the node can reach members.
+    """
+
+    __slots__ = ()
+
+
+def type_in(value: bytes | None) -> KeyType | None:
+    """Return the type that a header's value names, or None for any other value."""
+    if value is None or value[:-1] != TYPED_MARK:
+        return None
+    return _TYPES.get(value[-1])
+
+
+def wrong_type(found: KeyType) -> str:
+    """Return the message for a call that needs a value and has found a typed key."""
+    return f"{WRONG_TYPE}the key holds a {found.label}, which is not a plain value"
+
+
+_TYPES: Final = {int(each): each for each in KeyType}
