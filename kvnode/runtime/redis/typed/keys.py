@@ -216,7 +216,8 @@ class TypedKey:
         """
         limit = PAGE_KEYS if count is None else max(1, min(count, PAGE_KEYS))
         page = first or (yield from self.page(span, limit))
-        members, size = [], 0
+        members: list[Member] = []
+        size = 0
         while True:
             fresh = page.members if count is None else page.members[: count - len(members)]
             members += fresh

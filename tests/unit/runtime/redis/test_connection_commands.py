@@ -141,7 +141,7 @@ def test_command_describes_every_row_of_the_table() -> None:
         assert sorted(rows) == sorted(await redis("COMMAND LIST"))
         for each in all_commands():
             row = rows[each.name.lower().replace(" ", "|").encode()]
-            assert (row[1], *row[3:6]) == (each.arity, *each.keys)
+            assert (row[1], *row[3:6]) == (each.arity, *each.keys[:3])
         flags = [list(rows[name][2]) for name in (b"get", b"set", b"publish")]
         assert flags == [[b"readonly"], [b"write"], [b"pubsub"]]
         assert await redis("COMMAND INFO get nothing") == [rows[b"get"], None]
