@@ -37,6 +37,7 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.redis.commands import catalog
 from kvnode.runtime.redis.refusals import REFUSED
 from kvnode.runtime.redis.table import Command, all_commands
+from kvnode.runtime.redis.typed.keys import REPLY_MEMBERS_MAX, TYPED_KEY_BYTES_MAX
 from kvnode.runtime.settings import keys, toml
 from kvproto.parts import PART_BYTES
 
@@ -494,6 +495,10 @@ def general_redis_differences() -> dict[str, str]:
         f"`value_bytes` ({amount(limits.value_bytes, 'bytes')} by default) is stored in parts. "
         f"A command of more than `client_bytes` ({amount(limits.client_bytes, 'bytes')} by "
         "default) closes the connection, as malformed input does.",
+        "Sizes in other types": "The key of any type but a string has at most "
+        f"{TYPED_KEY_BYTES_MAX:,} bytes. A member has at most `value_bytes` bytes, and a reply at "
+        f"most {REPLY_MEMBERS_MAX:,} members.",
+        "Cursors": "A cursor is a number below 2^53, without a sign. Others are refused.",
         "Expiry": "Expiry follows the nodes' [clocks](../guarantees.md#ttls). In a keyspace with a "
         "default TTL, a value that is written without an expiry gets that TTL.",
         "Error texts": "An unknown command or subcommand gets the reason after its name, and not "

@@ -10,7 +10,8 @@ from contextlib import ExitStack, closing
 
 from kvnode.runtime.redis.table import COMMANDS
 from tests.differential import differences
-from tests.differential.differences import INCREMENTS, Case, Effect
+from tests.differential.families import FAMILIES, FAMILY_OF
+from tests.differential.family import Case, Effect
 from tests.differential.generator import ABSOLUTE_MS, DATABASES, Batch, Generator
 from tests.differential.wire import Command, Connection, Reply, brief
 
@@ -56,9 +57,9 @@ class Comparison:
         self.compared: Counter[tuple[str, bool]] = Counter()
         self.tolerated: Counter[str] = Counter()
 
-    def run(self, rng: random.Random, batches: int) -> None:
+    def run(self, rng: random.Random, batches: int, favored: Sequence[str] = ()) -> None:
         """Compare a sequence that begins with empty databases, and then the data that it leaves."""
-        generator = Generator(rng)
+        generator = Generator(rng, favored)
         self._flush()
         for _ in range(batches):
             pair = rng.randrange(len(self._pairs))
@@ -68,7 +69,9 @@ class Comparison:
         for database in DATABASES:
             self.send(0, Batch([(b"SELECT", database)]))
             for key in self._compare_scan(0, ()):
-                self.send(0, Batch([(b"GET", key), (b"PEXPIRETIME", key)]))
+                lines = [line.encode().split() for each in FAMILIES for line in each.contents]
+                reads = [tuple(key if w == b"key" else w for w in line) for line in lines]
+                self.send(0, Batch(reads))
 
     def send(self, pair: int, batch: Batch) -> None:
         """Send a batch through one pair of connections. Raises: AssertionError."""
@@ -91,38 +94,33 @@ class Comparison:
             time.sleep(_SHORT_TTL_WAIT_S)
 
     def _with_replies_of_redis(self, cases: list[Case], redis: Connection) -> list[Case]:
-        """Send Redis the commands that kvnode has not refused, with a GET before each increment."""
+        """Send Redis the commands that kvnode has not refused, with their probes and mirrors."""
         commands: list[Command] = []
-        places: dict[int, int] = {}
+        places: dict[int, tuple[int, bool]] = {}
         for number, case in enumerate(cases):
             if differences.find(case) is None:
-                if case.name in INCREMENTS:
-                    commands.append((b"GET", *(case.command[1:2] or (b"",))))
-                places[number] = len(commands)
-                commands.append(case.command)
+                family = FAMILY_OF[name := case.name.decode()]
+                if probe := family.probes.get(name):
+                    first, *rest = probe.encode().split()
+                    commands.append((first, *(case.command[1:2] or (b"",)), *rest))
+                places[number] = len(commands), bool(probe)
+                mirror = None if case.kvnode.kind in "+-" else family.mirrors.get(name)
+                commands.append(mirror(case) if mirror else case.command)
         replies = final_replies(commands, redis.pipeline(commands))
-        for number, place in places.items():
-            before = replies[place - 1].value if cases[number].name in INCREMENTS else None
+        for number, (place, has_probe) in places.items():
+            before = replies[place - 1].value if has_probe else None
             cases[number] = cases[number]._replace(redis=replies[place], before=before)
         return cases
 
     def _is_same(self, case: Case) -> bool:
         """Return whether two replies agree, apart from what Redis itself leaves open."""
         ours, theirs, name = case.kvnode, case.redis, case.name
-        if ours == theirs or ours.kind != theirs.kind or ours.kind in "+-":
+        if ours == theirs or ours.kind in "+-" or theirs.kind in "+-":
             return ours == theirs
         if name in _MS_PER_UNIT:
             return self._is_same_time(name, int(ours.value), int(theirs.value))
-        if name == b"KEYS":
-            return sorted(ours.value) == sorted(theirs.value)
-        if name == b"RANDOMKEY":
-            return None not in (ours.value, theirs.value)
-        if name == b"SCAN":  # The pages can end anywhere. `_compare_scan` follows the cursors.
-            (our_cursor, our_keys), (their_cursor, their_keys) = ours.value, theirs.value
-            is_whole = our_cursor.value == their_cursor.value == b"0"
-            is_alike = (our_cursor.kind, our_keys.kind) == (their_cursor.kind, their_keys.kind)
-            return is_alike and (not is_whole or sorted(our_keys.value) == sorted(their_keys.value))
-        return False
+        comparator = FAMILY_OF[name.decode()].comparators.get(name.decode())
+        return comparator is not None and comparator(case)
 
     def _is_same_time(self, name: bytes, ours: int, theirs: int) -> bool:
         """Allow for the time between the two servers' commands, unless the expiry is absolute."""

@@ -6,61 +6,13 @@ compatibility page. tests/unit/test_differential.py fails if that text no longer
 
 from __future__ import annotations
 
-import platform
-import re
-from collections.abc import Callable, Sequence
-from enum import Enum, auto
-from typing import NamedTuple
-
 from kvnode.core.constants import KEY_BYTES_MAX
+from kvnode.core.settings import Limits
 from kvnode.runtime.redis.table import COMMANDS
-from tests.differential.wire import Command, Reply
-
-INCREMENTS = (b"INCR", b"DECR", b"INCRBY", b"DECRBY")
-_NOT_AN_INTEGER = b"ERR value is not an integer or out of range"
-
-
-class Case(NamedTuple):
-    """One command with its replies.
-
-    Attributes:
-        batch: all commands of its pipeline, each with kvnode's reply.
-        redis: None before the command has been sent to Redis.
-        before: the value that Redis had before an increment.
-    """
-
-    command: Command
-    kvnode: Reply
-    batch: Sequence[tuple[Command, Reply]] = ()
-    redis: Reply | None = None
-    before: bytes | None = None
-
-    @property
-    def name(self) -> bytes:
-        return self.command[0].upper()
-
-    def fails_with(self, text: bytes) -> bool:
-        return self.kvnode.is_error and self.kvnode.value.startswith(text)
-
-
-class Effect(Enum):
-    """What a difference means for the rest of the run."""
-
-    REFUSED = auto()
-    """kvnode refuses the command. Redis does not get it, so later replies show any effect."""
-    REPLY = auto()
-    """Only the reply differs."""
-    DATA = auto()
-    """The data differs from here on, so the rest of the batch is ignored and both are flushed."""
-
-
-class Difference(NamedTuple):
-    """A documented difference. `command` is empty if it concerns all commands."""
-
-    command: str
-    quotation: str
-    effect: Effect
-    applies: Callable[[Case], bool]
+from kvnode.runtime.redis.typed.keys import TYPED_KEY_BYTES_MAX
+from tests.differential.families import FAMILIES
+from tests.differential.family import Case, Difference, Effect
+from tests.differential.wire import Reply
 
 
 def _has_invalid_key(case: Case) -> bool:
@@ -69,22 +21,11 @@ def _has_invalid_key(case: Case) -> bool:
     return is_invalid and case.fails_with(b"ERR key must be 1 to")
 
 
-def _is_lenient_increment(case: Case) -> bool:
-    value = case.before or b""
-    is_lenient = re.fullmatch(rb"[+-]?\d+", value) and b"%d" % int(value) != value
-    return bool(is_lenient) and case.redis == Reply("-", _NOT_AN_INTEGER)
-
-
-def _is_beside_an_overflow(case: Case) -> bool:
-    errors = (_NOT_AN_INTEGER, b"ERR increment or decrement would overflow")
-    replies = [
-        reply
-        for command, reply in case.batch
-        if command[0].upper() in INCREMENTS and command[1:2] == case.command[1:2]
-    ]
-    has_overflow = any(each.value in errors for each in replies)
-    is_large = re.fullmatch(rb"-?\d{19,}", case.before or b"") is not None
-    return case.name in INCREMENTS and len(replies) > 1 and has_overflow and is_large
+def _has_invalid_cursor(case: Case) -> bool:
+    if not case.fails_with(b"ERR invalid cursor"):
+        return False
+    cursor = case.command[1 if case.name == b"SCAN" else 2]
+    return not cursor.isdigit() or int(cursor) >= 2**53
 
 
 DIFFERENCES = (
@@ -99,43 +40,27 @@ DIFFERENCES = (
         ),
     ),
     Difference(
-        "MSETNX",
-        "More than one key is refused",
+        "",
+        f"The key of any type but a string has at most {TYPED_KEY_BYTES_MAX:,} bytes",
         Effect.REFUSED,
-        lambda case: len({*case.command[1::2]}) > 1 and case.fails_with(b"ERR MSETNX takes only"),
-    ),
-    Difference(
-        "SETRANGE",
-        "The result can have at most `client_bytes` bytes",
-        Effect.REFUSED,
-        lambda case: case.fails_with(b"ERR string exceeds") and int(case.command[2]) > 1 << 27,
-    ),
-    Difference(
-        "SELECT",
-        "The name of any keyspace can be given instead of a number",
-        Effect.REPLY,
         lambda case: (
-            case.fails_with(_NOT_AN_INTEGER + b", and no keyspace") and case.redis.is_error
+            case.fails_with(b"ERR the key of a ")
+            and max(map(len, case.command)) > TYPED_KEY_BYTES_MAX
         ),
     ),
     Difference(
-        "INCR",
-        "Values such as `+1` and `007` count as integers",
-        Effect.DATA,
-        _is_lenient_increment,
+        "",
+        "A member has at most `value_bytes` bytes",
+        Effect.REFUSED,
+        lambda case: (
+            case.fails_with(b"ERR a member of a ")
+            and max(map(len, case.command)) > Limits().value_bytes - 64
+        ),
     ),
     Difference(
-        "INCR",
-        "also those of the same pipeline, can see it and fail too",
-        Effect.DATA,
-        _is_beside_an_overflow,
+        "", "A cursor is a number below 2^53, without a sign", Effect.REFUSED, _has_invalid_cursor
     ),
-    Difference(
-        "INCRBYFLOAT",
-        "The digits are those of Redis on x86-64",
-        Effect.DATA,
-        lambda case: case.name == b"INCRBYFLOAT" and platform.machine() != "x86_64",
-    ),
+    *(each for family in FAMILIES for each in family.differences),
 )
 
 

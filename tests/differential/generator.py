@@ -1,7 +1,7 @@
 """Draws random Redis commands whose replies do not depend on timing.
 
-Each command has a template, which describes its arguments. A fraction of the commands is then made
-invalid. No reply depends on timing, for these reasons:
+Each command has a template in tests/differential/families, which describes its arguments. A
+fraction of the commands is then made invalid. No reply depends on timing, for these reasons:
 
 - An expiry is either in the past or hours away.
 - No two relative TTLs are close to each other or to an absolute expiry time, so that EXPIRE's
@@ -13,78 +13,21 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.settings import Limits
 from kvnode.runtime.redis.commands import catalog
 from kvnode.runtime.redis.table import Availability, all_commands
+from tests.differential.families import FAMILIES, FAMILY_OF
 from tests.differential.wire import Command
 
-_SET_EXPIRY = "EX seconds|PX ms|EXAT at|PXAT ms_at"
-_CONDITION = "[NX|XX|GT|LT] [XX|GT|LT]?"
-TEMPLATES = {
-    "GET": (8, "key"),
-    "SET": (14, f"key value [NX|XX] [GET] [KEEPTTL|{_SET_EXPIRY}] [XX|GET|KEEPTTL|EX seconds]?"),
-    "SETNX": (2, "key value"),
-    "SETEX": (2, "key seconds value"),
-    "PSETEX": (2, "key ms value"),
-    "GETSET": (2, "key value"),
-    "GETDEL": (2, "key"),
-    "GETEX": (3, f"key [PERSIST|{_SET_EXPIRY}] [PERSIST|EX seconds|NX]?"),
-    "MGET": (3, "key [key] [key] [key]"),
-    "MSET": (3, "key value [key value] [key value]"),
-    "MSETNX": (1, "key value [key value]?"),
-    "APPEND": (3, "key value"),
-    "STRLEN": (2, "key"),
-    "GETRANGE": (3, "key index index"),
-    "SUBSTR": (1, "key index index"),
-    "SETRANGE": (3, "key index value"),
-    "INCR": (5, "key"),
-    "DECR": (2, "key"),
-    "INCRBY": (4, "key amount"),
-    "DECRBY": (3, "key amount"),
-    "INCRBYFLOAT": (3, "key float"),
-    "DEL": (4, "key [key] [key]"),
-    "UNLINK": (2, "key [key]"),
-    "EXISTS": (2, "key [key] [key]"),
-    "TOUCH": (1, "key [key] [key]"),
-    "TYPE": (1, "key"),
-    "RENAME": (2, "key key"),
-    "RENAMENX": (2, "key key"),
-    "COPY": (3, "key key [DB database] [REPLACE]"),
-    "EXPIRE": (4, f"key seconds {_CONDITION}"),
-    "PEXPIRE": (2, f"key ms {_CONDITION}"),
-    "EXPIREAT": (3, f"key at {_CONDITION}"),
-    "PEXPIREAT": (3, f"key ms_at {_CONDITION}"),
-    "PERSIST": (3, "key"),
-    "TTL": (3, "key"),
-    "PTTL": (2, "key"),
-    "EXPIRETIME": (2, "key"),
-    "PEXPIRETIME": (3, "key"),
-    "KEYS": (0.4, "pattern"),
-    "SCAN": (0.5, "zero [MATCH pattern] [COUNT count] [TYPE type]"),
-    "DBSIZE": (0.25, ""),
-    "RANDOMKEY": (0.25, ""),
-    "SELECT": (1, "database"),
-    "FLUSHDB": (0.2, "[SYNC|ASYNC]"),
-    "FLUSHALL": (0.2, "[SYNC|ASYNC]"),
-    "MULTI": (0.1, ""),
-    "EXEC": (0.2, ""),
-    "DISCARD": (0.2, ""),
-    "PING": (0.3, "[value]"),
-    "ECHO": (0.3, "value"),
-}
-"""The weight and the arguments of each command.
-
-A word in capitals stands for itself, and another word for the method of `Generator` that draws it.
-Brackets hold alternatives, one of which is added half of the time, or rarely if `?` follows.
-"""
+TEMPLATES = {name: family.templates[name] for name, family in FAMILY_OF.items()}
 _PART = re.compile(r"\[([^]]*)\](\??)|(\S+)")
 
 DATABASES = (b"0", b"1", b"15")
-KEYS = (b"a", b"b", b"ab", b"n:1", b"n:2", b"\x00\xff\r\n", b"*[k]", b"k" * KEY_BYTES_MAX)
+KEYS = tuple(key for family in FAMILIES for key in family.keys)
 JUNK = (
     b"", b"0", b"-1", b"abc", b"1.5", b" 1", b"01", b"+1", b"-0", b"1e3", b"NX", b"\xff",
     b"9223372036854775807", b"9223372036854775808", b"-9223372036854775808",
@@ -92,6 +35,7 @@ JUNK = (
 """Arguments that are invalid in most places. None of them is a short TTL."""
 ABSOLUTE_MS = tuple(4_000_000_000_000 + each for each in (0, 1, 499, 500, 999, 86_400_000))
 """Expiry times in 2096. All relative TTLs end earlier."""
+_FAVORED_WEIGHT = 5
 _TTL_STEP_S = 10_000
 _VALUE_BYTES = Limits().value_bytes
 _NUMBERS = (0, 1, -1, 7, 10, -300, 2**31, 2**53 + 1, 2**62, 2**63 - 1, -(2**63), 2**63)
@@ -99,6 +43,7 @@ _TEXTS = (
     b"", b"x", b"hello world", b"007", b" 1", b"1 ", b"-0", b"+5", b"1.5", b"3.0e3", b"\r\n",
     b"\x00", "é".encode(), b"\x00kvnode.",
 )  # fmt: skip
+_MEMBERS = (b"a", b"b", b"ab", b"n:1", b"1", b"-7", b"", b"\x00\xff\r\n", b"m" * 300)
 _FLOATS = (b"0", b"1", b"-1.5", b"0.25", b"0.1", b"5.0e3", b".5", b"2.", b"inf", b"nan", b"1 ")
 _PATTERNS = (
     b"*",
@@ -137,12 +82,16 @@ class Batch(NamedTuple):
 
 
 class Generator:
-    """Draws batches of commands."""
+    """Draws batches of commands. It draws the `favored` ones much more often."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, favored: Collection[str] = ()) -> None:
         self._rng = rng
         self._ttls = iter(rng.sample(range(1, 100_000), 20_000))
         self._recent_key = KEYS[0]
+        self._family = FAMILY_OF["DEL"]
+        self._weights = [
+            weight + _FAVORED_WEIGHT * (name in favored) for name, (weight, _) in TEMPLATES.items()
+        ]
 
     def batch(self) -> Batch:
         rng = self._rng
@@ -154,27 +103,32 @@ class Generator:
         if any(each[0].upper() == b"MULTI" for each in commands):
             commands.append((b"EXEC",))
         if rng.random() < 0.05:
-            key = self.key()
+            key = self._recent_key
             short = ((b"PEXPIRE", key, b"1"), (b"PSETEX", key, b"1", b"5"))
-            return Batch([*commands, rng.choice(short)], ends_with_short_ttl=True)
+            return Batch([*commands, rng.choices(short, (3, 1))[0]], ends_with_short_ttl=True)
         return Batch(commands)
 
     def _commands(self, count: int) -> list[Command]:
-        weights = [weight for weight, _ in TEMPLATES.values()]
         commands: list[Command] = []
-        for name in self._rng.choices(list(TEMPLATES), weights, k=count):
+        for name in self._rng.choices(list(TEMPLATES), self._weights, k=count):
             if name in ("DBSIZE", "RANDOMKEY"):
                 # Redis counts an expired key until a command has looked at it.
                 commands.append((b"EXISTS", *KEYS, *filter(None, JUNK)))
+            self._family = FAMILY_OF[name]
+            if self._family.keys and self._rng.random() < 0.05:
+                # Otherwise a key that has taken another type would rarely return to its own.
+                commands.append((b"DEL", self._rng.choice(self._family.keys)))
             words = [self._spelled(name), *self._arguments(TEMPLATES[name][1])]
             commands.append(tuple(self._damaged(words) if self._rng.random() < 0.1 else words))
         return commands
 
     def _arguments(self, template: str) -> Iterator[bytes]:
         for choices, is_rare, word in _PART.findall(template):
-            if word:
-                draw: Callable[[], bytes] | None = getattr(self, word, None)
-                yield draw() if draw else self._spelled(word)
+            if word in self._family.words:
+                drawn = self._family.words[word](self._rng)
+                yield from (drawn,) if isinstance(drawn, bytes) else drawn
+            elif word:
+                yield getattr(self, word)() if word.islower() else self._spelled(word)
             elif self._rng.random() < (0.1 if is_rare else 0.5):
                 yield from self._arguments(self._rng.choice(choices.split("|")))
 
@@ -194,11 +148,20 @@ class Generator:
     # ---- the words of the templates --------------------------------------------------------------
 
     def key(self) -> bytes:
-        if self._rng.random() < 0.005:
+        """Draw one of the family's keys, or sometimes one that probably has another type."""
+        rng, own = self._rng, self._family.keys
+        if rng.random() < 0.005:
             return b"k" * (KEY_BYTES_MAX + 1)
-        if self._rng.random() < 0.5:
-            self._recent_key = self._rng.choice(KEYS)
+        choices = own if own and rng.random() < 0.92 else KEYS
+        if rng.random() < 0.5 or self._recent_key not in choices:
+            self._recent_key = rng.choice(choices)
         return self._recent_key
+
+    def member(self) -> bytes:
+        return self._rng.choice(_MEMBERS)
+
+    def sample_size(self) -> bytes:
+        return b"%d" % self._rng.choice((0, 1, 2, 3, 100, -1, -2, -20))
 
     def value(self) -> bytes:
         rng, chance = self._rng, self._rng.random()
@@ -241,9 +204,6 @@ class Generator:
 
     def count(self) -> bytes:
         return b"%d" % self._rng.choice((1, 3, 1_000, 1_000))
-
-    def type(self) -> bytes:
-        return self._rng.choice((b"string", b"STRING", b"hash"))
 
     def zero(self) -> bytes:
         return b"0"

@@ -12,10 +12,8 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
-import re
 from bisect import bisect_left
 from typing import Final
 
@@ -25,12 +23,18 @@ from kvnode.core.users.rights import Role
 from kvnode.runtime.access.principals import denial
 from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.redis.arguments import integer, syntax_error
 from kvnode.runtime.redis.commands.keys import TYPE_NAMES
-from kvnode.runtime.redis.patterns import Pattern, literal_prefix
-from kvnode.runtime.redis.replies import CommandError, Reply, shown
+from kvnode.runtime.redis.cursors import (
+    PATTERN_BYTES_MAX,
+    POSITION_BITS,
+    Matcher,
+    cursor_of,
+    scan_options,
+)
+from kvnode.runtime.redis.patterns import literal_prefix
+from kvnode.runtime.redis.replies import CommandError, Reply
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import AsNode, Steps, error_of, wait
+from kvnode.runtime.redis.steps import AsNode, Steps, error_of
 from kvnode.runtime.redis.table import Availability, command
 from kvnode.runtime.redis.values.headers import find_keys
 
@@ -38,19 +42,12 @@ KEYS_MAX = 100_000
 """The most keys in a reply of KEYS."""
 KEYS_BYTES_MAX = 16 << 20
 """The most bytes of those keys together."""
-PATTERN_BYTES_MAX = 8_192
-"""The longest pattern of SCAN and KEYS."""
 _SCAN_US = 2_000_000
 """After this many microseconds SCAN returns the keys that it has, even if they are few or none."""
-_POSITION_BITS: Final = 53
-_SHIFT: Final = 64 - _POSITION_BITS
-_GRID: Final = 1 << (_POSITION_BITS - 12)
-_DEFAULT_COUNT: Final = 10
+_SHIFT: Final = 64 - POSITION_BITS
+_GRID: Final = 1 << (POSITION_BITS - 12)
 _SAMPLE: Final = 16
 """RANDOMKEY chooses among this many neighbours, which evens out the gaps between their tokens."""
-_COMPARISONS_AT_ONCE: Final = 1 << 22
-"""Other connections are served after matching that may have compared this many bytes."""
-_CURSOR: Final = re.compile(rb"\d{1,20}")
 _ALL_PARTITIONS: Final = Availability.ALL_PARTITIONS
 _SCOPE: Final = "It skips collections, and keys that the user may not read."
 _PATTERNS: Final = f"A pattern has at most {PATTERN_BYTES_MAX:,} bytes."
@@ -123,15 +120,14 @@ class _Listing:
 )
 def scan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return some keys, and the cursor from which to continue."""
-    if not _CURSOR.fullmatch(arguments[1]) or (start := int(arguments[1])) >> _POSITION_BITS:
-        raise CommandError("invalid cursor")
-    pattern, count, kind = _scan_options(arguments[2:])
-    matcher = _Matcher(pattern)
+    start = cursor_of(arguments[1])
+    pattern, count, kind = scan_options(arguments[2:], has_type=True)
+    matcher = Matcher(pattern)
     listing = _Listing(session, literal_prefix(pattern), start, kind)
     if kind is not None and kind not in TYPE_NAMES.values():
         return [b"0", []]
     cursor, found = yield from _scan_page(listing, start, min(count, PAGE_KEYS))
-    return [b"%d" % cursor, (yield from matcher.select(found))]
+    return [b"%d" % cursor, (yield from matcher.select([key for _, key in found], bytes))]
 
 
 @command(
@@ -143,12 +139,12 @@ def scan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 )
 def keys(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return all keys that match a pattern."""
-    matcher = _Matcher(arguments[1])
+    matcher = Matcher(arguments[1])
     listing = _Listing(session, literal_prefix(arguments[1]))
     found: list[bytes] = []
     size = 0
     while not listing.is_complete:
-        page = yield from matcher.select((yield from listing.read()))
+        page = yield from matcher.select([key for _, key in (yield from listing.read())], bytes)
         found += page
         size += sum(map(len, page))
         if len(found) > KEYS_MAX or size > KEYS_BYTES_MAX:
@@ -175,8 +171,8 @@ def dbsize(session: Session, _: list[bytes]) -> Steps[Reply]:
 def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Return a random key, or null if there is none."""
     sample: list[tuple[int, bytes]] = []
-    start = random.getrandbits(_POSITION_BITS)
-    for first, end in ((start, 1 << _POSITION_BITS), (0, start)):
+    start = random.getrandbits(POSITION_BITS)
+    for first, end in ((start, 1 << POSITION_BITS), (0, start)):
         listing = _Listing(session, start=first)
         limit = _SAMPLE
         while len(sample) < _SAMPLE and not listing.is_complete and listing.position < end:
@@ -185,22 +181,6 @@ def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
         if listing.was_flushed:
             return None
     return random.choice(sample[:_SAMPLE])[1] if sample else None
-
-
-def _scan_options(options: list[bytes]) -> tuple[bytes, int, str | None]:
-    """Return the values of MATCH, COUNT and TYPE."""
-    pattern, count, kind = b"*", _DEFAULT_COUNT, None
-    for place in range(0, len(options), 2):
-        match [options[place].upper(), *options[place + 1 : place + 2]]:
-            case [b"MATCH", value]:
-                pattern = value
-            case [b"COUNT", value] if integer(value) > 0:
-                count = int(value)
-            case [b"TYPE", value]:
-                kind = shown(value).lower()
-            case _:
-                raise syntax_error()
-    return pattern, count, kind
 
 
 def _scan_page(
@@ -220,27 +200,6 @@ def _scan_page(
         if cursor > start and not listing.was_flushed:
             return cursor, found[: bisect_left(found, (cursor, b""))]
     return 0, [] if listing.was_flushed else found
-
-
-class _Matcher:
-    """Applies a pattern to many keys, without keeping the node from its other work."""
-
-    def __init__(self, pattern: bytes) -> None:
-        if len(pattern) > PATTERN_BYTES_MAX:
-            limit = f"{PATTERN_BYTES_MAX:,} bytes"
-            raise CommandError(f"a pattern must be at most {limit}, got {len(pattern):,}")
-        self._pattern, self._length = Pattern(pattern), len(pattern)
-
-    def select(self, found: list[tuple[int, bytes]]) -> Steps[list[bytes]]:
-        """Return the keys that match."""
-        matching, work = [], 0
-        for _, key in found:
-            if self._pattern.matches(key):
-                matching.append(key)
-            if (work := work + self._length * len(key)) >= _COMPARISONS_AT_ONCE:
-                work = 0
-                yield from wait(asyncio.sleep(0))
-        return matching
 
 
 def _readable_prefixes(session: Session, prefix: bytes) -> tuple[bytes, ...]:

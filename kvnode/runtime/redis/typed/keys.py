@@ -192,7 +192,7 @@ class TypedKey:
             some = names[start : start + REQUESTS_PER_STEP]
             found += self._counting(some, (yield from self._run(self.reads(some))))
             size += sum([len(each.value) for each in found[start:] if each is not None])
-            self._require_fits(0, size, "")
+            self.require_fits(0, size, "")
         return found
 
     def page(self, span: Span, limit: int = PAGE_KEYS, cursor: bytes = b"") -> Steps[Page]:
@@ -222,7 +222,7 @@ class TypedKey:
             fresh = page.members if count is None else page.members[: count - len(members)]
             members += fresh
             size += sum([len(each.name) + len(each.value) for each in fresh])
-            self._require_fits(len(members), size, advice)
+            self.require_fits(len(members), size, advice)
             if not page.cursor or len(members) == count:
                 return members
             limit = min(4 * limit, PAGE_KEYS)  # The pages are short because of deleted members.
@@ -362,7 +362,8 @@ class TypedKey:
                 self.stamp_after(newest)
         return Page(members, result.cursor)
 
-    def _require_fits(self, count: int, size: int, advice: str) -> None:
+    def require_fits(self, count: int, size: int, advice: str) -> None:
+        """Raise CommandError if so many members, or bytes, do not fit into one reply."""
         limit = self.session.host.limits.client_bytes
         if count > REPLY_MEMBERS_MAX or size > limit:
             most = f"{REPLY_MEMBERS_MAX:,} members and {limit:,} bytes"
