@@ -28,6 +28,7 @@ SOURCES = (
     "_admin/async_users_api.py",
     "_api/async_claims.py",
     "_api/async_collection.py",
+    "_api/async_commands.py",
     "_api/async_conditional.py",
     "_api/async_counters.py",
     "_api/async_expiry.py",

@@ -51,6 +51,7 @@ from kvclient.errors import (
     Unavailable,
     Uncertain,
     UnknownKeyspace,
+    WrongType,
 )
 from kvclient.results import (
     Claimed,
@@ -132,6 +133,7 @@ __all__ = [
     "UnknownKeyspace",
     "User",
     "WriteResult",
+    "WrongType",
 ]
 
 _publish(__name__, [globals()[name] for name in __all__])

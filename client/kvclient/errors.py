@@ -60,6 +60,10 @@ class InvalidRequest(KVError):
     default_outcome = "not applied"
 
 
+class WrongType(InvalidRequest):
+    """The key has another type than the call needs, as when `get` finds a hash."""
+
+
 class UnknownKeyspace(KVError):
     """The cluster has no keyspace of that name."""
 

@@ -1816,6 +1816,213 @@ class Reply(_message.Message):
 Global___Reply: _TypeAlias = Reply  # noqa: Y015
 
 @_typing.final
+class CommandsRequest(_message.Message):
+    """---- commands -------------------------------------------------------------------------------
+
+    Commands that run in order, as a Redis pipeline does. They are not atomic, and one that fails does not stop the later
+    ones. Only commands on keys are allowed, and SCAN, KEYS, DBSIZE and RANDOMKEY.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Returned in the response. The running requests of a stream need different ids."""
+    keyspace: _builtins.str
+    """The keyspace. Empty means "default"."""
+    timeout_ms: _builtins.int
+    """After this time no further command begins, and a blocking command ends as at its own timeout. 0 means no limit."""
+    cluster_id: _builtins.bytes
+    """If set, a node of another cluster refuses the request as UNAVAILABLE."""
+    cancel: _builtins.bool
+    """Instead of being a request, this message ends the running request with the same id, as its timeout would. That
+    request is still answered, but the items that it pops from lists count as not delivered.
+    """
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
+        """At most 1,024."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        keyspace: _builtins.str = ...,
+        commands: _abc.Iterable[Global___Command] | None = ...,
+        timeout_ms: _builtins.int = ...,
+        cluster_id: _builtins.bytes = ...,
+        cancel: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "cluster_id", b"cluster_id", "commands", b"commands", "id", b"id", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandsRequest: _TypeAlias = CommandsRequest  # noqa: Y015
+
+@_typing.final
+class Command(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The name, such as "HSET", and then its arguments."""
+
+    def __init__(
+        self,
+        *,
+        arguments: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class CommandsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    REPLIES_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    CLOSING_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    closing: _builtins.bool
+    """This message is not a response. The node answers the running requests, refuses new ones, and then ends the stream."""
+    @_builtins.property
+    def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]:
+        """One for each command, with at most 48 MiB in all."""
+
+    @_builtins.property
+    def failure(self) -> Global___Failure:
+        """Set instead of `replies` if the request was refused. No command has run."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        replies: _abc.Iterable[Global___CommandReply] | None = ...,
+        failure: Global___Failure | None = ...,
+        closing: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closing", b"closing", "failure", b"failure", "id", b"id", "replies", b"replies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandsResponse: _TypeAlias = CommandsResponse  # noqa: Y015
+
+@_typing.final
+class CommandReply(_message.Message):
+    """A reply, with the structure that it has in RESP 3."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NIL_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    INTEGER_FIELD_NUMBER: _builtins.int
+    REAL_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    ARRAY_FIELD_NUMBER: _builtins.int
+    MAP_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    nil: _builtins.bool
+    data: _builtins.bytes
+    integer: _builtins.int
+    real: _builtins.float
+    status: _builtins.str
+    """Such as "OK"."""
+    @_builtins.property
+    def array(self) -> Global___CommandReplies:
+        """An array or a set."""
+
+    @_builtins.property
+    def map(self) -> Global___CommandReplies:
+        """Names and values, alternately."""
+
+    @_builtins.property
+    def error(self) -> Global___CommandError: ...
+    def __init__(
+        self,
+        *,
+        nil: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+        integer: _builtins.int = ...,
+        real: _builtins.float = ...,
+        status: _builtins.str = ...,
+        array: Global___CommandReplies | None = ...,
+        map: Global___CommandReplies | None = ...,
+        error: Global___CommandError | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["array", b"array", "data", b"data", "error", b"error", "integer", b"integer", "kind", b"kind", "map", b"map", "nil", b"nil", "real", b"real", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["array", b"array", "data", b"data", "error", b"error", "integer", b"integer", "kind", b"kind", "map", b"map", "nil", b"nil", "real", b"real", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["nil", "data", "integer", "real", "status", "array", "map", "error"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___CommandReply: _TypeAlias = CommandReply  # noqa: Y015
+
+@_typing.final
+class CommandReplies(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommandReply]: ...
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___CommandReply] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandReplies: _TypeAlias = CommandReplies  # noqa: Y015
+
+@_typing.final
+class CommandError(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """The first word of the Redis error, such as ERR, WRONGTYPE or NOPERM. After UNCERTAIN the command may have been
+    applied.
+    """
+    message: _builtins.str
+    cause: Global___ErrorCode.ValueType
+    def __init__(
+        self,
+        *,
+        code: _builtins.str = ...,
+        message: _builtins.str = ...,
+        cause: Global___ErrorCode.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommandError: _TypeAlias = CommandError  # noqa: Y015
+
+@_typing.final
 class GetTopologyRequest(_message.Message):
     """---- the cluster ----------------------------------------------------------------------------"""
 

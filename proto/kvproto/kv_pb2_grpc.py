@@ -85,6 +85,11 @@ class KVStub:
                 request_serializer=kvproto_dot_kv__pb2.PipelineRequest.SerializeToString,
                 response_deserializer=kvproto_dot_kv__pb2.PipelineResponse.FromString,
                 _registered_method=True)
+        self.Commands = channel.stream_stream(
+                '/kvnode.v1.KV/Commands',
+                request_serializer=kvproto_dot_kv__pb2.CommandsRequest.SerializeToString,
+                response_deserializer=kvproto_dot_kv__pb2.CommandsResponse.FromString,
+                _registered_method=True)
 
 
 class KVServicer:
@@ -153,6 +158,14 @@ class KVServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Commands(self, request_iterator, context):
+        """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
+        requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_KVServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -205,6 +218,11 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Pipeline,
                     request_deserializer=kvproto_dot_kv__pb2.PipelineRequest.FromString,
                     response_serializer=kvproto_dot_kv__pb2.PipelineResponse.SerializeToString,
+            ),
+            'Commands': grpc.stream_stream_rpc_method_handler(
+                    servicer.Commands,
+                    request_deserializer=kvproto_dot_kv__pb2.CommandsRequest.FromString,
+                    response_serializer=kvproto_dot_kv__pb2.CommandsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -478,6 +496,33 @@ class KV:
             '/kvnode.v1.KV/Pipeline',
             kvproto_dot_kv__pb2.PipelineRequest.SerializeToString,
             kvproto_dot_kv__pb2.PipelineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Commands(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/kvnode.v1.KV/Commands',
+            kvproto_dot_kv__pb2.CommandsRequest.SerializeToString,
+            kvproto_dot_kv__pb2.CommandsResponse.FromString,
             options,
             channel_credentials,
             insecure,

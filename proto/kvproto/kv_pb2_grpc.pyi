@@ -57,6 +57,10 @@ class KVStub:
     """The same as List, for many pages on one long-lived stream."""
     Restore: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]
     Pipeline: _grpc.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]
+    Commands: _grpc.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]
+    """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
+    requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+    """
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
@@ -75,6 +79,10 @@ class KVAsyncStub(KVStub):
     """The same as List, for many pages on one long-lived stream."""
     Restore: _aio.UnaryUnaryMultiCallable[_kv_pb2.RestoreRequest, _kv_pb2.RestoreResponse]  # type: ignore[assignment]
     Pipeline: _aio.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]  # type: ignore[assignment]
+    Commands: _aio.StreamStreamMultiCallable[_kv_pb2.CommandsRequest, _kv_pb2.CommandsResponse]  # type: ignore[assignment]
+    """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
+    requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+    """
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
     """Reads and writes keys. Any node accepts any request and coordinates it."""
@@ -150,6 +158,16 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_kv_pb2.PipelineRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.PipelineResponse], _abc.AsyncIterator[_kv_pb2.PipelineResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def Commands(
+        self,
+        request_iterator: _MaybeAsyncIterator[_kv_pb2.CommandsRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_kv_pb2.CommandsResponse], _abc.AsyncIterator[_kv_pb2.CommandsResponse]]:
+        """Runs Redis data commands, which is how hashes, sets, sorted sets, lists, streams and HyperLogLogs are used. The
+        requests of a stream run concurrently. Nodes up to 0.2.0 respond with UNIMPLEMENTED.
+        """
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -234,6 +234,7 @@ class Requests:
             "Lists": self._list,
             "Restore": self._restore,
             "Pipeline": self._pipeline,
+            "Commands": self._commands,
             "ListConflicts": self._list_conflicts,
             "RestoreConflicts": self._restore_conflicts,
             "GetConvergence": self._convergence,
@@ -290,6 +291,12 @@ class Requests:
     def _touch(self) -> Call:
         item = self._item()
         return Call(pb.TouchRequest(**item.name, ttl_ms=3_600_000), self._may_write(item))
+
+    def _commands(self) -> Call:
+        item = self._rng.choice([x for x in self._world.items if "key" in x.name and not x.is_part])
+        command = pb.Command(arguments=[b"EXISTS", item.key])
+        request = pb.CommandsRequest(keyspace=item.keyspace, commands=[command])
+        return Call(request, self._model.reads(item))
 
     def _may_decide(self, item: Item, action: Action) -> bool | None:
         """Return whether the user may send a conditional call. A read is noted in `read`."""
@@ -462,6 +469,8 @@ def check_call(world: World, model: Model, caller: Caller, path: str, call: Call
             page = reply.parsed(pb.ListResponse)
             is_denied = page.failure.code == pb.PERMISSION_DENIED
             cursor = call.request.cursor = page.next
+        elif reply.code == "OK" and isinstance(call.request, pb.CommandsRequest):
+            is_denied = reply.parsed(pb.CommandsResponse).replies[0].error.code == "NOPERM"
         elif reply.code == "OK" and isinstance(call.request, pb.ListConflictsRequest):
             cursor = call.request.after = reply.parsed(pb.ListConflictsResponse).next
         assert is_denied is not call.is_allowed, story

@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
+from kvclient._api.async_commands import AsyncCommands
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
 from kvclient._api.mixins import AsyncRawAccess
@@ -20,7 +21,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
+class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncRawAccess):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan

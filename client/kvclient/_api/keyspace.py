@@ -7,6 +7,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient._api.collection import Collection, TypedCollection
+from kvclient._api.commands import Commands
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import RawAccess
 from kvclient._api.typed import TypedKeys
@@ -21,7 +22,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class Keyspace(Keys, RawAccess):
+class Keyspace(Keys, Commands, RawAccess):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan

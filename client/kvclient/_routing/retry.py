@@ -21,6 +21,7 @@ from kvclient._base.key_names import Entry
 from kvclient._routing.operation import ConnectionState, Operation
 from kvclient.bounds import Bounds
 from kvclient.errors import KVError, Reply
+from kvproto.typed_keys import WRONG_TYPE
 
 
 class Code(IntEnum):
@@ -141,7 +142,7 @@ def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float)
     if final is not None and is_in_doubt(operation):
         return _uncertain(operation, refusal.message)
     if final is not None:
-        return final(refusal.message, replies=operation.replies)
+        return _final_error(operation, refusal)
     if is_in_doubt(operation):
         return None
     if refusal.code in ELSEWHERE and len(operation.refused) >= nodes:
@@ -150,6 +151,12 @@ def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float)
     if is_overload and now + refusal.retry_after_ms / 1000 >= operation.deadline:
         return overloaded(operation, refusal)
     return None
+
+
+def _final_error(operation: Operation, refusal: Refusal) -> KVError:
+    is_typed = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith(WRONG_TYPE)
+    kind = errors.WrongType if is_typed else FINAL[refusal.code]
+    return kind(refusal.message, replies=operation.replies)
 
 
 def overloaded(operation: Operation, refusal: Refusal) -> KVError:
@@ -178,7 +185,7 @@ def error_at_deadline(operation: Operation) -> KVError:
     if refusal is not None and refusal.code in FINAL and not may_apply:
         # Report the non-retryable error. The operation was only waiting for another attempt, which
         # would have got the same error.
-        return FINAL[refusal.code](refusal.message, replies=operation.replies)
+        return _final_error(operation, refusal)
     if operation.kind.is_write:
         if may_apply:
             return _uncertain(

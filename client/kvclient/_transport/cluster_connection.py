@@ -25,6 +25,7 @@ from kvclient._routing.operation import ConnectionState, NodeConnection, Operati
 from kvclient._routing.router import Member, Topology
 from kvclient._sessions.session import Session
 from kvclient._transport.auth_check import Rejection
+from kvclient._transport.command_streams import CommandStreams
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient._transport.node_stream import NodeStream
 from kvclient._transport.page_streams import PageStreams
@@ -74,6 +75,7 @@ class ClusterConnection:
         self._streams: dict[int, NodeStream] = {}
         self.tls = tls
         self.unary, self.pages = UnaryCaller(tls), PageStreams(tls)
+        self.commands = CommandStreams(tls)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rediscovery: asyncio.TimerHandle | None = None
@@ -204,7 +206,7 @@ class ClusterConnection:
     def _install(self, topology: Topology) -> None:
         if (session := self.engine.session) is not None:
             self.bind(session, topology)
-        self.unary.cluster_id = topology.cluster_id
+        self.unary.cluster_id = self.commands.cluster_id = topology.cluster_id
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)
@@ -277,6 +279,12 @@ class ClusterConnection:
         await self._find_members(REDISCOVER_S * 4)
         if not self.is_closed and self._rediscovery is None:
             self._plan_rediscovery()
+
+    async def rediscover(self, timeout_s: float) -> None:
+        """Look up the members' addresses again, because no node has answered at its known one."""
+        if self._search is None or self._search.done():
+            self._search = self._spawn(self._find_members(REDISCOVER_S * 4))
+        await asyncio.wait((self._search,), timeout=min(timeout_s, REDISCOVER_S))
 
     async def _find_members(self, timeout_s: float) -> None:
         """Fetch the members' current addresses from any seed or known member that responds."""
@@ -398,6 +406,7 @@ class ClusterConnection:
         for stream in self._streams.values():
             stream.stop()
         self.pages.stop()
+        self.commands.stop()
         for task in self._tasks:
             task.cancel()
 
@@ -406,7 +415,7 @@ class ClusterConnection:
         self.stop()  # Stop before the first await, at which the caller may be cancelled.
         await asyncio.gather(*self._tasks, return_exceptions=True)
         closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
-        await asyncio.gather(*closing, return_exceptions=True)
+        await asyncio.gather(*closing, self.commands.close(), return_exceptions=True)
 
     def _set_alarm(self, when: float) -> None:
         if self.is_closed:

@@ -34,6 +34,7 @@ METHODS: Final[dict[str, Requirement]] = {
     _KV + "Lists": Requirement.CHECKED_BY_HANDLER,
     _KV + "Restore": Requirement.CHECKED_BY_HANDLER,
     _KV + "Pipeline": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Commands": Requirement.CHECKED_BY_HANDLER,
     _CLUSTER + "GetTopology": Requirement.KNOWN,
     _CLUSTER + "GetStatus": Requirement.KNOWN,
     _CLUSTER + "GetHints": Requirement.KNOWN,

@@ -258,6 +258,7 @@ class Server:
             on_alarm=self._on_alarm,
             fail=pump.fail,
         )
+        self._clients.streams["Commands"] = self._redis.grpc.serve
         self._orphans = OrphanCollector.of(self.node, self._clients.executor)
         self._inbound = InboundLinks(
             self.identity,

@@ -20,6 +20,7 @@ from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
 from kvnode.runtime.redis.connection import RedisConnection, Shared
 from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import THIS_NODE, Driver
+from kvnode.runtime.redis.grpc_streams import CommandStreams
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import EVERYBODY, NOBODY, Callers, Login
 from kvnode.runtime.redis.metrics import new_stats
@@ -100,11 +101,14 @@ class RedisService:
             begin_trace=begin_trace,
         )
         self.sweeper = Sweeper(self.host)
+        self.grpc = CommandStreams(
+            self.host, self._driver, self._shared.partial_messages, check_pause
+        )
 
     @property
     def is_idle(self) -> bool:
         """Whether no command is running, and no published message waits to be sent."""
-        return not self._driver.running and self.host.relay.is_idle
+        return not self._driver.running and self.host.relay.is_idle and self.grpc.is_idle
 
     def accept(
         self,
@@ -143,6 +147,7 @@ class RedisService:
 
     def end_connections(self) -> None:
         """Close each connection after its running commands, so that its client moves on."""
+        self.grpc.send_away()
         for session in list(self.host.sessions.values()):
             session.client.close()
 

@@ -1,0 +1,62 @@
+"""The low-level call for data commands, on which the containers are built."""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.commands import Argument, Pipeline, request_of
+from kvclient._calls.keyspace_view import KeyspaceView
+from kvclient.errors import KVError, PartialFailure
+
+
+class AsyncCommands(KeyspaceView[AsyncConnection]):
+    """The method of keyspaces that runs Redis data commands."""
+
+    async def run_commands(
+        self,
+        commands: Iterable[Iterable[Argument]],
+        *,
+        repeat_writes: bool = True,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        """Run Redis data commands in order, such as `[("HSET", "h", "f", 1), ("HGETALL", "h")]`.
+
+        The commands go to a replica of the first key. They are not atomic, and a command that fails
+        does not stop the later ones. They use the keyspace's r and w, and not the session. If a
+        node fails, another one is tried, unless that could apply a push, a pop, an increment or a
+        conditional write twice.
+
+        Args:
+            commands: Up to 1,024 commands, each a sequence of bytes, str, int or float.
+            repeat_writes: Whether writes such as HSET, SADD and DEL are sent again if their outcome
+                is unknown. The count in their reply then describes only the last attempt.
+            timeout: Seconds for the whole call, including retries. It must be longer than a
+                blocking command is to wait. Defaults to the client's timeout.
+
+        Returns:
+            The reply to each command, as in RESP 3: bytes, int, float, None, a list, a dict, or a
+            str for a status such as OK.
+
+        Raises:
+            WrongType: The key of the only command has another type.
+            InvalidRequest: The only command is unknown, malformed or not a data command.
+            Uncertain: The only command may have been applied. Its `retry_safe` says whether it can
+                be repeated.
+            KVError: The only command failed in another way.
+            PartialFailure: Some of several commands failed. `results` has the reply or the error
+                of each command, by its position.
+        """
+        request = request_of(self._name, commands)
+        pipeline = Pipeline(request, repeat_writes=repeat_writes)
+        results = await self._connection.call(pipeline.run, timeout)
+        if not any(isinstance(each, KVError) for each in results):
+            return results
+        if len(results) == 1:
+            raise results[0]
+        failure = PartialFailure(dict(enumerate(results)))
+        failure.args = (failure.args[0].replace("keys", "commands", 1),)
+        failure.retry_safe &= pipeline.is_repeatable(results)
+        raise failure
