@@ -190,6 +190,8 @@ class PeerFrame(_message.Message):
     TRACE_STATE_FIELD_NUMBER: _builtins.int
     PUBLICATIONS_FIELD_NUMBER: _builtins.int
     PUBLICATIONS_DELIVERED_FIELD_NUMBER: _builtins.int
+    CALL_PIECES_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     cluster: _builtins.bytes
@@ -244,6 +246,14 @@ class PeerFrame(_message.Message):
     def publications(self) -> _containers.RepeatedCompositeFieldContainer[Global___Publication]:
         """Only on `Bulk`, one batch at a time. Never sent to 0.1.0 or 0.2.0."""
 
+    @_builtins.property
+    def call_pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallPiece]:
+        """Only on `Bulk`. Never sent to 0.1.0 or 0.2.0."""
+
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Only on `Bulk`. They wake blocked Redis commands."""
+
     def __init__(
         self,
         *,
@@ -272,14 +282,159 @@ class PeerFrame(_message.Message):
         trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         publications: _abc.Iterable[Global___Publication] | None = ...,
         publications_delivered: _builtins.bool = ...,
+        call_pieces: _abc.Iterable[Global___CallPiece] | None = ...,
+        notices: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "call_pieces", b"call_pieces", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "notices", b"notices", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerFrame: _TypeAlias = PeerFrame  # noqa: Y015
+
+@_typing.final
+class CallPiece(_message.Message):
+    """A part of an encoded HomeRequest or, in the other direction, of its HomeResponse. An empty response means that the
+    procedure may have run, but that there is no result.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    data: _builtins.bytes
+    more: _builtins.bool
+    """Further pieces of this message follow."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+        more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "id", b"id", "more", b"more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallPiece: _TypeAlias = CallPiece  # noqa: Y015
+
+@_typing.final
+class HomeRequest(_message.Message):
+    """Asks a replica of a typed key to run a procedure, such as popping from a list. The sender has checked its user's rights."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCEDURE_FIELD_NUMBER: _builtins.int
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    procedure: _builtins.str
+    keyspace: _builtins.str
+    generation: _builtins.int
+    key: _builtins.bytes
+    @_builtins.property
+    def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        procedure: _builtins.str = ...,
+        keyspace: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        arguments: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "generation", b"generation", "key", b"key", "keyspace", b"keyspace", "procedure", b"procedure"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HomeRequest: _TypeAlias = HomeRequest  # noqa: Y015
+
+@_typing.final
+class HomeResponse(_message.Message):
+    """Either a value or an error."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    DECLINED_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """The first word of the Redis error."""
+    message: _builtins.str
+    cause: _builtins.int
+    """An error code for the metrics, or 0."""
+    declined: _builtins.bool
+    """The procedure has not run, and another replica may run it."""
+    @_builtins.property
+    def value(self) -> Global___HomeValue: ...
+    def __init__(
+        self,
+        *,
+        value: Global___HomeValue | None = ...,
+        code: _builtins.str = ...,
+        message: _builtins.str = ...,
+        cause: _builtins.int = ...,
+        declined: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "declined", b"declined", "message", b"message", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HomeResponse: _TypeAlias = HomeResponse  # noqa: Y015
+
+@_typing.final
+class HomeValue(_message.Message):
+    """A scalar, or otherwise a list."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NULL_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STRINGS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    null: _builtins.bool
+    data: _builtins.bytes
+    number: _builtins.bytes
+    """In decimal digits."""
+    @_builtins.property
+    def strings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The elements, if all of them are strings."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedCompositeFieldContainer[Global___HomeValue]:
+        """The elements of any other list."""
+
+    def __init__(
+        self,
+        *,
+        null: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+        number: _builtins.bytes = ...,
+        strings: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[Global___HomeValue] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "null", b"null", "number", b"number", "scalar", b"scalar"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "null", b"null", "number", b"number", "scalar", b"scalar", "strings", b"strings", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_scalar: _TypeAlias = _typing.Literal["null", "data", "number"]  # noqa: Y015
+    _WhichOneofArgType_scalar: _TypeAlias = _typing.Literal["scalar", b"scalar"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_scalar) -> _WhichOneofReturnType_scalar | None: ...
+
+Global___HomeValue: _TypeAlias = HomeValue  # noqa: Y015
 
 @_typing.final
 class Publication(_message.Message):

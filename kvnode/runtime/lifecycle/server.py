@@ -63,6 +63,7 @@ from kvnode.runtime.peers.transport import StreamTransport
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.metrics import RedisMetrics
+from kvnode.runtime.redis.neighbours import LinkedNeighbours
 from kvnode.runtime.redis.service import RedisService
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
@@ -187,6 +188,7 @@ class Server:
                 overrides=self._overrides,
             )
             self._redis.host.relay.queues = self._links.publication_queues
+            self._redis.host.neighbours = LinkedNeighbours(self._links.calls_to)
             self._watchdog.start()
             try:
                 await self._serve(stop)
@@ -268,6 +270,8 @@ class Server:
             overrides=self._overrides,
             check_pause=self._watchdog.check,
             on_publications=self._redis.host.relay.receive,
+            on_call=self._redis.on_call,
+            on_notice=self._redis.on_notice,
         )
         self._peers = PeerService(self._inbound, pump, tls=self._tls)
         self.identity.attach(pump)
@@ -413,10 +417,11 @@ class Server:
         self.readiness.stop()
         log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
         await health.poll()
-        self._redis.end_connections()
+        deadline = time.monotonic() + self._limits.drain_ms / 1_000
+        # A Redis command makes several requests in turn, so it needs a node that still takes them.
+        await self._redis.drain(self._limits.drain_ms / 4_000)
         self._clients.drain()
         self._inbound.drain()
-        deadline = time.monotonic() + self._limits.drain_ms / 1_000
         while time.monotonic() < deadline:
             coordinator = self.node.coordinator
             are_clients_idle = self._clients.is_idle and self._redis.is_idle

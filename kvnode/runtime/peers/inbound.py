@@ -43,6 +43,7 @@ from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.conditional_results import without_value
 from kvnode.runtime.outbox import InFlight, Reader, ReplyQueue
 from kvnode.runtime.peers import incarnations
+from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity, new_hello
 from kvnode.runtime.peers.link import BULK, LINK, payload
@@ -55,6 +56,8 @@ log = logging.getLogger(__name__)
 
 OnPublications = Callable[[Sequence[Publication], Callable[[], None]], None]
 """Delivers a batch of published messages, and then calls its second argument."""
+OnCall = Callable[[bytes, Callable[[bytes], None]], None]
+"""Runs a request, and passes the response to its second argument."""
 
 
 class InboundLink:
@@ -93,6 +96,7 @@ class InboundLink:
             lambda: self.in_flight.response_time.ms,
             service.limits,
         )
+        self.calls = Pieces(self._request_frame)
 
     def push(self, messages: list[PeerMessage], size: int | None = None) -> None:
         """Queue replies. A read whose record does not fit in the queue is rejected instead.
@@ -123,6 +127,9 @@ class InboundLink:
         self.has_undelivered_batch, self._needs_delivery_report = False, True
         self.outgoing.force_frame()
 
+    def _request_frame(self) -> None:
+        self.outgoing.force_frame()
+
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)
         frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
@@ -133,6 +140,8 @@ class InboundLink:
             frame.heartbeat.draining = self._service.is_draining
         if self._needs_delivery_report:
             frame.publications_delivered = True
+        if self.is_bulk:
+            self.calls.fill(frame)
         self.needs_topology = self.needs_heartbeat = self._needs_delivery_report = False
         return self._service.codec.encode(frame, messages)
 
@@ -175,6 +184,8 @@ class InboundLinks:
         check_pause: Called before each frame is read. It calls `end_streams` if the process has
             been paused.
         on_publications: Receives the messages that Redis clients have published on other nodes.
+        on_call: Receives the other nodes' calls (kvnode.runtime.peers.calls).
+        on_notice: Receives their notices, each with its sender.
     """
 
     def __init__(
@@ -187,6 +198,8 @@ class InboundLinks:
         overrides: Mapping[str, str] | None = None,
         check_pause: Callable[[], None] = lambda: None,
         on_publications: OnPublications = lambda _, confirm: confirm(),
+        on_call: OnCall = lambda _, respond: respond(NO_RESPONSE),
+        on_notice: Callable[[NodeNumber, bytes], None] = lambda _, __: None,
     ) -> None:
         self.identity = identity
         self.codec = codec
@@ -195,6 +208,7 @@ class InboundLinks:
         self._pump = pump
         self._check_pause = check_pause
         self._on_publications = on_publications
+        self._on_call, self._on_notice = on_call, on_notice
         self._overrides = overrides or {}
         self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
         self.is_draining = False
@@ -408,7 +422,17 @@ class InboundLinks:
             self._take_background_requests(accepted, frame)
         if frame.publications:
             self._take_publications(accepted, frame)
+        if accepted.is_bulk:
+            self._take_calls(accepted, frame)
         return self._pump.is_crowded
+
+    def _take_calls(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
+        if len(frame.notices) > NOTICES_MAX:
+            raise BadFrame(f"a frame has too many notices: {len(frame.notices):,}")
+        for notice in frame.notices:
+            self._on_notice(accepted.number, notice)
+        for call_id, request in accepted.calls.take(frame):
+            self._on_call(request, partial(accepted.calls.respond, call_id))
 
     def _take_publications(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         if accepted.has_undelivered_batch:

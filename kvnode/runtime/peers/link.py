@@ -43,6 +43,7 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Member
 from kvnode.core.settings import Limits
 from kvnode.runtime.outbox import InFlight
+from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
 from kvnode.runtime.peers.identity import NodeIdentity, level_of
@@ -197,8 +198,9 @@ class Link:
             self._is_beat_due = False
             frame.heartbeat.wall_ms = peer.pump.clock.wall_ms()
             frame.heartbeat.seq = peer.begin_beat()
-        if self.is_bulk and peer.publications.waiting:
+        if self.is_bulk:
             peer.publications.fill(frame)
+            peer.calls.fill(frame)
         if (tracing := peer.pump.tracing).open:
             tracing.propagate(frame, messages)
         return peer.codec.encode(frame, messages)
@@ -235,6 +237,9 @@ class Peer:
         self.publications = PublicationQueue(pump.clock, self.bulk.request_frame)
         self.knows_publications = False
         """Whether the release in the peer's latest handshake delivers published messages."""
+        self.calls = OutgoingCalls(pump.clock, self.bulk.request_frame)
+        self.knows_calls = False
+        """Whether that release serves calls."""
         self._report = report
         self._detector = detector
         self._clock = pump.clock
@@ -312,6 +317,7 @@ class Peer:
         self.identity.on_linked(frame)
         self._incarnation = frame.hello.incarnation
         self.knows_publications = level_of(frame.hello) >= FeatureLevel.PUBLICATIONS
+        self.knows_calls = level_of(frame.hello) >= FeatureLevel.TYPED_KEYS
         if not self.knows_publications:
             self.publications.clear(is_stream_lost=False)
         self.clock.forget()
@@ -331,6 +337,7 @@ class Peer:
         It is not known which of the unanswered requests were on the lost stream.
         """
         self.publications.clear(is_stream_lost=link.is_bulk)
+        self.calls.on_lost(is_stream_lost=link.is_bulk)
         if link.is_bulk:
             self.link.end()
         else:
@@ -353,6 +360,8 @@ class Peer:
                 self._report(self._detector.on_leaving(self.number, self._clock.now_us()))
         if frame.publications_delivered:
             self.publications.on_delivered()
+        if frame.call_pieces:
+            self.calls.take(frame)
         replies = self.codec.replies(self.number, frame)
         if replies.writes or replies.reads or replies.forwards:
             self.pump.submit(replies)  # Submit first, because a client may be waiting.

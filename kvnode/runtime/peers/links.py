@@ -28,6 +28,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.settings import Limits
+from kvnode.runtime.peers.calls import OutgoingCalls
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import REQUESTS, Peer
@@ -124,6 +125,12 @@ class Links:
         return [
             peer.publications for peer in peers if peer.knows_publications and peer.link.is_open
         ]
+
+    def calls_to(self, node: NodeNumber) -> OutgoingCalls | None:
+        """Return the calls to a peer, if it is linked and its release serves them."""
+        peer = self.peers.get(node)
+        is_ready = peer is not None and peer.knows_calls and peer.link.is_open and peer.bulk.is_open
+        return peer.calls if peer is not None and is_ready else None
 
     def beat(self, nodes: Iterable[NodeNumber] | None = None) -> None:
         """Send a heartbeat to some peers, or to all. A reply carries any newer topology."""

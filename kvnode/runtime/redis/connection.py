@@ -6,7 +6,8 @@ Invariants:
   closes. Only malformed input, a limit on memory, or the state of the node or the user does.
 - A client that does not read its replies gets no further commands run. Its input is still read, up
   to `client_bytes`, because many clients write a whole pipeline before they read any reply.
-- A command that has begun runs to its end, even if its client disconnects.
+- A command that has begun runs to its end, even if its client disconnects. A blocked command
+  ends without a reply as soon as its client stops sending, or its connection is to be closed.
 - A connection returns to the event loop after a few milliseconds, however much input it has.
 """
 
@@ -82,6 +83,8 @@ class RedisConnection(asyncio.Protocol):
         on_closed: Called once the connection has ended.
     """
 
+    reports_replies = True
+
     def __init__(
         self,
         transport: asyncio.Transport,
@@ -107,12 +110,12 @@ class RedisConnection(asyncio.Protocol):
         self._wave_commands = _FIRST_WAVE_COMMANDS
         self._wave_bytes = self._held_bytes = self._counted_bytes = self._work = 0
         self._is_running = self._is_advancing = self._is_scheduled = False
-        self._is_write_paused = self._is_read_paused = self._has_eof = False
+        self._is_write_paused = self._is_read_paused = self.has_eof = False
         self.is_closing = False
         """Whether no further command begins."""
         self._is_finished = False
         """Whether nothing more is written."""
-        self._has_dropped_input = False
+        self._has_dropped_input = self._has_hung_up = False
         self._timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
 
@@ -153,7 +156,8 @@ class RedisConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep the connection open until the commands that have arrived are answered."""
-        self._has_eof = True
+        self.has_eof = True
+        self.session.interrupt()
         self._advance()
         return not self._is_finished
 
@@ -170,6 +174,7 @@ class RedisConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Drop the commands that have not begun."""
         self.is_closing = self._is_finished = True
+        self.session.interrupt()
         self._drop_input()
         self._set_timer(None)
         self._shared.unread_output.forget(self)
@@ -203,7 +208,12 @@ class RedisConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection once the commands that are running have been answered."""
         self.is_closing = True
+        self.session.interrupt()
         self._advance()
+
+    def hang_up(self) -> None:
+        """Close the connection once the running command has ended, without sending its reply."""
+        self.is_closing = self._has_hung_up = True
 
     def abort(self) -> None:
         """Close the connection at once, and drop its unsent bytes."""
@@ -241,7 +251,7 @@ class RedisConnection(asyncio.Protocol):
         self._flush()
         if is_drained and self._error is not None:
             self._report(self._error)
-        if is_drained and self._has_eof:
+        if is_drained and self.has_eof:
             self.is_closing = True
         if not self.is_closing:
             self._count_memory(is_new=has_begun)
@@ -304,7 +314,7 @@ class RedisConnection(asyncio.Protocol):
             self._ticket.release()
         parts: list[bytes] = []
         protocol = self.session.protocol
-        for reply in replies:
+        for reply in () if self._has_hung_up else replies:
             encode(reply, protocol, parts)
         data = b"".join(parts)
         size, count = len(data), len(replies)
@@ -316,7 +326,11 @@ class RedisConnection(asyncio.Protocol):
             self._wave_commands = max(1, count * WAVE_BYTES // size)
         elif count == self._wave_commands and 2 * size <= WAVE_BYTES:
             self._wave_commands = min(2 * count, WAVE_COMMANDS_MAX)
-        if self._out_bytes > _SLICE_BYTES:
+        if self.session.follow_ups:
+            self._flush()
+            is_lost = self._has_hung_up or self._is_finished or self._transport.is_closing()
+            self.session.on_replied(is_lost=is_lost)
+        elif self._out_bytes > _SLICE_BYTES:
             self._flush()
         self._advance()
 
@@ -418,7 +432,7 @@ class RedisConnection(asyncio.Protocol):
         may_send_more = self._has_dropped_input or self.input_bytes or self.unsent_bytes
         self._drop_input()
         self._set_timer("")
-        if self._has_eof or not may_send_more or self._transport.is_closing():
+        if self.has_eof or not may_send_more or self._transport.is_closing():
             self._transport.close()
             return
         self._pause_reading(False)

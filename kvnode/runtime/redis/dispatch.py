@@ -183,7 +183,7 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
     command = call.command
     if command is None:
         return call.reply
-    stats, began_ns = session.host.stats, monotonic_ns()
+    stats, began_ns = session.host.stats, monotonic_ns() - session.blocked_ns
     try:
         try:
             reply: Any = command.handler(session, call.arguments)
@@ -196,15 +196,15 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
             if type(reply) is GeneratorType:
                 reply = yield from reply
     except CommandError as error:
-        stats.note(command.name, began_ns, outcome_of(error))
+        stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
         _note_denial(session, command.name, error)
         return error.with_traceback(None)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         session.host.on_bug(command.name, bug)
-        stats.note(command.name, began_ns, ErrorCode.INTERNAL)
+        stats.note(command.name, began_ns + session.blocked_ns, ErrorCode.INTERNAL)
         text = "internal error in the node; see its log"
         return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
-    stats.note(command.name, began_ns)
+    stats.note(command.name, began_ns + session.blocked_ns)
     result: Reply = reply
     return result
 

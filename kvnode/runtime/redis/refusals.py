@@ -92,7 +92,6 @@ REFUSED: Final[dict[str, str]] = {
     "pausing one node's clients would not stop writes through the other nodes": _subcommands(
         "CLIENT", "PAUSE UNPAUSE"
     ),
-    "kvnode has no blocking commands": "CLIENT|UNBLOCK",
     "kvnode answers every command, because any write can fail": "CLIENT|REPLY",
     "kvnode reports its activity through its metrics, traces and web UI": (
         "CONFIG|RESETSTAT LATENCY MONITOR SLOWLOG"

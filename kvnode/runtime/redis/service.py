@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from time import monotonic
 
 import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvnode.core.node import Node
@@ -29,12 +30,14 @@ from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.typed.homes import serve
 from kvnode.runtime.redis.typed.sweeper import Sweeper
 from kvnode.runtime.sockets import host_of, keep_alive
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
+_DRAIN_POLL_S = 0.005
 
 
 class RedisService:
@@ -76,7 +79,7 @@ class RedisService:
         self._on_alarm = on_alarm
         self._driver = Driver(executor, fail, limits.clients_bytes)
         self._ids = count(1)
-        self._why_closed = why_closed
+        self._why_shut, self._is_draining = why_closed, False
         self._callers = None if gate is None else Callers(gate)
         self._checked_epoch = -1
         self._shared = Shared(
@@ -88,13 +91,13 @@ class RedisService:
         )
         self.host = Host(
             node=node,
-            discovery=Discovery(node, why_closed),
+            discovery=Discovery(node, self._why_closed),
             limits=limits,
             gate=gate,
             keyspaces=keyspaces,
             wall_ms=wall_ms,
             clock=executor.clock,
-            why_closed=why_closed,
+            why_closed=self._why_closed,
             spawn=self._spawn,
             on_bug=self._on_bug,
             stats=new_stats(latencies or Latencies()),
@@ -150,6 +153,23 @@ class RedisService:
         self.grpc.send_away()
         for session in list(self.host.sessions.values()):
             session.client.close()
+        self.host.waiters.interrupt_all()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Take no further work, and wait for the running commands, at most for `timeout_s`."""
+        self._is_draining = True
+        self.end_connections()
+        ends_at = monotonic() + timeout_s
+        while self._driver.running and monotonic() < ends_at:  # noqa: ASYNC110
+            await asyncio.sleep(_DRAIN_POLL_S)
+
+    def on_call(self, request: bytes, respond: Callable[[bytes], None]) -> None:
+        """Run a procedure for another node."""
+        serve(self.host, request, respond)
+
+    def on_notice(self, node: int, notice: bytes) -> None:
+        """Handle another node's notice about blocked commands."""
+        self.host.waiters.on_notice(self.host, node, notice)
 
     async def watch(self) -> None:
         """Send clients away whenever this node can no longer serve them, and start sweeps."""
@@ -162,6 +182,9 @@ class RedisService:
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
         self._driver.close()
+
+    def _why_closed(self) -> str:
+        return "this node is stopping" if self._is_draining else self._why_shut()
 
     def _rejection(self) -> bytes:
         """Return the error for a new connection, or b"" if it is served."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from time import monotonic
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
@@ -22,11 +22,13 @@ from kvnode.runtime.redis.driver import THIS_NODE
 from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import NOBODY, Login
+from kvnode.runtime.redis.neighbours import LinkedNeighbours, Neighbours
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.stats import CommandStats
 from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.waiters import Waiter, Waiters
 
 
 @dataclass(slots=True)
@@ -36,6 +38,14 @@ class Totals:
     connections: int = 0
     rejected_connections: int = 0
     commands: int = 0
+
+
+@dataclass(slots=True)
+class Load:
+    """A number of running requests, and their total size in bytes."""
+
+    count: int = 0
+    size: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -73,6 +83,12 @@ class Host:
     """The sessions of all open connections, by id."""
     relay: Relay = field(default_factory=Relay)
     """Publishes messages to the whole cluster."""
+    neighbours: Neighbours = field(default_factory=LinkedNeighbours)
+    """Reaches the other nodes. The node sets it once it has links."""
+    served_calls: Load = field(default_factory=Load)
+    """The procedures that this node is running for other nodes."""
+    waiters: Waiters = field(default_factory=Waiters)
+    """The commands that are blocked."""
 
     @property
     def broker(self) -> Broker:
@@ -84,6 +100,10 @@ class Client(Output, Protocol):
     """The connection of a session."""
 
     is_closing: bool
+    has_eof: bool
+    """Whether the client has stopped sending. It may or may not still read."""
+    reports_replies: bool
+    """Whether it calls `Session.on_replied` after each wave of commands."""
     address: str
     local_address: str
     opened_at: float
@@ -100,11 +120,14 @@ class Client(Output, Protocol):
     def close(self) -> None:
         """Close the connection once the commands that are running have been answered."""
 
+    def hang_up(self) -> None:
+        """Close the connection once the running command has ended, without sending its reply."""
+
 
 class NoConnection:
     """The `Client` of a session that has no connection, such as that of a background job."""
 
-    is_closing = False
+    is_closing = has_eof = reports_replies = False
     address = local_address = ""
     opened_at = active_at = 0.0
     input_bytes = unsent_bytes = 0
@@ -119,7 +142,14 @@ class NoConnection:
         """Note that no further command should begin."""
         self.is_closing = True
 
-    abort = close
+    abort = hang_up = close
+
+
+class FollowUp(NamedTuple):
+    """The arguments of `Session.after_reply`."""
+
+    steps: Steps[None]
+    if_lost: Steps[None] | None
 
 
 @dataclass(slots=True)
@@ -157,6 +187,38 @@ class Session:
     """Whether the connection has any subscription. The broker sets it."""
     may_block: bool = True
     """Whether commands such as BLPOP wait. They do not inside a transaction or a script."""
+    waiter: Waiter | None = None
+    """The blocking command that is running, if any."""
+    blocked_ns: int = 0
+    """The total time for which commands have been blocked, which is not part of their latency."""
+    follow_ups: list[FollowUp] = field(default_factory=list)
+    """The work that begins once the running commands have been answered."""
+
+    def after_reply(self, steps: Steps[None], if_lost: Steps[None] | None = None) -> None:
+        """Run steps in the background, with all rights, once the command's reply has been written.
+
+        Inside a transaction or a script, that is the reply of the whole. Without a connection, the
+        steps begin at once. A CommandError ends them silently.
+
+        Args:
+            steps: A generator that has not been started.
+            if_lost: Runs instead if the connection has closed, so that the reply was not written.
+        """
+        self.follow_ups.append(FollowUp(steps, if_lost))
+        if not self.client.reports_replies:
+            self.on_replied(is_lost=self.client.is_closing)
+
+    def on_replied(self, *, is_lost: bool) -> None:
+        """Start the work that `after_reply` has put off."""
+        follow_ups = self.follow_ups[:]
+        self.follow_ups.clear()
+        for steps, if_lost in follow_ups:
+            self.host.spawn(if_lost if is_lost and if_lost is not None else steps)
+
+    def interrupt(self) -> None:
+        """Make a blocked command notice that its client has left, or has been unblocked."""
+        if self.waiter is not None:
+            self.waiter.interrupt()
 
     def become(self, caller: Caller) -> None:
         """Run the following commands as another caller."""

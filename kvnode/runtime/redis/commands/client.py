@@ -97,7 +97,8 @@ def client_list(session: Session, arguments: list[bytes]) -> Reply:
 @command(
     "CLIENT KILL",
     -3,
-    differences=_OWN_ONLY.format("closes") + " Commands that have begun are answered first.",
+    differences=_OWN_ONLY.format("closes") + " Commands that have begun are answered first, "
+    "unless they are blocked.",
 )
 def kill(session: Session, arguments: list[bytes]) -> Reply:
     """Close the connections that match the filters."""
@@ -116,6 +117,26 @@ def kill(session: Session, arguments: list[bytes]) -> Reply:
     for each in matching:
         each.client.close()
     return OK if is_old_form else len(matching)
+
+
+@command("CLIENT UNBLOCK", -3, differences=_OWN_ONLY.format("unblocks"))
+def unblock(session: Session, arguments: list[bytes]) -> Reply:
+    """End the wait of a blocked command, as if it had timed out or with an error."""
+    if len(arguments) > 4:
+        name = shown(arguments[1])
+        raise CommandError(
+            f"unknown subcommand or wrong number of arguments for '{name}'. Try CLIENT HELP."
+        )
+    reason = arguments[3].upper() if len(arguments) == 4 else b"TIMEOUT"
+    if reason not in (b"TIMEOUT", b"ERROR"):
+        raise CommandError("CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    wanted = integer(arguments[2])
+    for each in _visible(session):
+        if each.id == wanted and each.waiter is not None and each.waiter.unblocked_with is None:
+            each.waiter.unblocked_with = reason
+            each.interrupt()
+            return 1
+    return 0
 
 
 @command(
@@ -221,6 +242,8 @@ def _describe(session: Session) -> str:
     client, transaction, now = session.client, session.transaction, monotonic()
     broker = session.host.broker
     numbered = _NUMBERED.fullmatch(session.keyspace)
+    is_blocked = session.waiter is not None and session.waiter.is_blocked
+    flags = "P" * session.is_subscribed + "x" * (transaction is not None) + "b" * is_blocked
     fields = {
         "id": session.id,
         "addr": client.address,
@@ -228,7 +251,7 @@ def _describe(session: Session) -> str:
         "name": session.name,
         "age": int(now - client.opened_at),
         "idle": int(now - client.active_at),
-        "flags": "P" * session.is_subscribed + "x" * (transaction is not None) or "N",
+        "flags": flags or "N",
         "db": numbered[1] if numbered else 0 if session.keyspace == DEFAULT_KEYSPACE else -1,
         "keyspace": session.keyspace,
         "sub": len(broker.names_of(session, Kind.CHANNEL)),

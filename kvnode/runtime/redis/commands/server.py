@@ -123,7 +123,7 @@ def _clients(session: Session) -> Mapping[str, object]:
     return {
         "connected_clients": len(session.host.sessions),
         "maxclients": session.host.limits.redis_connections,
-        "blocked_clients": 0,
+        "blocked_clients": session.host.waiters.blocked,
         "tracking_clients": 0,
         "pubsub_clients": session.host.broker.subscriber_count,
     }

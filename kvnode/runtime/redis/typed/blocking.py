@@ -1,18 +1,36 @@
-"""Lets a command wait until one of its keys has something to take."""
+"""Lets a command wait until one of its keys has something to take.
+
+A blocked command holds no item. It repeats its whole attempt when it is woken
+(kvnode.runtime.redis.waiters), and the first command for each key also does so every second.
+
+Invariants:
+- No attempt begins after the client has stopped sending, or its user has lost a right.
+- An attempt is never interrupted, and its result is never dropped because of a timeout.
+- A command reports an empty key only if its last attempt has found it empty.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from time import monotonic_ns
 from typing import TypeVar
 
+from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import real
-from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps, sleep
+from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.values.access import require
+from kvnode.runtime.redis.waiters import Waiter, topic_of
 
 T = TypeVar("T")
 
-_RETRY_S = 0.05
+RETRY_MS = 1_000
+"""The longest time between the attempts of a key's first waiter."""
+_FIRST_BACKOFF_MS = 50
+"""The pause after a failed attempt. It doubles with each further one, up to `RETRY_MS`."""
+_TRANSIENT = ("NOREPLICAS", "TRYAGAIN")
 
 
 def timeout_of(argument: bytes) -> float:
@@ -30,18 +48,127 @@ def block(
     keys: Sequence[bytes],
     timeout_s: float,
     attempt: Callable[[], Steps[T | None]],
+    *,
+    takes: bool = True,
+    other_keys: Sequence[bytes] = (),
+    outlasts_wrong_type: bool = False,
 ) -> Steps[T | None]:
     """Repeat `attempt` until it returns something, and return that, or None after the timeout.
 
-    Inside a transaction or a script there is only one attempt.
+    Inside a transaction or a script there is only one attempt. The command must be `Order.ALONE`.
+
+    Args:
+        session: The command's session.
+        keys: The keys whose announcements wake the command.
+        timeout_s: The result of `timeout_of`.
+        attempt: Looks for something, and takes it. It must have had no effect if it returns None,
+            or raises NOREPLICAS or TRYAGAIN.
+        takes: Whether the commands for a key compete. Otherwise an announcement wakes all of them.
+        other_keys: Further keys for which the user must keep its rights, such as a destination.
+        outlasts_wrong_type: Whether the command goes on waiting if a key gets another type.
+
+    Raises:
+        CommandError: The last attempt raised it, the user lost a right, or CLIENT UNBLOCK asked.
     """
-    ends_ms = session.host.wall_ms() + 1_000 * timeout_s
-    while (result := (yield from attempt())) is None and session.may_block:
-        yield from sleep(_RETRY_S)
-        if session.client.is_closing or (timeout_s and session.host.wall_ms() >= ends_ms):
-            break
-    return result
+    if not session.may_block:
+        return (yield from attempt())
+    waiters, wait = session.host.waiters, _Wait(session, [*keys, *other_keys], timeout_s)
+    session.waiter = waiter = Waiter([topic_of(session.keyspace, key) for key in keys], takes=takes)
+    waiters.add(waiter)  # This comes first, so that no announcement during an attempt is missed.
+    may_have_more = True
+    try:
+        while True:
+            waiter.is_woken, error = False, None
+            try:
+                if (result := (yield from attempt())) is not None:
+                    _give_back_if_gone(session, waiter)
+                    return result
+            except WrongType:
+                if not (outlasts_wrong_type and waiter.is_blocked):
+                    raise
+                waiters.step_aside(waiter)
+            except CommandError as failure:
+                if failure.code not in _TRANSIENT:
+                    raise
+                error = failure
+            waiter.is_blocked = True
+            if not (yield from wait.until_next_attempt(waiter, error)):
+                may_have_more = waiter.is_woken
+                return None
+    finally:
+        session.waiter = None
+        waiters.remove(waiter, wakes_next=may_have_more)
 
 
 def announce(session: Session, key: bytes) -> None:
     """Wake the commands on all nodes that wait for a key, because it has got a member."""
+    session.host.waiters.announce(session.host, topic_of(session.keyspace, key))
+
+
+def has_left(session: Session) -> bool:
+    """Return whether a blocked command must end, because nobody may read its reply."""
+    return session.client.is_closing or session.client.has_eof
+
+
+def _give_back_if_gone(session: Session, waiter: Waiter) -> None:
+    """Drop the reply if the client left during the attempt, and the command can undo its effect."""
+    can_undo = any(each.if_lost is not None for each in session.follow_ups)
+    if waiter.is_blocked and session.client.has_eof and can_undo:
+        session.client.hang_up()
+
+
+class _Wait:
+    """Decides when one command makes its next attempt, and when it gives up."""
+
+    def __init__(self, session: Session, keys: list[bytes], timeout_s: float) -> None:
+        self._session, self._keys = session, keys
+        now_ms = session.host.wall_ms()
+        self._ends_ms = now_ms + math.ceil(1_000 * timeout_s) if timeout_s else math.inf
+        self._backoff_ms = _FIRST_BACKOFF_MS
+        self._user = None if session.host.gate is None else session.user()
+
+    def until_next_attempt(self, waiter: Waiter, error: CommandError | None) -> Steps[bool]:
+        """Wait after an attempt that failed with `error` or found nothing. Return False to end."""
+        session, host, began_ns = self._session, self._session.host, monotonic_ns()
+        pause_ms = RETRY_MS if error is None else self._backoff_ms
+        self._backoff_ms = _FIRST_BACKOFF_MS if error is None else min(2 * pause_ms, RETRY_MS)
+        due_ms = host.wall_ms() + pause_ms
+        try:
+            while self._goes_on(waiter):
+                if (now_ms := host.wall_ms()) >= self._ends_ms:
+                    if error is not None:
+                        raise error
+                    break
+                host.waiters.declare_interest(host, waiter)
+                # The second condition holds if the clock has been set back.
+                is_due = now_ms >= due_ms or due_ms - now_ms > RETRY_MS
+                if waiter.is_woken or (is_due and (error or host.waiters.has_turn(waiter))):
+                    return True
+                if is_due:
+                    due_ms = now_ms + RETRY_MS
+                yield from waiter.pause((min(due_ms, self._ends_ms) - now_ms) / 1_000)
+            return False
+        finally:
+            session.blocked_ns += monotonic_ns() - began_ns
+
+    def _goes_on(self, waiter: Waiter) -> bool:
+        session = self._session
+        if has_left(session):
+            session.client.hang_up()
+            return False
+        if why := session.host.why_closed():
+            raise CommandError(why, "NOREPLICAS")
+        if waiter.unblocked_with == b"ERROR":
+            raise CommandError("client unblocked via CLIENT UNBLOCK", "UNBLOCKED")
+        self._require_same_rights()
+        return waiter.unblocked_with is None
+
+    def _require_same_rights(self) -> None:
+        """Raise CommandError if the user has lost a right that it had when the command began."""
+        session, before = self._session, self._user
+        if before is None or session.user() == before:
+            return
+        for key in self._keys:
+            for role in (Role.READ, Role.WRITE):
+                if before.may(role, session.keyspace, key):
+                    require(session, role, key)
