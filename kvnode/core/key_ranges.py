@@ -7,9 +7,10 @@ the store.
 
 from __future__ import annotations
 
-from kvnode.core.keys import encode_key, head_of
+from kvnode.core.keys import encode_key, head_of, members_of
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import KeyRange
+from kvproto.typed_keys import MemberKey
 
 _FIRST = bytes(8)
 """The lowest token (key hash), with which the range of all storage keys begins."""
@@ -26,9 +27,10 @@ def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -
 
 def all_entries_of(keyspace: Keyspace, *, prefix: bytes = b"") -> KeyRange:
     """Return the storage key range that holds the entries of every collection whose name begins
-    with `prefix`.
+    with `prefix`, without the members of typed keys.
     """
-    return keys_of(keyspace, prefix=prefix, is_plain=False)._replace(is_entries_only=True)
+    every = keys_of(keyspace, prefix=prefix, is_plain=False)
+    return every._replace(is_entries_only=True, hides_members=True)
 
 
 def entries_of(
@@ -39,8 +41,12 @@ def entries_of(
     start: bytes = b"",
     end: bytes = b"",
     is_reverse: bool = False,
+    with_members: bool = False,
 ) -> KeyRange:
-    """Return the range of a collection's entries in [start, end). An empty bound means no bound."""
+    """Return the range of a collection's entries in [start, end). An empty bound means no bound.
+
+    It includes the members of a typed key only with `with_members`, or if `prefix` is a MemberKey.
+    """
     base = encode_key(keyspace.name, collection, generation=keyspace.generation)
     # Start after `base` itself, which is an ordinary key with the same name as the collection.
     low = base + max(start, prefix, b"\x00")
@@ -48,7 +54,16 @@ def entries_of(
     if end:
         bounds.append(base + end)
     high = max(low, min(bounds))
-    return KeyRange(low, high, base[len(_FIRST) :], is_plain=False, is_reverse=is_reverse)
+    span = KeyRange(low, high, base[len(_FIRST) :], is_plain=False, is_reverse=is_reverse)
+    return span if with_members or type(prefix) is MemberKey else _without_members(span, base)
+
+
+def _without_members(span: KeyRange, base: bytes) -> KeyRange:
+    """Return a collection's range with no bound among its members, and hide those inside it."""
+    first, end = members_of(base)
+    low = end if first <= span.start < end else span.start
+    high = max(low, first if first < span.end <= end else span.end)
+    return span._replace(start=low, end=high, hides_members=low < first < high)
 
 
 def behind_all(prefix: bytes) -> bytes:

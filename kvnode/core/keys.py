@@ -158,6 +158,12 @@ def is_member(key: bytes) -> bool:
     return key.find(MEMBER_MARK) > 0 and key.startswith(MEMBER_MARK, sort_part_at(key))
 
 
+def members_of(key: bytes) -> tuple[bytes, bytes]:
+    """Return the range [first, end) of the members in the collection of a storage key."""
+    first = key[: sort_part_at(key)] + MEMBER_MARK
+    return first, first[:-1] + b"\x01"
+
+
 def has_head(key: bytes, head: bytes) -> bool:
     """Return whether a storage key, without its leading 8-byte token (hash), begins with `head`."""
     return key.startswith(head, _TOKEN_BYTES)

@@ -54,6 +54,10 @@ class KeyRange(NamedTuple):
     """Whether to return only entries of collections. Replicas of release 0.2.0 ignore this flag, so
     the coordinator applies the filter too.
     """
+    hides_members: bool = False
+    """Whether to skip the entries that hold the members of typed keys. A range within one
+    collection then includes all of that collection's members, unless a cursor has narrowed it.
+    """
 
     def after(self, place: bytes) -> KeyRange:
         """Return the part of the range that remains once a scan has reached `place`."""

@@ -718,6 +718,7 @@ class ListEntry(_message.Message):
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CONFIDENCE_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     value: _builtins.bytes
     context: _builtins.bytes
@@ -728,6 +729,10 @@ class ListEntry(_message.Message):
     """SIBLINGS means that the key has several values. Use Get to read them."""
     collection: _builtins.bytes
     """With LIST_RECORDS or `with_entries`: the key's collection. Empty for a plain key."""
+    type: _builtins.str
+    """With LIST_KEYS: "hash", "set", "sorted_set", "list", "stream" or "hyperloglog" for a typed key, which also has its
+    `expires_ms` set. Empty for a key that holds a value. LIST_ITEMS leaves typed keys out.
+    """
     def __init__(
         self,
         *,
@@ -738,10 +743,11 @@ class ListEntry(_message.Message):
         expires_ms: _builtins.int = ...,
         confidence: Global___Confidence.ValueType = ...,
         collection: _builtins.bytes = ...,
+        type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "confidence", b"confidence", "context", b"context", "expires_ms", b"expires_ms", "key", b"key", "timestamp", b"timestamp", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "confidence", b"confidence", "context", b"context", "expires_ms", b"expires_ms", "key", b"key", "timestamp", b"timestamp", "type", b"type", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3080,7 +3086,7 @@ class WhyNotReapedResponse(_message.Message):
     owner: _builtins.bool
     """Whether the node replicates the key. If not, it has nothing to report."""
     state: _builtins.str
-    """none | value | counter | recent | waits | ready | unreadable"""
+    """none | value | counter | typed | recent | waits | ready | unreadable"""
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReapObstacle]: ...
     def __init__(

@@ -1003,6 +1003,7 @@ class AskSlice(_message.Message):
     ALONE_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
     ENTRIES_ONLY_FIELD_NUMBER: _builtins.int
+    HIDES_MEMBERS_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """The prefix of the storage keys, after the token."""
     plain: _builtins.bool
@@ -1020,6 +1021,8 @@ class AskSlice(_message.Message):
     """A digest is enough."""
     entries_only: _builtins.bool
     """Only entries of collections. Nodes of 0.2.0 ignore this and return more."""
+    hides_members: _builtins.bool
+    """Skip the entries that hold the members of typed keys. Nodes of 0.2.0 ignore this."""
     def __init__(
         self,
         *,
@@ -1032,10 +1035,11 @@ class AskSlice(_message.Message):
         alone: _builtins.bool = ...,
         brief: _builtins.bool = ...,
         entries_only: _builtins.bool = ...,
+        hides_members: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "limit", b"limit", "plain", b"plain", "records", b"records", "reverse", b"reverse", "room", b"room"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "hides_members", b"hides_members", "limit", b"limit", "plain", b"plain", "records", b"records", "reverse", b"reverse", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,6 +36,11 @@ class KeyType(IntEnum):
         return bytes((self,))
 
     @property
+    def word(self) -> str:
+        """The type's name in scan results and exported files. Programs compare it."""
+        return self.name.lower()
+
+    @property
     def label(self) -> str:
         """The type's name in a sentence."""
         return "HyperLogLog" if self is KeyType.HYPERLOGLOG else self.name.lower().replace("_", " ")
@@ -55,6 +60,11 @@ def type_in(value: bytes | None) -> KeyType | None:
     if value is None or value[:-1] != TYPED_MARK:
         return None
     return _TYPES.get(value[-1])
+
+
+def type_of_member(entry: bytes) -> KeyType | None:
+    """Return the type whose letter follows `MEMBER_MARK` in an entry key, or None for no type's."""
+    return _TYPES.get(entry[len(MEMBER_MARK)]) if len(entry) > len(MEMBER_MARK) else None
 
 
 def wrong_type(found: KeyType) -> str:

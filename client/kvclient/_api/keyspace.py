@@ -15,7 +15,7 @@ from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
 from kvclient._calls.scan_iterators import Listing
-from kvclient._calls.scan_position import Watch
+from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient.results import Row
 from kvproto import kv_pb2 as pb
@@ -86,6 +86,38 @@ class Keyspace(Keys, Commands, RawAccess):
         """
         request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
         return self._keys_of(request, None, cursor, timeout)
+
+    def key_types(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Listing[tuple[bytes, str]]:
+        """List the keys as `keys` does, each with its type.
+
+        Args:
+            prefix: Include only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of keys, each with "value", "hash", "set", "sorted_set", "list",
+            "stream" or "hyperloglog". A counter is a "value".
+
+        Raises:
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
+        """
+
+        def with_type(entry: pb.ListEntry) -> tuple[bytes, str]:
+            return entry.key, entry.type or "value"
+
+        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        position = ScanPosition(request, limit=None, cursor=cursor)
+        return Listing(position, lambda page: self._connection.page(page, timeout), with_type)
 
     def collections(
         self,

@@ -30,6 +30,7 @@ from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, count_
 from kvnode.cli.cluster import read_quorum, target
 from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
+from kvnode.core.versions.saved import is_saved_typed
 
 _ATTEMPTS = 3
 """The maximum number of attempts to back up a keyspace that is dropped and recreated while it is
@@ -65,7 +66,7 @@ def backup(arguments: Arguments) -> int:
             writer = BackupWriter(folder, written, shown)
             snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, writer))
         with interrupts.deferred():
-            folder.save(snapshot, saved_users)
+            folder.save(snapshot, saved_users, has_typed_keys=writer.has_typed_keys)
             pruning = "--keep may not have removed all older backups"
             rest = pruning if arguments.keep else "earlier backups are unchanged"
             interrupts.set_outcome(f"backup {snapshot.name} was saved; {rest}")
@@ -202,6 +203,8 @@ class BackupWriter:
         self._folder = folder
         self._written = written
         self._shown = shown
+        self.has_typed_keys = False
+        """Whether a header or a member of a typed key has been saved."""
 
     async def keyspace(
         self, settings: kvclient.KeyspaceSettings, every: AsyncIterator[SavedRecord]
@@ -210,6 +213,7 @@ class BackupWriter:
         cutter, segments, keys = Segmenter(), [], 0
         async for key in every:
             keys += (counted := count_keys([key]))
+            self.has_typed_keys |= is_saved_typed(key.versions)
             segment = cutter.add(key)
             self._shown.file_done(counted)
             if segment is not None:

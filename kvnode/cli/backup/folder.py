@@ -33,6 +33,8 @@ from kvnode.cli.errors import CommandError
 from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_open, write_file
 
 FORMAT = 1
+TYPED_FORMAT = 2
+"""The format of a snapshot that holds typed keys. Version 0.2.0 refuses it."""
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
@@ -191,7 +193,13 @@ class BackupFolder:
         numbers = [int(suffix[1:]) for suffix in taken if suffix[1:].isdecimal()]
         return f"{name}-{max(numbers, default=1) + 1:02}" if taken else name
 
-    def save(self, snapshot: Snapshot, users: list[dict[str, Any]] | None = None) -> None:
+    def save(
+        self,
+        snapshot: Snapshot,
+        users: list[dict[str, Any]] | None = None,
+        *,
+        has_typed_keys: bool = False,
+    ) -> None:
         """Publish a snapshot durably, with its users if there are any to save."""
         sync_folder(self._data)
         sync_folder(self.path)
@@ -200,7 +208,8 @@ class BackupFolder:
             remove_file(self._users_file(snapshot.name))
         else:
             _write_document(self._users_file(snapshot.name), {"users": users})
-        _write_document(self._snapshot_file(snapshot.name), asdict(snapshot))
+        form = TYPED_FORMAT if has_typed_keys else FORMAT
+        _write_document(self._snapshot_file(snapshot.name), asdict(snapshot), form)
 
     def names(self) -> list[str]:
         """Return the snapshots' names, the oldest first."""
@@ -266,9 +275,9 @@ def segments_of(snapshot: Snapshot) -> Iterator[str]:
     yield from snapshot.conflicts
 
 
-def _write_document(place: Path, fields: dict[str, Any]) -> None:
+def _write_document(place: Path, fields: dict[str, Any], form: int = FORMAT) -> None:
     """Write JSON, followed by a line with its checksum."""
-    text = json.dumps({"format": FORMAT, **fields}, indent=1)
+    text = json.dumps({"format": form, **fields}, indent=1)
     write_file(place, f"{text}\n{_sum(text)}\n", mode=_FILE_MODE)
 
 
@@ -277,7 +286,7 @@ def _read_document(place: Path) -> dict[str, Any]:
     if _sum(text) != checksum:
         raise DamagedBackup(f"{place} is damaged")
     found: dict[str, Any] = json.loads(text)
-    if found.pop("format") != FORMAT:
+    if found.pop("format") not in (FORMAT, TYPED_FORMAT):
         raise CommandError(f"{place} was written by a newer version of kvnode")
     return found
 

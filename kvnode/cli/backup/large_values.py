@@ -19,8 +19,9 @@ from typing import Protocol
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import terminal
+from kvnode.cli.backup.typed_keys import without_deleted_members
 from kvnode.core.constants import WRITE_ID_BYTES
-from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvnode.core.versions.saved import SavedVersion, is_saved_header, packed, saved_versions
 from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
 
 
@@ -38,10 +39,10 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
     """Yield the records of a keyspace, and then any chunks of large values that the scan missed."""
     manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
     parts: dict[bytes, SavedVersion] = {}
-    async with aclosing(source.saved()) as records:
+    async with aclosing(without_deleted_members(source.saved())) as records:
         async for record in records:
             yield record
-            if record.collection:
+            if record.collection or is_saved_header(record.versions):
                 continue
             if is_part_key(record.key):
                 for version in saved_versions(record.versions):

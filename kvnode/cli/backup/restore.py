@@ -7,6 +7,9 @@ equals the original. Expired values are skipped.
 Nothing is written until every target keyspace is known to hold nothing but data of this snapshot.
 Segments are restored in the rounds that `resume` defines, so that an interrupted restore can
 continue. Success is reported only after every write was acknowledged.
+
+The headers of typed keys are written after all other records. The cleanup job would take a header
+whose members are still missing for that of an emptied key, and would remove its expiry.
 """
 
 from __future__ import annotations
@@ -31,7 +34,13 @@ from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
-from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvnode.core.versions.saved import (
+    SavedVersion,
+    is_saved_header,
+    is_saved_typed,
+    packed,
+    saved_versions,
+)
 from kvproto.expiry import requested_expiry
 
 _AT_ONCE = 8
@@ -207,26 +216,51 @@ class Restorer:
             space: The keyspace in the backup.
             store: The keyspace to write into.
             shown: The progress display.
-            done: The segments to skip, by position, each with its number of keys.
+            done: The segments to skip, by position, each with its number of keys. Their headers
+                are written nevertheless, and are not in that number.
             has_ttl: Whether a node may apply a default TTL to values that have no expiry.
         """
         self.skipped += sum(done.values())
         shown.file_done(sum(done.values()))
-        for positions in rounds_of(len(space.segments)):
-            names = [space.segments[at] for at in positions if at not in done]
-            segments = await asyncio.gather(
-                *(asyncio.to_thread(self.folder.read, n) for n in names)
-            )
-            in_turn = itertools.zip_longest(*map(keys_of, segments))
-            keys = (key for several in in_turn for key in several if key is not None)
-            explicit = map(_with_explicit_expiry, keys) if has_ttl else keys
-            waiting = requests_of(explicit, store.first_owner)
-            try:
-                async with asyncio.TaskGroup() as group:
-                    for _ in range(_AT_ONCE):
-                        group.create_task(self._work(waiting, store, shown))
-            except ExceptionGroup as several:
-                raise several.exceptions[0] from None
+        rounds, with_headers = rounds_of(len(space.segments)), set(done)
+
+        def without_headers(records: Iterable[tuple[int, SavedRecord]]) -> Iterator[SavedRecord]:
+            for position, key in records:
+                if is_saved_header(key.versions):
+                    with_headers.add(position)
+                else:
+                    yield _with_explicit_expiry(key) if has_ttl else key
+
+        for positions in rounds:
+            records = await self._read(space, [at for at in positions if at not in done])
+            await self._write(without_headers(records), store, shown)
+        for positions in rounds:
+            records = await self._read(space, [at for at in positions if at in with_headers])
+            headers = (key for _, key in records if is_saved_header(key.versions))
+            await self._write(headers, store, shown)
+
+    async def _read(
+        self, space: SavedKeyspace, positions: list[int]
+    ) -> Iterator[tuple[int, SavedRecord]]:
+        """Return the records of several segments in turn, each with its segment's position."""
+        segments = await asyncio.gather(
+            *(asyncio.to_thread(self.folder.read, space.segments[at]) for at in positions)
+        )
+        return (
+            (position, key)
+            for several in itertools.zip_longest(*map(keys_of, segments))
+            for position, key in zip(positions, several, strict=True)
+            if key is not None
+        )
+
+    async def _write(self, keys: Iterable[SavedRecord], store: Store, shown: Progress) -> None:
+        waiting = requests_of(keys, store.first_owner)
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(_AT_ONCE):
+                    group.create_task(self._work(waiting, store, shown))
+        except ExceptionGroup as several:
+            raise several.exceptions[0] from None
 
     async def _work(
         self, waiting: Iterator[list[SavedRecord]], store: Store, shown: Progress
@@ -286,6 +320,8 @@ def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
     """Replace an expiry of 0 with the explicit value for "never", because 0.2.0 nodes would restore
     0 as the keyspace's default TTL.
     """
+    if is_saved_typed(key.versions):
+        return key  # Those nodes refuse it in any case.
     versions = (
         one if one.is_deleted else one._replace(expires_ms=requested_expiry(one.expires_ms))
         for one in saved_versions(key.versions)
@@ -318,6 +354,8 @@ def within_limit(batch: list[SavedRecord]) -> list[list[SavedRecord]]:
     oversized key.
     """
     key = batch[0]
-    if len(key.versions) <= _BYTES or len(versions := saved_versions(key.versions)) == 1:
+    if len(key.versions) <= _BYTES or is_saved_typed(key.versions):
+        return [batch]
+    if len(versions := saved_versions(key.versions)) == 1:
         return [batch]
     return [[key._replace(versions=packed([one, _EXPIRED_SIBLING]))] for one in versions]

@@ -11,6 +11,10 @@ another machine.
 Segments are restored in rounds, and a round begins only after every write of the previous one was
 acknowledged. A version that can be read may still have reached only one replica, so a segment is
 skipped only if a later round was begun.
+
+The cleanup job changes the records of typed keys after they are restored. It gives members a header
+if they have none yet, and replaces an expired key by tombstones. Such a record is accepted if none
+of its writes is newer than the snapshot's key, including its expiry.
 """
 
 from __future__ import annotations
@@ -26,10 +30,18 @@ from typing import NamedTuple
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
 from kvnode.cli.backup.segments import count_keys, keys_of, packed
+from kvnode.cli.backup.typed_keys import is_member
 from kvnode.cli.errors import CommandError
-from kvnode.core.versions.saved import SavedVersion, saved_versions
+from kvnode.core.versions.saved import (
+    SavedVersion,
+    is_saved_header,
+    is_saved_typed,
+    saved_contents,
+)
+from kvnode.core.versions.types.header import Header
 from kvproto.expiry import stored_expiry
 from kvproto.parts import is_part_key
+from kvproto.timestamps import ms_of_hlc
 
 _SEGMENTS_A_ROUND = 4
 _MISSING = "NOT is_present AND (expires_s IS NULL OR expires_s > ?)"
@@ -59,7 +71,7 @@ class ResumePoint(NamedTuple):
 
     segments: dict[int, int]
     """The data files (segments) that are already fully restored: the number of keys in each, by
-    index.
+    index. Typed keys are not counted, because their headers are always written again.
     """
     has_all_values: bool
     """Whether the target already has every unexpired value of the backup, on at least one
@@ -110,23 +122,34 @@ class _VersionIndex:
             " segment INTEGER, is_present INTEGER DEFAULT 0, PRIMARY KEY (id, content))"
             " WITHOUT ROWID"
         )
+        database.execute(
+            "CREATE TABLE typed (name BLOB PRIMARY KEY, newest_ms REAL, expires_s REAL,"
+            " touched_ms REAL, is_present INTEGER) WITHOUT ROWID"
+        )
 
     def add_segment(self, data: bytes) -> None:
         keys, segment = list(keys_of(data)), len(self._keys)
         rows = (
-            (identity, _content(one), one.expires_ms / 1_000 or None, one.is_deleted, segment)
+            (identity, _content(one), _expires_s(key, one), one.is_deleted, segment)
             for key in keys
             for identity, one in _versions(key)
         )
         self._database.executemany(
             "INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, ?, 0)", rows
         )
-        self._keys.append(count_keys(keys))
+        self._database.executemany(
+            "INSERT INTO typed VALUES (?, ?, ?, ?, ?) ON CONFLICT (name) DO UPDATE"
+            " SET newest_ms = max(newest_ms, excluded.newest_ms)",
+            (_typed_row(key) for key in keys if is_saved_typed(key.versions) or is_member(key)),
+        )
+        self._keys.append(count_keys(key for key in keys if not is_saved_header(key.versions)))
 
     def mark_present(self, key: SavedRecord) -> None:
         """Mark a record found in the target keyspace as already restored. Raises ForeignData if it
         is not from the backup.
         """
+        if self._is_work_of_cleanup(key):
+            return
         for identity, one in _versions(key):
             marked = self._database.execute(
                 "UPDATE versions SET is_present = 1"
@@ -136,7 +159,35 @@ class _VersionIndex:
             # Tolerate differences in the internal records of large values: nodes write their
             # ownership records (cards) themselves, and remove the expiry from their chunks.
             if not marked and (one.is_deleted or not is_part_key(key.key)):
-                raise ForeignData(key.key, is_tombstone=one.is_deleted)
+                name = key.collection if is_member(key) else key.key
+                raise ForeignData(name, is_tombstone=one.is_deleted)
+
+    def _is_work_of_cleanup(self, key: SavedRecord) -> bool:
+        """Return whether a record needs no comparison, because it is the header of one of the
+        snapshot's typed keys, or what the cleanup job has left of a member.
+
+        Raises:
+            ForeignData: The record is another header.
+        """
+        if not (is_member(key) or is_saved_header(key.versions)):
+            return False
+        versions, header, _ = saved_contents(key.versions)
+        name, now = _digest(key.collection or key.key), time.time()
+        query = "SELECT newest_ms, expires_s FROM typed WHERE name = ?"
+        newest_ms, expires_s = self._database.execute(query, (name,)).fetchone() or (0, None)
+        if expires_s is not None and expires_s <= now:
+            newest_ms = max(newest_ms, round(1_000 * expires_s))
+        newest_ms += 1  # A header is created just above its watermark, which ends a millisecond.
+        if header is None:
+            return all(one.is_deleted and ms_of_hlc(one.timestamp) <= newest_ms for one in versions)
+        if ms_of_hlc(max(header.cleared, header.created, header.touched)) > newest_ms:
+            is_gone = header.type_at(int(1_000 * now)) is None
+            raise ForeignData(key.key, is_tombstone=is_gone and all(v.is_deleted for v in versions))
+        self._database.execute(
+            "UPDATE typed SET is_present = 1 WHERE name = ? AND touched_ms <= ?",
+            (name, ms_of_hlc(header.touched)),
+        )
+        return True
 
     def complete_segments(self) -> dict[int, int]:
         begun = self._segments_with("is_present")
@@ -147,7 +198,10 @@ class _VersionIndex:
 
     def has_all_values(self) -> bool:
         # Ignore missing tombstones: the nodes may have purged them since they were restored.
-        return not self._segments_with(f"{_MISSING} AND NOT is_deleted", time.time())
+        if self._segments_with(f"{_MISSING} AND NOT is_deleted", time.time()):
+            return False
+        query = f"SELECT 1 FROM typed WHERE {_MISSING}"
+        return self._database.execute(query, (time.time(),)).fetchone() is None
 
     def _segments_with(self, condition: str, *values: float) -> set[int]:
         query = f"SELECT DISTINCT segment FROM versions WHERE {condition}"
@@ -156,8 +210,24 @@ class _VersionIndex:
 
 def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:
     """Yield the versions of a key, each with a digest of the key and the version's timestamp."""
-    for one in saved_versions(key.versions):
+    for one in saved_contents(key.versions).versions:
         yield _digest(packed(key._replace(versions=b"%d" % one.timestamp))), one
+
+
+def _expires_s(key: SavedRecord, one: SavedVersion) -> float | None:
+    """Return from when a restore skips a version, in seconds since 1970, or None for never."""
+    of_key = saved_contents(key.versions).key_expires_ms if is_member(key) else None
+    return (one.expires_ms or of_key or 0) / 1_000 or None
+
+
+def _typed_row(key: SavedRecord) -> tuple[bytes, float, float | None, float, bool]:
+    """Return the row of the table `typed` for a header or a member. A key's header comes first."""
+    versions, found, _ = saved_contents(key.versions)
+    header = found or Header()
+    newest = max([header.newest, *(one.timestamp for one in versions)])
+    expires_s, needs_no_header = header.expiry / 1_000 or None, header.type_at(0) is None
+    name = _digest(key.collection or key.key)
+    return name, ms_of_hlc(newest), expires_s, ms_of_hlc(header.touched), needs_no_header
 
 
 def _content(one: SavedVersion) -> bytes:

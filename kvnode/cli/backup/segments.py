@@ -18,7 +18,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
-from kvnode.core.versions.saved import saved_versions
+from kvnode.cli.backup.typed_keys import is_member
+from kvnode.core.versions.saved import saved_contents
 from kvproto.parts import is_part_key
 
 SEGMENT_LEAST = 1 << 20
@@ -96,11 +97,15 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def count_keys(records: Iterable[SavedRecord]) -> int:
-    """Count the records that are user-visible keys, which excludes tombstones and the chunks of
-    large values.
+    """Count the records that are user-visible keys, which excludes tombstones, the chunks of large
+    values and the members of typed keys.
     """
-    return sum(
-        (bool(record.collection) or not is_part_key(record.key))
-        and not all(one.is_deleted for one in saved_versions(record.versions))
-        for record in records
-    )
+    return sum(map(_is_key, records))
+
+
+def _is_key(record: SavedRecord) -> bool:
+    if is_member(record) if record.collection else is_part_key(record.key):
+        return False
+    versions, header, _ = saved_contents(record.versions)
+    is_typed = header is not None and header.type_at(0) is not None
+    return is_typed or not all(one.is_deleted for one in versions)

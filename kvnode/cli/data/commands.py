@@ -164,6 +164,9 @@ def _files(parser: Parser) -> None:
 def _keys(parser: Parser) -> None:
     _count(parser)
     _listing(parser)
+    parser.add_argument(
+        "--types", action="store_true", help="print each key's type and a tab before the key"
+    )
 
 
 def _collections(parser: Parser) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+from typing import cast
 
 import kvclient
 from kvnode.cli import terminal
@@ -23,7 +24,7 @@ def touch(arguments: Arguments) -> int:
             arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
         )
         try:
-            left = (keys.ttl(arguments.key, timeout=arguments.timeout) or 0.0) if is_found else None
+            left = (_ttl_of(keys, arguments, None) or 0.0) if is_found else None
         except kvclient.KVError as error:
             # The TTL update succeeded, and only reading it back failed, for example because the
             # user may write but not read.
@@ -36,8 +37,20 @@ def touch(arguments: Arguments) -> int:
 def ttl(arguments: Arguments) -> int:
     """Print a key's remaining TTL in seconds."""
     with opened(arguments) as keys:
-        left = keys.ttl(arguments.key, r=arguments.r, timeout=arguments.timeout)
+        left = _ttl_of(keys, arguments, arguments.r)
     return _print_ttl(arguments.key, left)
+
+
+def _ttl_of(
+    keys: kvclient.Keyspace | kvclient.Collection, arguments: Arguments, r: int | None
+) -> float | None:
+    """Return the remaining TTL of a key of any type, or None if the key is absent."""
+    try:
+        return keys.ttl(arguments.key, r=r, timeout=arguments.timeout)
+    except kvclient.WrongType:
+        keyspace = cast("kvclient.Keyspace", keys)  # An entry always holds a value.
+        (left_ms,) = keyspace.run_commands([("PTTL", arguments.key)], timeout=arguments.timeout)
+        return {-2: None, -1: math.inf}.get(left_ms, left_ms / 1_000)
 
 
 def _print_ttl(key: bytes, left: float | None) -> int:

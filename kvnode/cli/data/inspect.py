@@ -18,6 +18,7 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.core.versions.types.counter import COUNTER, CounterState
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.data_directory import read_identity
@@ -25,6 +26,7 @@ from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import Reader, ReadFailure
 from kvproto import kv_pb2
 from kvproto.expiry import stored_expiry
+from kvproto.typed_keys import KeyType
 
 
 def inspect(arguments: Arguments) -> int:
@@ -94,17 +96,30 @@ def _show(record: Record, names: dict[int, str]) -> None:
 
 
 def _row(version: Version, record: Record, names: dict[int, str]) -> list[str]:
+    kind, value = f"value, {terminal.size(len(version.value))}", terminal.brief(version.value)
+    expires_ms = version.expires_ms
+    if version.type_tag == COUNTER.tag and (state := COUNTER.decode(version.value)).header:
+        kind, value, expires_ms = _typed(state)
     votes = [names.get(v.owner, str(v.owner)) for v in record.votes if v.dot == version.dot]
     return [
         _pair(*version.dot),
         terminal.instant(version.timestamp),
-        terminal.instant(version.expires_ms << 16)
-        if stored_expiry(version.expires_ms)
-        else "never",
-        "tombstone" if version.is_tombstone else f"value, {terminal.size(len(version.value))}",
+        terminal.instant(expires_ms << 16) if stored_expiry(expires_ms) else "never",
+        "tombstone" if version.is_tombstone else kind,
         ", ".join(votes) or "-",
-        terminal.brief(version.value),
+        value,
     ]
+
+
+def _typed(state: CounterState) -> tuple[str, str, int]:
+    """Return the kind, the value and the expiry of a key that is or has been a typed key."""
+    header, (value, expires_ms) = state.full_header(), COUNTER.value(state, 0)
+    label = KeyType(header.key_type).label
+    if header.type_at(0) is not None:
+        return label, f"(created {terminal.instant(header.created)})", expires_ms
+    if value is None:
+        return f"deleted or emptied {label}", "-", expires_ms
+    return f"value, {terminal.size(len(value))}", terminal.brief(value), expires_ms
 
 
 def _context(context: Context) -> str:

@@ -18,7 +18,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import read_quorum
 from kvnode.cli.data import notes
 from kvnode.cli.data.requests import opened
-from kvnode.cli.errors import INTERRUPTED, CommandError
+from kvnode.cli.errors import INTERRUPTED, CommandError, UsageError
 from kvnode.cli.progress import progress
 
 _FLUSH_S = 0.2
@@ -30,9 +30,12 @@ _AT_ONCE = 256
 
 def keys(arguments: Arguments) -> int:
     """Print the keys that begin with a prefix."""
+    if arguments.types and arguments.collection is not None:
+        raise UsageError("--types cannot be combined with --in: an entry always holds a value")
     with opened(arguments) as place:
         began = time.monotonic()
-        listing = place.keys(
+        scan = cast("kvclient.Keyspace", place).key_types if arguments.types else place.keys
+        listing = scan(
             prefix=arguments.prefix,
             cursor=arguments.cursor,
             r=arguments.r,
@@ -55,12 +58,16 @@ def collections(arguments: Arguments) -> int:
     return 0
 
 
-def _print_all(listing: Listing[bytes], noun: str, arguments: Arguments) -> int:
+def _print_all(
+    listing: Listing[bytes] | Listing[tuple[bytes, str]], noun: str, arguments: Arguments
+) -> int:
     """Print the names of a listing, up to --limit, and return how many were printed."""
     printed, out = 0, _Output(is_raw=arguments.null)
     try:
-        for printed, name in enumerate(listing, 1):
-            out.add(name)
+        for row in listing:
+            printed += 1
+            name, key_type = row if isinstance(row, tuple) else (row, "")
+            out.add(name, key_type)
             if printed == arguments.limit:
                 break
     except KeyboardInterrupt:
@@ -126,12 +133,13 @@ class _Output:
 
     def __init__(self, *, is_raw: bool) -> None:
         self._is_raw = is_raw
-        self._names: list[bytes] = []
+        self._names: list[tuple[str, bytes]] = []
+        """The keys, each after the text to print before it."""
         self._flushed = time.monotonic()
 
-    def add(self, name: bytes) -> None:
+    def add(self, name: bytes, key_type: str = "") -> None:
         """Add a key, and flush if the buffer is full or old."""
-        self._names.append(name)
+        self._names.append((key_type and f"{key_type}\t", name))
         if len(self._names) == _AT_ONCE or time.monotonic() - self._flushed > _FLUSH_S:
             self.flush()
 
@@ -139,9 +147,9 @@ class _Output:
         """Write the buffered keys."""
         names, self._names = self._names, []
         if self._is_raw:
-            sys.stdout.buffer.write(b"".join([name + b"\0" for name in names]))
+            sys.stdout.buffer.write(b"".join([lead.encode() + key + b"\0" for lead, key in names]))
         else:
-            sys.stdout.write("".join([f"{terminal.printable(name)}\n" for name in names]))
+            sys.stdout.write("".join([f"{lead}{terminal.printable(key)}\n" for lead, key in names]))
         sys.stdout.flush()
         self._flushed = time.monotonic()
 

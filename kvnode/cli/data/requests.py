@@ -33,7 +33,7 @@ def get(arguments: Arguments) -> int:
     """Print a key's value, or with --explain the responses of its replicas."""
     conditional.check_get(arguments)
     how = {"r": arguments.r, "timeout": arguments.timeout}
-    with opened(arguments) as keys:
+    with opened(arguments) as keys, _explaining_typed_keys():
         if arguments.latest:
             if conditional.get_latest(keys, arguments):
                 return 0
@@ -53,6 +53,16 @@ def get(arguments: Arguments) -> int:
             return _not_found(keys, arguments)
         terminal.show_value(pieces)
     return 0
+
+
+@contextmanager
+def _explaining_typed_keys() -> Iterator[None]:
+    """Add to the error for a typed key, which names the type, how to read such a key."""
+    try:
+        yield
+    except kvclient.WrongType as error:
+        advice = "read it with a Redis client, or print it with `kvnode export KEY`"
+        raise CommandError(f"{error}; {advice}") from error
 
 
 def _not_found(keys: conditional.Keys, arguments: Arguments) -> int:

@@ -18,6 +18,7 @@ _STATES = {
     "none": "keeps nothing of it",
     "value": "it has a value",
     "counter": "counter awaits cleanup",
+    "typed": "typed key awaits cleanup",
     "recent": "too recent for every clock to agree that it is over",
     "waits": "waits",
     "ready": "goes with the next walk",
@@ -30,6 +31,7 @@ _STATES_ON_TERMINAL = {
     "none": "no record",
     "value": "has a value",
     "counter": "deleted or expired counter, not a tombstone yet",
+    "typed": "deleted, expired or emptied typed key, not a tombstone yet",
     "recent": "tombstone is in its grace period for clock skew",
     "waits": "waiting",
     "ready": "tombstone will be removed in the next background scan",
@@ -81,6 +83,11 @@ def _verdict(states: list[str]) -> str:
         )
     if "value" in states:
         return "there is no tombstone to remove: the key has a value"
+    if "typed" in states:
+        return (
+            "a deleted, expired or emptied typed key becomes a tombstone once its members are "
+            "removed, which needs every node to be up and no node to hold hints"
+        )
     if "counter" in states:
         return (
             "a deleted or expired counter becomes a tombstone once no client can continue it, "

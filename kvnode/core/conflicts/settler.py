@@ -7,6 +7,7 @@ while an owner is down or unproven, or while the partition is moving. The wait o
 votes: as long as a write may be in flight, so may a vote for it.
 
 No value is lost without a trace, because losers are pruned only after w owners have logged them.
+The exception is the members of typed keys, whose latest write is meant to win.
 
 Settling does not change the result of a read, unless the key is written meanwhile:
 
@@ -38,7 +39,14 @@ from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.service import Registry, Service, Tick
-from kvnode.core.keys import Partition, StorageKey, is_storage_key, keyspace_of, partition_of_key
+from kvnode.core.keys import (
+    Partition,
+    StorageKey,
+    is_member,
+    is_storage_key,
+    keyspace_of,
+    partition_of_key,
+)
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaWriteReply, Scan, Scanned
 from kvnode.core.replica.conflict_log import end_before
 from kvnode.core.replica.replica import Replica
@@ -86,7 +94,8 @@ class Settler(Service):
     """
 
     __slots__ = (
-        "_agreed", "_changes", "_counted", "_cursor", "_is_healthy", "_is_resting", "_jobs",
+        "_agreed", "_changes", "_counted", "_counted_members", "_cursor", "_is_healthy",
+        "_is_resting", "_jobs",
         "_limits", "_now", "_out", "_purge_scan", "_purges_at", "_queue", "_recounts_at",
         "_removed", "_replica", "_scan", "_tokens", "_tokens_at", "_wakes_at", "_walk", "_walks_at",
         "_wall_ms", "settled",
@@ -122,6 +131,8 @@ class Settler(Service):
         """The key at which the scan of the conflict index continues; empty between two passes."""
         self._counted = 0
         """The number of open conflicts that the current pass over the conflict index has found."""
+        self._counted_members = 0
+        """How many of those are conflicts among the members of typed keys."""
         self._changes = 0
         """The value of `ConflictLog.changes` when the current pass over the conflict index
         began.
@@ -180,6 +191,9 @@ class Settler(Service):
         elif event.id == self._scan:
             self._scan = 0
             self._counted += len(pairs or ())
+            self._counted_members += sum(
+                is_storage_key(name) and is_member(name) for name, _ in pairs or ()
+            )
             self._queue.extend(
                 key
                 for key in (StorageKey(name) for name, _ in pairs or () if is_storage_key(name))
@@ -269,7 +283,7 @@ class Settler(Service):
             if self._now < (self._walks_at if log.open else self._recounts_at):
                 return
             self._walk += 1
-            self._counted, self._changes = 0, log.changes
+            self._counted, self._counted_members, self._changes = 0, 0, log.changes
             self._recounts_at = Instant(self._now + _REST_US)
             # Scan the conflict index twice per `settle_after_ms` (the time for which all replicas
             # must agree), so that a conflict is resolved soon after that time has passed.
@@ -285,7 +299,7 @@ class Settler(Service):
         if is_whole and log.changes == self._changes:
             # Correct the count of unresolved conflicts. The count can be wrong after a damaged
             # record has been replaced.
-            log.open = self._counted
+            log.open, log.open_members = self._counted, self._counted_members
         for key in [key for key, agreed in self._agreed.items() if agreed.walk < self._walk]:
             del self._agreed[key]
 

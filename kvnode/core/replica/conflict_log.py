@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.constants import LOGGED_NAMES_MAX
-from kvnode.core.keys import StorageKey, is_storage_key
+from kvnode.core.keys import StorageKey, is_member, is_storage_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, encode
@@ -122,7 +122,9 @@ class ConflictLog:
     still unresolved (open).
     """
 
-    __slots__ = ("_bytes_max", "_recent", "bytes", "changes", "entries", "open", "removed")
+    __slots__ = (
+        "_bytes_max", "_recent", "bytes", "changes", "entries", "open", "open_members", "removed",
+    )  # fmt: skip
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -132,6 +134,10 @@ class ConflictLog:
         """
         self.open = 0
         """The number of local records whose siblings differ in value."""
+        self.open_members = 0
+        """How many of those records are members of typed keys. After a start, this is too low until
+        the settler has counted them.
+        """
         self.changes = 0
         """How often the number of unresolved conflicts (`open`) has changed. A recount of the
         conflicts is valid only if `changes` stayed the same during the recount.
@@ -157,18 +163,26 @@ class ConflictLog:
             self.bytes += len(name) + len(value)
             self._remember(name)
 
-    def note_open(self, change: int) -> None:
+    @property
+    def reported_open(self) -> int:
+        """The number of unresolved conflicts that users are shown, which leaves members out."""
+        return max(0, self.open - self.open_members)
+
+    def note_open(self, change: int, key: bytes) -> None:
         """Adjust the number of unresolved conflicts: 1 for a new one, -1 for a resolved one."""
         if change:
             self.changes += 1
             self.open = max(0, self.open + change)
+            self.open_members = max(0, self.open_members + change * is_member(key))
 
     def add(self, batch: WriteBatch, entries: Iterable[ConflictLogEntry]) -> bool:
         """Add conflict log entries to a write batch, and return True.
 
         If the entries would exceed the conflict log's size limit, add none and return False.
+        The members of typed keys are not logged, because their latest write is meant to win.
         """
-        return self.add_encoded(batch, map(encode_entry, entries))
+        logged = [encode_entry(entry) for entry in entries if not is_member(entry.key)]
+        return not logged or self.add_encoded(batch, logged)
 
     def add_encoded(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]]) -> bool:
         """Do the same as `add`, for entries that are already encoded as (key, value)."""

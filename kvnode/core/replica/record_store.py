@@ -411,7 +411,7 @@ class RecordStore:
             self.tombstones.note(key, old, new, batch)
         if is_open or was_open:
             batch.changes.append((Family.CONFLICTS, key, b"" if is_open else None))
-            self.conflicts.note_open(is_open - was_open)
+            self.conflicts.note_open(is_open - was_open, key)
         if not self._periodic or keyspace_of(key) not in self._periodic:
             self._unsynced.add(key, self.turn)
 
@@ -495,7 +495,7 @@ class RecordStore:
             self._records[key] = None
         if was_open:
             self.batch.delete(Family.CONFLICTS, key)
-            self.conflicts.note_open(-1)
+            self.conflicts.note_open(-1, key)
 
     def clear(self, partition: Partition) -> None:
         """Delete a partition's records, node clock and indexes, in constant time."""

@@ -25,7 +25,7 @@ from operator import attrgetter
 from typing import Any
 
 from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
-from kvnode.core.keys import StorageKey, is_entry
+from kvnode.core.keys import StorageKey, is_entry, is_member
 from kvnode.core.messages import (
     ClientGet,
     ErrorCode,
@@ -315,6 +315,9 @@ class ScanCoordinator:
         every = merged.keys
         if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
             every = {key: is_agreed for key, is_agreed in every.items() if is_entry(key)}
+        if request.span.hides_members and any(each is not responses[0] for each in responses):
+            # A replica of 0.2.0 does not hide such keys, and then differs from the others.
+            every = {key: is_agreed for key, is_agreed in every.items() if not is_member(key)}
         if request.what is ScanDetail.ITEMS:
             part.rows = self._items(request, every, responses)
         else:

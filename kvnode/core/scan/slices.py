@@ -23,8 +23,10 @@ from kvnode.core.keys import (
     StorageKey,
     has_head,
     is_entry,
+    is_member,
     is_plain,
     keyspace_of_head,
+    members_of,
     partition_bounds,
     sort_part_at,
 )
@@ -35,6 +37,7 @@ from kvnode.core.request_ids import CLIENT_SCAN_TAG
 from kvnode.core.scan.merging import digest_of
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, expiry_of, verify
+from kvproto.typed_keys import MEMBER_MARK
 
 _compiled = compiled("filter_slice")
 _TOKEN_BYTES = 8
@@ -143,6 +146,8 @@ def slice_of(
     place = b"" if is_whole else _position_after(pairs[-1][0], span)
     if span.is_entries_only:
         pairs = [pair for pair in pairs if is_entry(pair[0])]
+    if span.hides_members:
+        pairs = [pair for pair in pairs if MEMBER_MARK not in pair[0] or not is_member(pair[0])]
     found = None if request.is_only_replica else _compiled(pairs, span.head, span.is_plain)
     rows, states, expiries = found or sliced_py(pairs, span, verifies=request.is_only_replica)
     keys, records = zip(*rows, strict=True) if rows else ((), ())
@@ -200,8 +205,11 @@ def _position_after(key: bytes, span: KeyRange) -> bytes:
     """Return the position at which a scan continues after a key.
 
     If the key is in a collection whose entries the scan does not want, the position is after that
-    whole collection.
+    whole collection. Likewise, one step passes all members of a typed key if they are hidden.
     """
+    if span.hides_members and is_member(key) and has_head(key, span.head):
+        first, after = members_of(key)
+        return first if span.is_reverse else after
     if span.is_reverse:
         return key
     end = sort_part_at(key) if span.is_plain or not has_head(key, span.head) else len(key)

@@ -6,6 +6,15 @@
 Integers are little-endian, and versions are sorted by timestamp and write id. A counter is saved as
 its number, because the writers' totals mean nothing in another cluster. The same state gives the
 same bytes on every replica, and `saved_versions` inverts `packed`. See docs/backup.md.
+
+The records of typed keys have a prefix before their versions. It begins with a count of 0, so
+release 0.2.0 rejects them as damaged, and cannot mistake a header for a value.
+
+    header   00 'h' | the header (kvnode.core.versions.types.header) | the key's plain value, if any
+    member   00 'm' | u64 expiry of its key in ms, or 0 | versions
+
+A node returns a member without that prefix, because it does not read the header with it. The backup
+command adds the prefix (kvnode.cli.backup.typed_keys).
 """
 
 from __future__ import annotations
@@ -17,11 +26,17 @@ from typing import NamedTuple
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, metadata_end
 from kvnode.core.versions.record import decode
-from kvnode.core.versions.types.table import visible
+from kvnode.core.versions.types import header as headers
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.header import Header
+from kvnode.core.versions.types.table import has_header, visible
 
 _DELETED = 1
 _VERSION = struct.Struct("<BQ16sQI")
 _ONE = bytes((1,))
+_HEADER, _MEMBER = b"\0h", b"\0m"
+_HEADER_END = len(_HEADER + headers.encode(Header()))
+_MEMBER_START = struct.Struct("<2sQ")
 _STAMP, _FLAGS, _TYPE, _EXTRA = 16, 52, 53, 54
 """Byte offsets of fields within a version's metadata (META). A backup copies the bytes from the
 timestamp up to the flags unchanged.
@@ -42,6 +57,16 @@ class SavedVersion(NamedTuple):
     value: bytes
 
 
+class SavedContents(NamedTuple):
+    """Everything that the backup encoding of a record can hold."""
+
+    versions: Sequence[SavedVersion]
+    header: Header | None = None
+    """Set if the key is a typed key, or has been one. Its `swept` is 0."""
+    key_expires_ms: int | None = None
+    """For a member that the backup command has marked: its key's expiry, or 0 for none."""
+
+
 def saved(key: StorageKey, record: bytes) -> bytes:
     """Return the backup encoding of a verified record.
 
@@ -54,10 +79,55 @@ def saved(key: StorageKey, record: bytes) -> bytes:
         value = votes + VOTE.size * (record[votes - 2] | record[votes - 1] << 8) + extra
         flags = bytes((record[meta + _FLAGS] & TOMBSTONE,))
         return _ONE + flags + record[meta + _STAMP : meta + _FLAGS] + record[value:]
-    return packed(
+    decoded = decode(key, record, is_verified=True)
+    versions = [
         SavedVersion(one.timestamp, one.write_id, one.expires_ms, one.is_tombstone, one.value)
-        for one in visible(decode(key, record, is_verified=True), now_ms=0)
-    )
+        for one in visible(decoded, now_ms=0)
+    ]
+    if not has_header(decoded):
+        return packed(versions)
+    state = COUNTER.state_of(decoded.versions)
+    # A backup is no snapshot, so it may hold members that the sweep had not removed yet.
+    header = state.full_header()._replace(swept=0)
+    return packed_header(header, () if state.ruling_header() else versions)
+
+
+def packed_header(header: Header, versions: Iterable[SavedVersion] = ()) -> bytes:
+    """Encode a header, with the value or tombstone that has replaced its typed key, if any."""
+    return _HEADER + headers.encode(header) + packed(versions)
+
+
+def packed_member(versions: Iterable[SavedVersion], key_expires_ms: int) -> bytes:
+    """Encode a member, which a restore skips once its key has expired."""
+    return _MEMBER_START.pack(_MEMBER, key_expires_ms) + packed(versions)
+
+
+def is_saved_header(data: bytes) -> bool:
+    """Return whether a record in a backup has a header."""
+    return data.startswith(_HEADER)
+
+
+def is_saved_typed(data: bytes) -> bool:
+    """Return whether a record in a backup has a header or is a marked member."""
+    return data.startswith((_HEADER, _MEMBER))
+
+
+def saved_contents(data: bytes) -> SavedContents:
+    """Decode any record in a backup.
+
+    Raises:
+        DamagedSave: The data is truncated or too long.
+    """
+    try:
+        if data.startswith(_HEADER):
+            header = headers.decode(data, len(_HEADER))
+            return SavedContents(saved_versions(data[_HEADER_END:]), header._replace(swept=0))
+        if data.startswith(_MEMBER):
+            _, expires_ms = _MEMBER_START.unpack_from(data)
+            return SavedContents(saved_versions(data[_MEMBER_START.size :]), None, expires_ms)
+    except struct.error as exc:
+        raise DamagedSave("it is truncated") from exc
+    return SavedContents(saved_versions(data))
 
 
 def packed(versions: Iterable[SavedVersion]) -> bytes:
@@ -71,7 +141,7 @@ def packed(versions: Iterable[SavedVersion]) -> bytes:
 
 
 def saved_versions(data: bytes) -> Sequence[SavedVersion]:
-    """Decode the versions of a record in a backup.
+    """Decode the versions of a record in a backup that has no prefix of a typed key.
 
     Raises:
         DamagedSave: The data is truncated or too long.

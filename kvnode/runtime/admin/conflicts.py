@@ -36,6 +36,7 @@ from kvnode.core.keys import (
     decode_key,
     has_head,
     head_of,
+    is_member,
     keyspace_of,
     partition_of_key,
 )
@@ -201,7 +202,7 @@ class Conflicts:
             "gauge",
             "conflicts_open",
             ("Keys on this node with unresolved concurrent versions."),
-            float(log.open),
+            float(log.reported_open),
         )
         yield (
             "gauge",
@@ -378,7 +379,12 @@ class Conflicts:
     # ---- helpers for both kinds of conflict ----------------------------------------------
 
     def _is_requested(self, request: kv_pb2.ListConflictsRequest, key: StorageKey) -> bool:
-        """Return whether a key is in a keyspace that still exists and that the request covers."""
+        """Return whether a key is in a keyspace that still exists and that the request covers.
+
+        The members of typed keys are never listed, because their latest write always wins.
+        """
+        if is_member(key):
+            return False
         keyspace = self._node.topology.stored(keyspace_of(key))
         return keyspace is not None and request.keyspace in ("", keyspace.name)
 

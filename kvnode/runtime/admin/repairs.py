@@ -22,7 +22,7 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.counter_cleanup import closable_at
-from kvnode.core.versions.types.table import is_absence, type_of
+from kvnode.core.versions.types.table import has_header, is_absence, type_of
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Metric
 from kvnode.runtime.clients.codec import STATUSES
@@ -188,7 +188,7 @@ class RepairCalls:
             return
         answer.state = self._state_of(record)
         background = self._node.background
-        if answer.state == "counter":
+        if answer.state in ("counter", "typed"):
             answer.waits_for.extend(self._cleanup_obstacles(key, record))
         elif answer.state == "ready":
             obstacles = background.reaper.proof.obstacles(key, record)
@@ -199,15 +199,21 @@ class RepairCalls:
             answer.state = "waits" if answer.waits_for else "ready"
 
     def _cleanup_obstacles(self, key: StorageKey, record: Record) -> list[kv_pb2.ReapObstacle]:
-        """Return what a deleted or expired counter waits for before it becomes a tombstone."""
-        cleanup = self._node.background.record_cleanup
+        """Return what a counter or a typed key that is gone waits for to become a tombstone."""
+        cleanup, state = self._node.background.record_cleanup, COUNTER.state_of(record.versions)
         found = cleanup.obstacles() + [(node, _HAS_HINTS) for node in cleanup.hint_holders()]
-        due_ms, now_ms = closable_at(COUNTER.state_of(record.versions)) or 0, wall_ms()
+        sweep_ms, now_ms = state.sweep_due(), wall_ms()
+        due_ms = sweep_ms or closable_at(state) or 0
         first = self._node.fallback.owners_of(key)[0]
         if (wait_ms := due_ms + cleanup.grace_ms - now_ms) > 0:
-            why = "a client may still increment it" if due_ms > now_ms else "grace period"
+            has_writers = due_ms > now_ms and state.totals.of
+            why = "a client may still increment it" if has_writers else "grace period"
             found.insert(0, (first, f"{why}: cleanup is due in {wait_ms // 1000 + 1:,} s"))
-        return self._described(found or [(first, "it cleans the counter up in its next round")])
+        if sweep_ms is not None:
+            work = "it is removing the key's members, or starts to in its next round"
+        else:
+            work = f"it cleans the {'key' if state.header else 'counter'} up in its next round"
+        return self._described(found or [(first, work)])
 
     def _described(self, found: Iterable[tuple[NodeNumber, str]]) -> list[kv_pb2.ReapObstacle]:
         return [
@@ -218,7 +224,9 @@ class RepairCalls:
     def _state_of(self, record: Record) -> str:
         now_ms = wall_ms()
         if not all(version.is_absence(now_ms) for version in record.versions):
-            return "counter" if is_absence(record, now_ms) else "value"
+            if not is_absence(record, now_ms):
+                return "value"
+            return "typed" if has_header(record) else "counter"
         return "ready" if self._node.background.reaper.is_over(record, now_ms) else "recent"
 
     def _obstacle(self, obstacle: ReapBlocker) -> kv_pb2.ReapObstacle:

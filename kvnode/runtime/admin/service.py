@@ -101,7 +101,7 @@ class ClusterService:
             records=self._node.replica.trees.census.records,
             bytes=self._engine.size_bytes(),
             free_bytes=self._node.rebalancer.disk_usage().free_bytes,
-            open_conflicts=self._node.replica.conflicts.open,
+            open_conflicts=self._node.replica.conflicts.reported_open,
             settled_conflicts=self._node.replica.conflicts.entries,
             peers=[
                 kv_pb2.PeerStatus(node=peer.id, state=self._state_of(peer.number))

@@ -199,7 +199,7 @@ class Executor:
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
         timestamp = self.clock.tick(now_ms) if request.timestamp is None else request.timestamp
-        if type(request.key) is MemberKey and type(operation) is Put:
+        if type(request.key) is MemberKey and type(operation) is Put and not request.is_restored:
             validator.require_timely(timestamp, now_ms)
         write = validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w,

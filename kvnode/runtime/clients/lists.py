@@ -47,8 +47,11 @@ def _add_rows(
     add, keys, rows = response.entries.add, result.keys[step], result.rows[step]
     match ScanDetail.ITEMS if request.with_entries else request.what:
         case ScanDetail.KEYS | ScanDetail.COLLECTIONS:
-            for key in keys:
-                add().key = key  # twice as fast as passing a keyword argument
+            for key, row in zip(keys, rows, strict=True):
+                if row.key_type is None:
+                    add().key = key  # twice as fast as passing a keyword argument
+                else:
+                    add(key=key, type=row.key_type.word, expires_ms=row.expires_ms)
         case ScanDetail.ITEMS:
             for key, row in zip(keys, rows, strict=True):
                 entry = add()

@@ -55,6 +55,8 @@ class Write(NamedTuple):
     """
     generation: int = 0
     """If set, the write fails unless this is `Keyspace.generation` + 1."""
+    is_restored: bool = False
+    """Whether the write comes from a backup, so that a member may have an old timestamp."""
 
 
 class WriteResult(NamedTuple):

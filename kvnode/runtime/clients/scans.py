@@ -104,6 +104,7 @@ def _span(keyspace: Keyspace, request: ScanRequest) -> KeyRange:
             start=request.start,
             end=request.end,
             is_reverse=request.is_reverse,
+            with_members=request.what is ScanDetail.RECORDS,
         )
     if request.start or request.end or request.is_reverse:
         raise InvalidOperation(

@@ -18,10 +18,8 @@ from typing import Any, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome, Result
 from kvnode.core.settings import Limits
-from kvnode.core.versions.saved import DamagedSave, saved_versions
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Operation
 from kvnode.core.writes.put import Delete, Put
@@ -50,13 +48,13 @@ from kvnode.runtime.clients.requests import (
     Write,
     WriteResult,
 )
+from kvnode.runtime.clients.restores import check_typed_writes, restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
 from kvproto import kv_pb2
 from kvproto.conditional import Action, Verdict
-from kvproto.expiry import requested_expiry
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
@@ -231,6 +229,7 @@ class UnaryCalls:
     async def _restore(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.RestoreRequest, data, context)
         writes, expired = restored_writes(request, now_ms=wall_ms())
+        check_typed_writes(self._validator, writes, wall_ms() + self._limits.max_skew_ms)
         await self._execute(writes, context)
         return kv_pb2.RestoreResponse(expired=expired).SerializeToString()
 
@@ -278,45 +277,6 @@ class UnaryCalls:
 
     def _acked_by(self, result: WriteResult) -> list[str]:
         return [name_node(self._validator, node) for node in result.acked]
-
-
-def restored_writes(request: kv_pb2.RestoreRequest, *, now_ms: int) -> tuple[list[Write], int]:
-    """Return the writes for a RestoreRequest, and the number of its keys that have expired.
-
-    Raises:
-        InvalidOperation: The value of an entry is not a saved record.
-    """
-    writes, expired = [], 0
-    for entry in request.entries:
-        try:
-            versions = saved_versions(entry.value)
-        except DamagedSave as exc:
-            text = f"a value must be a record returned by LIST_RECORDS: {exc}"
-            raise InvalidOperation(text) from exc
-        live = [version for version in versions if not 0 < version.expires_ms <= now_ms]
-        expired += not live
-        for version in live:
-            # Siblings are written with an explicit empty context, so that none replaces another.
-            operation = (
-                Delete(is_explicit=True)
-                if version.is_deleted
-                else Put(version.value, requested_expiry(version.expires_ms), len(versions) > 1)
-            )
-            writes.append(
-                Write(
-                    request.keyspace,
-                    entry.key,
-                    operation,
-                    entry.collection,
-                    write_id=version.write_id,
-                    timestamp=version.timestamp,
-                    generation=request.generation,
-                )
-            )
-    if len(writes) > FRAME_OPERATIONS_MAX:
-        limit = f"{FRAME_OPERATIONS_MAX:,}"
-        raise InvalidOperation(f"a request must have at most {limit} versions, got {len(writes):,}")
-    return writes, expired
 
 
 def _write_of(request: Any, operation: Operation, *, ttl_ms: int) -> Write:

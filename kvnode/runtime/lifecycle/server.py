@@ -454,6 +454,18 @@ class Server:
             ("Chunks of large values that were removed because no value refers to them."),
             self._orphans.removed,
         )
+        yield (
+            "counter",
+            "members_swept",
+            "Members of deleted or expired hashes, sets and other typed keys that were removed.",
+            self._redis.sweeper.removed,
+        )
+        yield (
+            "gauge",
+            "typed_keys_waiting",
+            "Typed keys that wait for the removal of deleted members, or for a consistency check.",
+            len(self.node.background.record_cleanup.typed),
+        )
         alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
         yield (
             "counter",

@@ -27,6 +27,7 @@ def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     row.slice.limit, row.slice.room = request.limit, request.max_bytes
     row.slice.records, row.slice.alone = request.with_records, request.is_only_replica
     row.slice.brief, row.slice.entries_only = request.is_digest_only, span.is_entries_only
+    row.slice.hides_members = span.hides_members
 
 
 def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
@@ -39,6 +40,7 @@ def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
         is_plain=fields.plain,
         is_reverse=fields.reverse,
         is_entries_only=fields.entries_only,
+        hides_members=fields.hides_members,
     )
     return SliceRequest(
         row.id,

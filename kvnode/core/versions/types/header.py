@@ -60,6 +60,11 @@ class Header(NamedTuple):
         """The expiry that applies, in ms since 1970, or 0 if there is none."""
         return self.expires_ms if self.touched > self.cleared else 0
 
+    @property
+    def newest(self) -> int:
+        """The timestamp of the latest write that the header records."""
+        return max(self.cleared, self.created, self.retired, self.retired_at, self.touched)
+
     def watermark(self, now_ms: int) -> int:
         """Return the timestamp that a member must exceed to count at cluster time `now_ms`."""
         if self.touched > self.cleared and 0 < self.expires_ms <= now_ms:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvnode.core.keys import decode_key, is_plain
+from kvnode.core.keys import decode_key, is_member, is_plain
 from kvnode.core.messages import Instant
 from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
@@ -105,19 +105,21 @@ class ActivitySampler:
         return Sample(self._now_us(), self._busy(), counts)
 
     def _busiest(self, seconds: float) -> list[page_pb2.BusyKey]:
-        hot_keys = []
+        counts: dict[tuple[str, bytes, bytes], float] = {}
         for key, times in self._keys.busiest(_KEYS):
             keyspace, collection, name = decode_key(key)
-            if is_plain(key):
+            if is_plain(key) or is_member(key):
                 collection, name = b"", collection
             elif not name:
                 continue  # A part of a large value has no user-visible key.
-            hot_keys.append(
-                page_pb2.BusyKey(
-                    keyspace=keyspace, collection=collection, key=name, per_s=times / seconds
-                )
+            # A command on a typed key reads the header and the members, so they are not added up.
+            counts.setdefault((keyspace, collection, name), times)
+        return [
+            page_pb2.BusyKey(
+                keyspace=keyspace, collection=collection, key=name, per_s=times / seconds
             )
-        return hot_keys
+            for (keyspace, collection, name), times in counts.items()
+        ]
 
 
 def _between(first: Counts, now: Counts) -> Counts:

@@ -28,10 +28,9 @@ from kvnode.runtime.redis.values.headers import (
     header_write,
     member_scan,
 )
-from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey
+from kvproto.typed_keys import KeyType, MemberKey, type_of_member
 
 _NO_QUORUM = (Confidence.PROVISIONAL, Confidence.STAND_INS)
-_TYPES = {int(each): each for each in KeyType}
 
 
 def sweep(session: Session, key: bytes, cutoff_ms: int) -> Steps[int]:
@@ -147,6 +146,6 @@ def _first_member(
 ) -> tuple[KeyType, int] | None:
     for entry, row in zip(entries, rows, strict=True):
         # An entry with another letter, such as one of an index, is no member.
-        if row.timestamp > watermark and (key_type := _TYPES.get(entry[len(MEMBER_MARK)])):
+        if row.timestamp > watermark and (key_type := type_of_member(entry)):
             return key_type, row.timestamp
     return None

@@ -18,6 +18,7 @@ from kvnode.core.replica.conflict_log import (
 )
 from kvnode.core.versions.dvvset import Record, check
 from kvnode.core.versions.record import encode
+from kvproto.typed_keys import MEMBER_MARK
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, stamp, tombstone, version
 
 LOST = version("a1", b"lost", ms=1, expires_ms=WALL_MS + 9)
@@ -90,7 +91,7 @@ def test_an_entry_under_another_key_is_refused() -> None:
 def test_counts_match_a_recount() -> None:
     log, batch = ConflictLog(bytes_max=1 << 20), WriteBatch()
     assert log.add(batch, [entry(), entry(ms=1)])
-    log.note_open(1)
+    log.note_open(1, KEY)
     pairs = [(name, value or b"") for family, name, value in batch.changes]
     assert {family for family, _, _ in batch.changes} == {Family.CONFLICT_LOG}
     fresh = ConflictLog(bytes_max=1 << 20)
@@ -157,3 +158,14 @@ def test_entry_without_exactly_one_version_is_refused(count: int) -> None:
     losers = record(*(version(f"{actor}1") for actor in "ab"[:count]))
     with pytest.raises(DamagedEntry, match=f"{count} versions"):
         decode_entry(name, head + encode(KEY, losers))
+
+
+def test_conflicts_among_the_members_of_a_typed_key_are_neither_logged_nor_reported() -> None:
+    member = encode_key("default", b"k", MEMBER_MARK + b"hfield")
+    log, batch = ConflictLog(bytes_max=0), WriteBatch()
+
+    assert log.add(batch, [entry()._replace(key=member)])
+    log.note_open(1, member)
+    log.note_open(1, KEY)
+
+    assert (batch.changes, log.entries, log.open, log.reported_open) == ([], 0, 2, 1)

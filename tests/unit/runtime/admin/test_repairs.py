@@ -16,12 +16,14 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import PaxosNote, encode_paxos_note, make_ballot
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState, WriterTotal
+from kvnode.core.versions.types.header import Header
 from kvnode.runtime.admin.convergence import ConvergenceCalls
 from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.storage.port import ReadFailure
 from kvproto import kv_pb2
 from kvproto.counter_writers import first_writer_id
+from kvproto.typed_keys import KeyType
 from tests.support.memory_engine import MemoryEngine
 from tests.support.services import tick
 from tests.unit.core.builders import KEY, WALL_MS, dot, record, tombstone, topology, version
@@ -171,6 +173,18 @@ def test_a_deleted_counter_reports_what_its_cleanup_waits_for() -> None:
     writer, *members = reported.waits_for
     assert writer.why.startswith("a client may still increment it: cleanup is due in 3,")
     assert [(one.node, one.why) for one in members] == [("n2", "it is down"), ("n3", "it is down")]
+
+
+def test_a_deleted_typed_key_reports_what_its_sweep_waits_for() -> None:
+    desk = Desk()
+    state = CounterState(header=Header(created=1, key_type=KeyType.SET))
+    desk.hold(record(version("a1", COUNTER.encode(state), type_tag=COUNTER.tag)))
+    assert desk.why().state == "value"
+    state = state.put(CounterBase(2, bytes(16), None))
+    desk.hold(record(version("a1", COUNTER.encode(state), type_tag=COUNTER.tag)))
+    reported = desk.why()
+    assert reported.state == "typed"
+    assert [one.why for one in reported.waits_for] == ["it is down", "it is down"]
 
 
 def test_non_replica_reports_that_it_does_not_own_the_key() -> None:

@@ -13,7 +13,7 @@ from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDet
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.clients.unary import restored_writes
+from kvnode.runtime.clients.restores import restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.expiry import NEVER

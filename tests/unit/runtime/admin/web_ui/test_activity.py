@@ -10,6 +10,7 @@ from kvnode.runtime.clients.hot_keys import STRIDE, HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvproto import kv_pb2
 from kvproto.parts import digest, manifest_of
+from kvproto.typed_keys import MEMBER_MARK
 from tests.unit.core.builders import get
 
 
@@ -78,3 +79,13 @@ def test_hot_keys_have_their_user_visible_names_and_exclude_chunks():
     names = {(each.keyspace, each.collection, each.key) for each in node.work().keys}
     assert names == {("default", b"", b"k\x00"), ("carts", b"room", b"10:05")}
     assert [each.per_s for each in node.work().keys] == [pytest.approx(10 * STRIDE / 8)] * 2
+
+
+def test_the_members_of_a_typed_key_are_shown_as_that_key():
+    node = FakeNode()
+    for entry, times in ((b"", 20), (MEMBER_MARK + b"sa", 10), (MEMBER_MARK + b"sb", 10)):
+        node.keys.note([get(key=encode_key("default", b"tags", entry))] * times * STRIDE)
+    node.advance(8)
+    (shown,) = node.work().keys
+    assert (shown.collection, shown.key) == (b"", b"tags")
+    assert shown.per_s == pytest.approx(20 * STRIDE / 8)

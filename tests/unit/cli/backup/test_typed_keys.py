@@ -1,0 +1,223 @@
+"""Backs typed keys up from a node in the test's process, and restores them into another."""
+
+import random
+
+import pytest
+
+from kvclient._calls.raw_keyspace import SavedRecord
+from kvnode.cli.backup.folder import BackupFolder
+from kvnode.cli.backup.restore import Restorer
+from kvnode.cli.backup.resume import ForeignData, find_resume_point
+from kvnode.cli.backup.segments import count_keys, packed
+from kvnode.cli.backup.typed_keys import without_deleted_members
+from kvnode.cli.progress import Lines
+from kvnode.core.messages import Failure
+from kvnode.core.scan_messages import ScanDetail
+from kvnode.core.versions import saved
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.types.header import Header
+from kvnode.runtime.access.principals import ANYBODY, CALLER
+from kvnode.runtime.clients.lists import encode_page
+from kvnode.runtime.clients.requests import ScanRequest
+from kvnode.runtime.clients.restores import check_typed_writes, restored_writes
+from kvnode.runtime.clients.validation import InvalidOperation
+from kvnode.runtime.clock import wall_ms
+from kvnode.runtime.redis.steps import sleep
+from kvnode.runtime.redis.typed.sweeps import check, sweep
+from kvproto import kv_pb2
+from kvproto.typed_keys import MEMBER_MARK, KeyType
+from tests.unit.cli.backup.test_restore import space
+from tests.unit.runtime.redis.builders import on_a_node
+from tests.unit.runtime.redis.typed.test_headers import run_job, stored_members
+
+IN_2100_MS = 4_102_444_800_000
+HOUR_AGO = timestamp(wall_ms() - 3_600_000)
+HISTORY = [
+    "SADD kept a b c", "SREM kept b", f"PEXPIREAT kept {IN_2100_MS}",
+    "SADD again old", "DEL again", "SADD again new",
+    "SADD deleted a", "DEL deleted",
+    "SADD string a", "SET string 5", "INCR string",
+    "SADD expired a", "PEXPIRE expired 1",
+]  # fmt: skip
+QUESTIONS = [
+    "SMEMBERS kept", "PEXPIRETIME kept", "SMEMBERS again", "TTL again", "SCARD again",
+    "SMEMBERS deleted", "SMEMBERS expired", "GET string", "DBSIZE",
+]  # fmt: skip
+ANSWERS = [[b"a", b"c"], IN_2100_MS, [b"new"], -1, 1, [], [], b"6", 3]
+
+
+class Store:
+    """A node's keyspace, as the backup and restore commands use it."""
+
+    def __init__(self, site):
+        self.site, self.taken = site, []
+
+    async def saved(self):
+        request = ScanRequest("default", ScanDetail.RECORDS)
+        while True:
+            page = await encode_page(request, await self.site.execute(request))
+            for each in page.entries:
+                yield SavedRecord(each.collection, each.key, each.value)
+            if not page.next:
+                return
+            request = request._replace(cursor=page.next)
+
+    def first_owner(self, key):
+        return 1
+
+    async def restore(self, several):
+        self.taken += several
+        rows = [kv_pb2.ListEntry(collection=c, key=k, value=v) for c, k, v in several]
+        writes, expired = restored_writes(kv_pb2.RestoreRequest(entries=rows), now_ms=wall_ms())
+        CALLER.set(ANYBODY)
+        check_typed_writes(self.site.validator, writes, wall_ms() + 1_000)
+        for write in writes:
+            assert not isinstance(result := await self.site.execute(write), Failure), result
+        return expired
+
+
+def backup_after(lines, *, is_reduced=True):
+    records = []
+
+    async def test(site):
+        redis = site.connect()
+        for line in lines:
+            await redis(*line.split())
+        await site.run_steps(sleep(0.003))
+        every = Store(site).saved()
+        records.extend([r async for r in (without_deleted_members(every) if is_reduced else every)])
+
+    on_a_node(test)
+    return records
+
+
+async def restore(site, folder, records):
+    keyspace, store = space("default", folder.add(b"".join(map(packed, records)))[0]), Store(site)
+    point = await find_resume_point(folder, keyspace, store.saved())
+    shown = Lines("restored", 0)
+    await Restorer(folder).keyspace(keyspace, store, shown, done=point.segments, has_ttl=True)
+    return point, store.taken
+
+
+async def clean_up(site):
+    for key in (b"kept", b"again", b"deleted", b"string", b"expired"):
+        for job in (sweep, sweep, check):
+            await run_job(site, job, key)
+
+
+def test_a_restore_brings_back_no_deleted_or_expired_member_and_writes_headers_last(tmp_path):
+    records = backup_after(HISTORY)
+    assert count_keys(records) == 4
+
+    async def test(site):
+        _, taken = await restore(site, BackupFolder(tmp_path), records)
+        are_headers = [saved.is_saved_header(each.versions) for each in taken]
+        assert are_headers == sorted(are_headers)
+        assert await site.connect().pipeline(*QUESTIONS) == ANSWERS
+        for key in (b"deleted", b"string", b"expired"):
+            assert await stored_members(site, key) == 0
+
+    on_a_node(test)
+
+
+def test_the_headers_of_deleted_keys_hide_the_members_in_records_that_were_not_reduced():
+    records = backup_after(HISTORY, is_reduced=False)
+
+    async def test(site):
+        await Store(site).restore(records)
+        assert await site.connect().pipeline(*QUESTIONS) == ANSWERS
+        await clean_up(site)
+        assert await site.connect().pipeline(*QUESTIONS) == ANSWERS
+        assert await stored_members(site, b"again") == 1
+
+    on_a_node(test)
+
+
+def test_a_restore_resumes_at_any_record_although_the_cleanup_job_has_run(tmp_path):
+    records = sorted(backup_after(HISTORY), key=lambda each: saved.is_saved_header(each.versions))
+    for written in range(1, len(records) + 1):
+
+        async def test(site, written=written):
+            await Store(site).restore(records[:written])
+            await clean_up(site)
+            await restore(site, BackupFolder(tmp_path), records)
+            assert await site.connect().pipeline(*QUESTIONS) == ANSWERS
+            point, _ = await restore(site, BackupFolder(tmp_path), records)
+            assert point.has_all_values
+
+        on_a_node(test)
+
+
+@pytest.mark.parametrize("line", ["SADD kept z", "SREM kept a", "DEL kept", "PERSIST kept"])
+def test_a_restore_refuses_a_typed_key_that_was_changed_since(tmp_path, line):
+    records = backup_after(HISTORY)
+
+    async def test(site):
+        await restore(site, BackupFolder(tmp_path), records)
+        await site.connect()(*line.split())
+        with pytest.raises(ForeignData) as found:
+            await restore(site, BackupFolder(tmp_path), records)
+        assert found.value.key == b"kept"
+
+    on_a_node(test)
+
+
+def test_release_020_can_read_no_typed_record_and_every_record_once_typed_keys_are_deleted():
+    for record in backup_after(["SADD k a"]):
+        with pytest.raises(saved.DamagedSave):
+            saved.saved_versions(record.versions)  # The decoder of that release.
+    records = backup_after(["SADD k a", "DEL k", "SADD s a", "SET s v"])
+    assert all(saved.saved_versions(each.versions) for each in records)
+    assert count_keys(records) == 1
+
+
+def test_an_old_entry_with_a_reserved_key_survives_a_restore_and_a_backup():
+    version = saved.SavedVersion(HOUR_AGO, bytes(16), 0, False, b"v")
+    records = [SavedRecord(b"c", MEMBER_MARK + end, saved.packed([version])) for end in (b"", b"?")]
+
+    async def test(site):
+        await Store(site).restore(records)
+        await run_job(site, check, b"c")
+        assert [each async for each in without_deleted_members(Store(site).saved())] == records
+
+    on_a_node(test)
+
+
+@pytest.mark.parametrize(
+    ("collection", "value"),
+    [
+        (b"", saved.packed_header(Header(created=5, key_type=0))),
+        (b"", saved.packed_header(Header(key_type=KeyType.SET))),
+        (b"", saved.packed_header(Header(created=(1 << 64) - 1, key_type=KeyType.SET))),
+        (b"", saved.packed_header(Header(created=5, key_type=KeyType.SET, touched=1 << 63))),
+        (b"", saved.packed_header(Header(created=5, key_type=KeyType.SET))[:20]),
+        (b"c", saved.packed_header(Header(created=5, key_type=KeyType.SET))),
+        (b"c", saved.packed_member([], 0)),
+    ],
+    ids=range(7),
+)
+def test_a_forged_record_is_refused(collection, value):
+    async def test(site):
+        with pytest.raises(InvalidOperation):
+            await Store(site).restore([SavedRecord(collection, b"k", value)])
+
+    on_a_node(test)
+
+
+def test_any_header_that_is_accepted_leaves_a_key_that_can_be_used(seed):
+    rng, stamps = random.Random(seed), (1, 2, HOUR_AGO, HOUR_AGO + 1)
+
+    async def test(site):
+        redis = site.connect()
+        for number in range(24):
+            cleared, created, retired_at, touched = (rng.choice(stamps) for _ in range(4))
+            expires_ms = (0, 1, wall_ms() - 5, 1 << 48, 1 << 63, (1 << 64) - 1)[number % 6]
+            retired, key = rng.choice((0, created)), b"k%d" % number
+            header = Header(cleared, created, KeyType.SET, retired, retired_at, touched, expires_ms)
+            await Store(site).restore([SavedRecord(b"", key, saved.packed_header(header))])
+            assert await redis("SADD", key, "a") == 1
+            for job in (sweep, check):
+                await run_job(site, job, key)
+            assert await redis.pipeline(("SMEMBERS", key), ("DEL", key)) == [[b"a"], 1], header
+
+    on_a_node(test)
