@@ -38,7 +38,10 @@ class Host(Protocol):
 
     node: Node
     neighbours: Neighbours
-    wall_ms: Callable[[], int]
+
+    @property
+    def wall_ms(self) -> Callable[[], int]:
+        """Returns the wall-clock time."""
 
 
 def topic_of(keyspace: str, key: bytes) -> bytes:

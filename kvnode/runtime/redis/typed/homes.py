@@ -162,7 +162,7 @@ def _name_of(host: Host, node: int) -> str:
 
 
 def _request(
-    keyspace: str, generation: int | None, key: bytes, procedure: Procedure, arguments: list[bytes]
+    keyspace: str, generation: int, key: bytes, procedure: Procedure, arguments: list[bytes]
 ) -> bytes:
     request = HomeRequest(
         procedure=procedure.__name__, keyspace=keyspace, generation=generation, key=key,
@@ -250,12 +250,13 @@ def _run(
     return as_node(procedure.run(node_session(host, keyspace), key, arguments))
 
 
-def _generation(host: Host, keyspace: str) -> int | None:
+def _generation(host: Host, keyspace: str) -> int:
+    """Return a keyspace's generation, or -1 if there is no such keyspace."""
     settings = host.node.topology.keyspace(keyspace)
-    return None if settings is None else settings.generation
+    return -1 if settings is None else settings.generation
 
 
-def _require_generation(host: Host, keyspace: str, generation: int | None) -> None:
+def _require_generation(host: Host, keyspace: str, generation: int) -> None:
     if _generation(host, keyspace) != generation:
         text = f"keyspace {keyspace!r} was flushed or dropped since the command began"
         raise CommandError(text, "TRYAGAIN")
@@ -293,4 +294,5 @@ def _decode(value: HomeValue) -> Reply:
             return value.data
         case "number":
             return int(value.number)
-    return list(value.strings) or [_decode(each) for each in value.values]
+        case _:
+            return list(value.strings) or [_decode(each) for each in value.values]
