@@ -155,6 +155,14 @@ def command(
     return add
 
 
+def read_command(name: str, arity: int, differences: str = "") -> Callable[[HandlerT], HandlerT]:
+    """Return the decorator for a command that only reads the key in its first argument."""
+    return command(
+        name, arity, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
+        differences=differences,
+    )  # fmt: skip
+
+
 def all_commands() -> list[Command]:
     """Return all commands and subcommands, sorted by name."""
     nested = [each for table in SUBCOMMANDS.values() for each in table.values()]

@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from kvnode.core.messages import ErrorCode, Failure, Outcome
-from kvnode.core.writes.increment import Increment
-from kvnode.runtime.clients.requests import Read, Write, WriteResult
 from kvnode.runtime.redis.arguments import (
-    INT64_MAX,
     INT64_MIN,
-    NOT_AN_INTEGER,
     integer,
 )
 from kvnode.runtime.redis.replies import CommandError, Reply
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps, error_of, execute
+from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import ONE_KEY, READS_AND_WRITES, Availability, Order, command
-from kvnode.runtime.redis.values import floats
+from kvnode.runtime.redis.values import floats, increments
 from kvnode.runtime.redis.values.access import checked
 from kvnode.runtime.redis.values.rewrites import Target, rewrite
 from kvnode.runtime.redis.values.stored import Update, decode, length_of, read_range, store
 from kvproto.counter_writers import TOTAL_MAX
 
-_OVERFLOW = "increment or decrement would overflow"
 _TOTAL_DIGITS = len(str(TOTAL_MAX))
 _AS_INCR = "The differences of INCR apply."
 _AS_INCRBY = (
@@ -100,45 +94,4 @@ def incrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 def _add(session: Session, key: bytes, amount: int) -> Steps[Reply]:
-    if abs(amount) > TOTAL_MAX:
-        return (yield from _add_in_steps(session, checked(key), amount))
-    result: WriteResult | Failure
-    (result,) = yield [Write(session.keyspace, checked(key), Increment(b"%d" % amount))]
-    if isinstance(result, Failure):
-        if result.code is ErrorCode.INVALID_REQUEST and result.outcome is Outcome.NOT_APPLIED:
-            yield from _read_integer(session, key)  # Clients expect Redis's error for this cause.
-        raise error_of(result)
-    number = int(result.number)
-    was_in_range = INT64_MIN <= number - amount <= INT64_MAX
-    if was_in_range and INT64_MIN <= number <= INT64_MAX:
-        return number
-    # A counter has no limit of its own, because no node knows its sum before it adds to it.
-    (result,) = yield [Write(session.keyspace, key, Increment(b"%d" % -amount))]
-    if isinstance(result, Failure):
-        text = f"the counter has left the 64-bit range, and undoing that failed: {result.message}"
-        raise CommandError(text, "UNCERTAIN")
-    raise CommandError(_OVERFLOW if was_in_range else NOT_AN_INTEGER)
-
-
-def _add_in_steps(session: Session, key: bytes, amount: int) -> Steps[Reply]:
-    """Add an amount that is too large for one increment."""
-    if not INT64_MIN <= (yield from _read_integer(session, key)) + amount <= INT64_MAX:
-        raise CommandError(_OVERFLOW)
-    left, number = amount, None
-    while left:
-        step = max(-TOTAL_MAX, min(left, TOTAL_MAX))
-        try:
-            number = yield from _add(session, key, step)
-        except CommandError as error:
-            if left == amount:
-                raise
-            text = f"only {amount - left:,} of {amount:,} is known to have been added: {error}"
-            raise CommandError(text, "UNCERTAIN") from None
-        left -= step
-    return number
-
-
-def _read_integer(session: Session, key: bytes) -> Steps[int]:
-    """Return a key's value, or 0 if it is absent. Raise CommandError if it is not an integer."""
-    value = (yield from execute(Read(session.keyspace, key))).value
-    return 0 if value is None else integer(value)
+    return increments.add(session, Target(checked(key)), amount)

@@ -37,7 +37,7 @@ def add(left: bytes, right: bytes) -> bytes:
     Raises:
         CommandError: One of them is not a number, or the sum is not finite.
     """
-    first, second = _parse(left), _parse(right)
+    first, second = parse(left), parse(right)
     total = None if first is None or second is None else _rounded(first + second)
     if total is None:
         raise CommandError("increment would produce NaN or Infinity")
@@ -48,8 +48,12 @@ def add(left: bytes, right: bytes) -> bytes:
     return text.rstrip("0").rstrip(".").encode()
 
 
-def _parse(text: bytes) -> Fraction | None:
-    """Return the float that is nearest to a number, or None for infinity."""
+def parse(text: bytes) -> Fraction | None:
+    """Return the float that is nearest to a number, or None for infinity.
+
+    Raises:
+        CommandError: The text is not a number.
+    """
     if len(text) > TEXT_BYTES_MAX:
         raise not_a_float()
     if _INFINITY.fullmatch(text):
