@@ -175,6 +175,37 @@ class Limits:
         doc="Maximum number of Redis connections on one node. Further connections are refused, "
         "as they are when the process is near its limit on open files.",
     )
+    multi_key_scripts: bool = _limit(
+        default=True,
+        unit="",
+        low=False,
+        high=True,
+        doc="Whether Lua scripts and watched Redis transactions may use more than one string "
+        "key. Such runs take locks and are not atomic. If false, they fail with CROSSSLOT.",
+    )
+    script_ms: int = _limit(
+        5_000,
+        unit="ms",
+        low=10,
+        high=600_000,
+        doc="A Lua script is stopped after this time, which includes the commands that it calls.",
+    )
+    script_bytes: int = _limit(
+        64 << 20,
+        unit="bytes",
+        low=4 << 20,
+        high=1 << 32,
+        doc="Memory for one Lua script, including its arguments, its reply and its garbage.",
+    )
+    script_workers: int = _limit(
+        8,
+        unit="processes",
+        low=1,
+        high=256,
+        doc="Number of Lua scripts that a node runs at once, each in a process of its own that "
+        "starts when it is needed. Further scripts wait. In a cluster with users, one user can "
+        "occupy three quarters of the processes.",
+    )
     outbox_bytes: int = _limit(
         64 << 20,
         unit="bytes",
@@ -448,8 +479,9 @@ class Limits:
 
         Unknown names, which come from newer releases, are ignored.
         """
+        types: dict[object, type] = {"int": int, "bool": bool}
         values: dict[str, Any] = {
-            each.name: int(overrides[each.name]) if each.type == "int" else overrides[each.name]
+            each.name: types.get(each.type, float)(overrides[each.name])
             for each in fields(cls)
             if each.name in overrides
         }

@@ -352,6 +352,8 @@ class RedisConnection(asyncio.Protocol):
         if self._is_finished:
             return
         size = self.input_bytes + self._held_bytes
+        if (watch := self.session.watch) is not None:
+            size += watch.size
         if (transaction := self.session.transaction) is not None:
             size, is_new = size + transaction.size, False
         if not self._ticket.is_released:
@@ -415,7 +417,7 @@ class RedisConnection(asyncio.Protocol):
 
     def _drop_input(self) -> None:
         self._backlog, self._parser, self._next = bytearray(), CommandParser(), None
-        self.session.transaction = None
+        self.session.transaction = self.session.watch = None
         if self._counted_bytes:
             self._counted_bytes = 0
             self._shared.partial_messages.update(self, 0)

@@ -19,8 +19,6 @@ from types import GeneratorType
 from typing import Any, NamedTuple
 
 from kvnode.core.messages import ErrorCode
-from kvnode.runtime.access.principals import denial
-from kvnode.runtime.redis.logins import Login
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
@@ -28,7 +26,16 @@ from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.spans import with_span
 from kvnode.runtime.redis.stats import UNKNOWN, outcome_of
 from kvnode.runtime.redis.steps import Steps, together
-from kvnode.runtime.redis.table import COMMANDS, SUBCOMMANDS, Allowed, Availability, Command, Order
+from kvnode.runtime.redis.table import (
+    COMMANDS,
+    READS,
+    SUBCOMMANDS,
+    Allowed,
+    Availability,
+    Command,
+    Order,
+)
+from kvnode.runtime.redis.values.access import require_all
 from kvnode.runtime.redis.values.headers import retire_if_empty
 
 WAVE_COMMANDS_MAX = 256
@@ -139,11 +146,11 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
     """
     transaction, name = session.transaction, UNKNOWN
     try:
-        command = _find(arguments)
+        command = find_command(arguments)
         name = session.last_command = command.name
         keys = command.keys.of(arguments)
         if session.login is not None and Allowed.BEFORE_AUTH not in command.allowed:
-            _require_rights(session, session.login, command, keys)
+            require_rights(session, command, keys)
         if session.is_subscribed and session.protocol == 2:
             _require_allowed_while_subscribed(command)
         if transaction is not None and Allowed.IN_MULTI not in command.allowed:
@@ -155,7 +162,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
         if transaction is not None:
             transaction.has_error = True
         if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
-            session.transaction = None
+            session.transaction = session.watch = None
             why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
             return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
@@ -177,6 +184,11 @@ def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave
             wave = Wave()
     if wave.calls:
         yield wave
+
+
+def run_alone(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Check and run a command on behalf of another one. Return its reply, which may be an error."""
+    return _run_call(session, prepare(session, arguments))
 
 
 def _run_call(session: Session, call: Call) -> Steps[Reply]:
@@ -205,6 +217,11 @@ def _run_call(session: Session, call: Call) -> Steps[Reply]:
         text = "internal error in the node; see its log"
         return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
     stats.note(command.name, began_ns + session.blocked_ns)
+    if session.watch is not None:
+        is_read = command.roles == READS
+        session.watch.note(
+            session.keyspace, command.name, call.arguments, call.keys, reply, is_read=is_read
+        )
     result: Reply = reply
     return result
 
@@ -217,7 +234,7 @@ def _retire_empty_keys(session: Session, keys: Sequence[bytes]) -> Steps[bool]:
     return has_retired
 
 
-def _find(arguments: list[bytes]) -> Command:
+def find_command(arguments: list[bytes]) -> Command:
     """Return the command that the arguments name, and check their number."""
     name = arguments[0][:_NAME_BYTES_MAX].upper()
     command = COMMANDS.get(name)
@@ -257,20 +274,16 @@ def _note_denial(session: Session, name: str, error: CommandError) -> None:
         session.login.note_denial(session.caller, name)
 
 
-def _require_rights(
-    session: Session, login: Login, command: Command, keys: Sequence[bytes]
-) -> None:
+def require_rights(session: Session, command: Command, keys: Sequence[bytes]) -> None:
     """Check the rights for all keys first, so that a command is never denied halfway."""
-    if not session.is_authenticated:
-        raise login.required()
-    if (user := session.caller.principal.find()) is None:
-        session.client.close()
-        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
-    for role in command.roles:
-        for key in keys:
-            if not user.may(role, session.keyspace, key):
-                action = f"{role} this data in keyspace {session.keyspace}"
-                raise CommandError(denial(user, action), "NOPERM")
+    if session.login is not None and not session.is_authenticated:
+        raise session.login.required()
+    try:
+        require_all(session, command.roles, keys)
+    except CommandError as error:
+        if error.code == "NOAUTH":  # The user has been removed.
+            session.client.close()
+        raise
 
 
 def _queue(transaction: Transaction, arguments: list[bytes], max_bytes: int) -> None:

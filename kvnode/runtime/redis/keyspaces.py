@@ -12,7 +12,9 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
+from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.features import FeatureLevel
 from kvnode.core.messages import Instant
 from kvnode.core.node import Node
@@ -25,6 +27,7 @@ from kvnode.core.ring.changes import (
     FlushKeyspaces,
 )
 from kvnode.runtime.clock import now_us
+from kvnode.runtime.redis.arguments import integer
 from kvnode.runtime.redis.replies import CommandError
 from kvproto.formatting import listed
 
@@ -37,6 +40,20 @@ _CATCH_UP_S = 0.5
 _POLL_S, _POLL_S_MAX = 0.001, 0.05
 _INHERITED = ("n", "r", "w", "sloppy", "resolve", "ttl_s", "durability")
 _ERROR_CODES = {ProposalResult.UNAVAILABLE: "NOREPLICAS", ProposalResult.UNCERTAIN: "UNCERTAIN"}
+DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
+"""The keyspace of each database number."""
+
+
+def keyspace_name(argument: bytes) -> str:
+    """Return the keyspace that an argument of SELECT names, or raise CommandError."""
+    try:
+        number = integer(argument)
+    except CommandError:
+        # Surrogates are not printable, so invalid UTF-8 names no keyspace.
+        return argument[: KEYSPACE_NAME_BYTES_MAX + 1].decode(errors="surrogateescape")
+    if not 0 <= number < len(DATABASES):
+        raise CommandError("DB index is out of range")
+    return DATABASES[number]
 
 
 class KeyspaceChanges:

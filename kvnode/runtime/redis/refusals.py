@@ -39,10 +39,8 @@ REFUSED: Final[dict[str, str]] = {
     ),
     "kvnode has no lists or sets to sort": "SORT SORT_RO",
     "kvnode does not compare strings; read both with MGET": "LCS",
-    "kvnode runs no scripts, functions or modules": (
-        "EVAL EVALSHA EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION MODULE SCRIPT"
-    ),
-    "kvnode has no optimistic transactions; use SET NX, or kvclient's conditional writes": "WATCH",
+    "kvnode has no functions or modules; use EVAL": "FCALL FCALL_RO FUNCTION MODULE",
+    "kvnode has no debugger for scripts": "SCRIPT|DEBUG",
     "kvnode has no replication offset to wait for; a write is acknowledged once w replicas have "
     "it": "WAIT WAITAOF",
     "kvnode has no snapshot or append-only file to write; use `kvnode backup`": (
@@ -91,7 +89,7 @@ REFUSED: Final[dict[str, str]] = {
     "it concerns Redis's internals, which kvnode does not have": "DEBUG LOLWUT MEMORY OBJECT",
 }
 """The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand, and a
-name such as "SCRIPT" covers all its subcommands.
+name such as "FUNCTION" covers all its subcommands.
 """
 
 _REASONS: Final = {name.encode(): why for why, names in REFUSED.items() for name in names.split()}

@@ -73,6 +73,13 @@ class CommandError(Exception):
         super().__init__(f"{code} {message}")
         self.code, self.cause = code, cause
 
+    @staticmethod
+    def of_line(line: str) -> CommandError:
+        """Return the error with exactly this text, whose first word is its code."""
+        error = CommandError("", line.partition(" ")[0])
+        error.args = (line,)
+        return error
+
 
 class WrongType(CommandError):
     """The key has another type. A command must raise this before it has had any effect.

@@ -182,6 +182,7 @@ class RedisService:
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
         self._driver.close()
+        self.host.workers.close()
 
     def _why_closed(self) -> str:
         return "this node is stopping" if self._is_draining else self._why_shut()

@@ -22,6 +22,8 @@ from kvnode.runtime.redis.driver import THIS_NODE
 from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
 from kvnode.runtime.redis.logins import NOBODY, Login
+from kvnode.runtime.redis.lua.cache import ScriptCache
+from kvnode.runtime.redis.lua.workers import Workers
 from kvnode.runtime.redis.neighbours import LinkedNeighbours, Neighbours
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
@@ -29,6 +31,7 @@ from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.stats import CommandStats
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.waiters import Waiter, Waiters
+from kvnode.runtime.redis.watch import Watch
 
 
 @dataclass(slots=True)
@@ -70,6 +73,9 @@ class Host:
     """Reports an unexpected exception in the command with this name."""
     key_queues: KeyQueues = field(default_factory=KeyQueues)
     """Orders the commands that rewrite the same key."""
+    scripts: ScriptCache = field(default_factory=ScriptCache)
+    workers: Workers = field(default_factory=Workers)
+    """The processes in which scripts run."""
     large_bytes: int = 0
     """The total size of the large values that commands are reading or building."""
     stats: CommandStats
@@ -183,6 +189,11 @@ class Session:
     protocol: int = 2
     """The RESP version of the replies."""
     transaction: Transaction | None = None
+    watch: Watch | None = None
+    locks: object = None
+    """The `Locks` of the watched transaction that is running, if it has any."""
+    is_buffered: bool = False
+    """Whether a buffer stands for the key (kvnode.runtime.redis.isolation.buffer)."""
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
     may_block: bool = True

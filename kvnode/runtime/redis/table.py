@@ -121,6 +121,11 @@ class Command:
     differences: str
     """How the command differs from Redis in a healthy cluster, in full sentences for the manual."""
 
+    @property
+    def group(self) -> str:
+        """The name of the module that defines the command, such as "strings"."""
+        return self.handler.__module__.rpartition(".")[2]
+
 
 COMMANDS: Final[dict[bytes, Command]] = {}
 """The commands without subcommands, by name."""

@@ -136,9 +136,10 @@ KEYSPACE: Final = (
 def _limit_setting(each: dataclasses.Field[Any]) -> Setting:
     low, high = each.metadata["low"], each.metadata["high"]
     is_whole = each.type in {"int", int}
+    number = toml.whole(low, high) if is_whole else toml.number(low, high)
     return Setting(
         key=each.name,
-        kind=toml.whole(low, high) if is_whole else toml.number(low, high),
+        kind=toml.TRUE_OR_FALSE if isinstance(each.default, bool) else number,
         default=each.default,
         unit=each.metadata["unit"],
         doc=each.metadata["doc"],

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
-from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.users.rights import Role
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.principals import denial
-from kvnode.runtime.redis.arguments import NOT_AN_INTEGER, integer, syntax_error
+from kvnode.runtime.redis.arguments import NOT_AN_INTEGER, syntax_error
+from kvnode.runtime.redis.keyspaces import DATABASES, keyspace_name
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, shown
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, wait
 from kvnode.runtime.redis.table import Availability, command
 from kvproto import kv_pb2
 
-DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
-"""The keyspace of each database number."""
 _MODES: Final = ((), (b"SYNC",), (b"ASYNC",))
 _FLUSH_DIFFERENCES: Final = (
     "With users, it needs the admin right. SYNC and ASYNC are the same: the keys are gone at once, "
@@ -34,7 +31,7 @@ _FLUSH_DIFFERENCES: Final = (
 )
 def select(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Choose the keyspace of this connection."""
-    name = _keyspace_name(arguments[1])
+    name = keyspace_name(arguments[1])
     if session.host.node.topology.keyspace(name) is None:
         yield from wait(_find_or_create(session, name, arguments[1]))
     session.keyspace = name
@@ -61,17 +58,6 @@ def flushall(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     _check_mode(arguments)
     yield from wait(_flush(session, DATABASES))
     return OK
-
-
-def _keyspace_name(argument: bytes) -> str:
-    try:
-        number = integer(argument)
-    except CommandError:
-        # Surrogates are not printable, so invalid UTF-8 names no keyspace.
-        return argument[: KEYSPACE_NAME_BYTES_MAX + 1].decode(errors="surrogateescape")
-    if not 0 <= number < len(DATABASES):
-        raise CommandError("DB index is out of range")
-    return DATABASES[number]
 
 
 async def _find_or_create(session: Session, name: str, argument: bytes) -> None:

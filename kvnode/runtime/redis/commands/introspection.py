@@ -33,6 +33,7 @@ _GROUPS = {
     "counters": "string",
     "introspection": "server",
     "pubsub": "pubsub",
+    "scripts": "scripting",
     "sentinel": "sentinel",
     "server": "server",
     "strings": "string",
@@ -43,6 +44,7 @@ _CATEGORIES = {
     "connection": "@connection",
     "generic": "@keyspace",
     "pubsub": "@pubsub",
+    "scripting": "@scripting",
     "string": "@string",
     "transactions": "@transaction",
 }
@@ -117,6 +119,7 @@ def get_keys_and_flags(_: Session, arguments: list[bytes]) -> Reply:
 @command("COMMAND HELP", 2)
 @command("CONFIG HELP", 2)
 @command("PUBSUB HELP", 2)
+@command("SCRIPT HELP", 2)
 @command("SENTINEL HELP", 2)
 def help_(_: Session, arguments: list[bytes]) -> Reply:
     """List the subcommands."""

@@ -1,15 +1,20 @@
-"""MULTI, EXEC and DISCARD. A transaction is a pipeline whose commands are all checked first."""
+"""MULTI, EXEC and WATCH. A transaction is a pipeline whose commands are all checked first.
+
+After WATCH it is also isolated (kvnode.runtime.redis.isolation.watching).
+"""
 
 from __future__ import annotations
 
-import asyncio
+from functools import partial
 from time import monotonic
 
 from kvnode.runtime.redis.dispatch import waves_of
+from kvnode.runtime.redis.isolation.locks import Locks
+from kvnode.runtime.redis.isolation.watching import run_watched, watch_keys
 from kvnode.runtime.redis.replies import OK, CommandError, Encoded, Reply, encode
 from kvnode.runtime.redis.session import Session, Transaction
-from kvnode.runtime.redis.steps import Steps, wait
-from kvnode.runtime.redis.table import Allowed, Availability, command
+from kvnode.runtime.redis.steps import Steps, sleep
+from kvnode.runtime.redis.table import ALL_KEYS, READS, Allowed, Availability, command
 
 _TURN_S = 0.003
 """How long EXEC runs commands that need no waiting, before it lets other connections run."""
@@ -31,22 +36,23 @@ def multi(session: Session, _: list[bytes]) -> Reply:
     1,
     allowed=Allowed.IN_MULTI,
     availability=Availability.AS_QUEUED,
-    differences="The commands are neither atomic nor isolated. They run as a pipeline does, so "
-    "other clients can see some of their effects first, and a node that dies may have run only "
-    "some of them. The commands, and their replies, are each limited to `client_bytes`.",
+    differences="Without WATCH the commands are neither atomic nor isolated. They run as a "
+    "pipeline does, so other clients can see some of their effects first, and a node that dies may "
+    "have run only some of them. The commands, and their replies, are each limited to "
+    "`client_bytes`.",
 )
 def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Run the queued commands, unless one of them was refused."""
     transaction, session.transaction = session.transaction, None
     if transaction is None:
         raise CommandError("EXEC without MULTI")
+    watch, session.watch = session.watch, None
     if transaction.has_error:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
-    session.may_block = False
-    try:
-        return (yield from _run(session, transaction))
-    finally:
-        session.may_block = True
+    run = partial(_run, transaction)
+    if watch is None:
+        return (yield from run(session, None))
+    return (yield from run_watched(session, watch, transaction.commands, run))
 
 
 @command("DISCARD", 1, allowed=Allowed.IN_MULTI)
@@ -54,22 +60,50 @@ def discard(session: Session, _: list[bytes]) -> Reply:
     """Drop the queued commands."""
     if session.transaction is None:
         raise CommandError("DISCARD without MULTI")
-    session.transaction = None
+    session.transaction = session.watch = None
     return OK
 
 
-@command("UNWATCH", 1, differences="It has no effect, because WATCH is refused.")
-def unwatch(_: Session, __: list[bytes]) -> Reply:
+@command(
+    "WATCH", -2, keys=ALL_KEYS, roles=READS, allowed=Allowed.IN_MULTI,
+    availability=Availability.MAJORITY,
+    differences="A transaction on one watched string key is atomic. Any other locks its watched "
+    "and written keys, which isolates it from other such transactions and scripts, but not from "
+    "plain commands. EXEC finds changes by comparing, so it misses a key that was created and "
+    "deleted again. Of a hash, set, list or other typed key it compares the members that the "
+    "connection has read since WATCH, or if it has read none, the first and the last 256.",
+)  # fmt: skip
+def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Make the next EXEC fail if one of the keys changes."""
+    if session.transaction is not None:
+        raise CommandError("WATCH inside MULTI is not allowed")
+    yield from watch_keys(session, arguments[1:])
+    return OK
+
+
+@command("UNWATCH", 1)
+def unwatch(session: Session, _: list[bytes]) -> Reply:
     """Forget the watched keys."""
+    session.watch = None
     return OK
 
 
-def _run(session: Session, transaction: Transaction) -> Steps[Reply]:
+def _run(transaction: Transaction, session: Session, locks: Locks | None) -> Steps[Reply]:
+    session.may_block, session.locks = False, locks
+    try:
+        return (yield from _run_waves(transaction, session, locks))
+    finally:
+        session.may_block, session.locks = True, None
+
+
+def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) -> Steps[Reply]:
     """Run all commands. Their replies are encoded at once, which reveals and bounds their size."""
     host, size, turn_end = session.host, 0, monotonic() + _TURN_S
     limit, pieces = host.limits.client_bytes, Encoded([b"*%d\r\n" % len(transaction.commands)])
     for wave in waves_of(session, transaction.commands):
         session.client.hold(transaction.size + size)
+        if locks is not None:
+            yield from _keep(locks, has_begun=size > 0)
         for reply in (yield from wave.run(session)):
             data = _encoded(reply, session.protocol)
             if size + len(data) > limit and len(data) > _KEPT_REPLY_BYTES:
@@ -81,9 +115,18 @@ def _run(session: Session, transaction: Transaction) -> Steps[Reply]:
             else:
                 pieces.clear()
         if monotonic() > turn_end:
-            yield from wait(asyncio.sleep(0))
+            yield from sleep(0)
             turn_end = monotonic() + _TURN_S
     return pieces
+
+
+def _keep(locks: Locks, *, has_begun: bool) -> Steps[None]:
+    try:
+        yield from locks.keep()
+    except CommandError as error:
+        if not has_begun:
+            raise
+        raise CommandError(f"only some of the commands ran: {error}", "UNCERTAIN") from None
 
 
 def _encoded(reply: Reply, protocol: int) -> bytes:

@@ -29,6 +29,11 @@ def checked(key: bytes) -> bytes:
     return key
 
 
+def is_usable(key: bytes) -> bool:
+    """Return whether `checked` accepts a key."""
+    return 0 < len(key) <= KEY_BYTES_MAX and not key.startswith(HIDDEN_KEY_MARK)
+
+
 def distinct(keys: Iterable[bytes]) -> list[bytes]:
     """Check keys as `checked` does, and return them in their order without repetitions."""
     return [checked(key) for key in dict.fromkeys(keys)]
@@ -40,13 +45,22 @@ def require(session: Session, role: Role, key: bytes) -> None:
     Raises:
         CommandError: The caller lacks the role for the key.
     """
-    if session.host.gate is None:
-        return
-    if (user := session.caller.principal.find()) is None:
-        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
-    if not user.may(role, session.keyspace, key):
-        action = f"{role} this data in keyspace {session.keyspace}"
-        raise CommandError(denial(user, action), "NOPERM")
+    if session.host.gate is not None:
+        require_all(session, (role,), (key,))
+
+
+def require_all(session: Session, roles: Sequence[Role], keys: Sequence[bytes]) -> None:
+    """Check that the caller exists, and has each of the roles for each of the keys.
+
+    Raises:
+        CommandError: The caller has been removed, or lacks a right.
+    """
+    user = session.user()
+    for role in roles:
+        for key in keys:
+            if not user.may(role, session.keyspace, key):
+                action = f"{role} this data in keyspace {session.keyspace}"
+                raise CommandError(denial(user, action), "NOPERM")
 
 
 def for_writer(session: Session, keys: Sequence[bytes], reads: Steps[T]) -> Steps[T]:

@@ -50,6 +50,10 @@ It runs again after a conflict. Its last run is the one that has taken effect.
 """
 
 
+RecordPlan = Callable[[Decision], Steps[Update | None]]
+"""A `Plan` that gets the result of a read. It can run several times with the same one."""
+
+
 class Target(NamedTuple):
     """What a command rewrites: a key, or one member of a typed key."""
 
@@ -106,16 +110,23 @@ def rewrite(session: Session, target: Target, plan: Plan) -> Steps[bool]:
     Raises:
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
+    remembering = _remembering(plan)
+    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)))
+
+
+def rewrite_record(session: Session, target: Target, plan: RecordPlan) -> Steps[bool]:
+    """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
     require(session, Role.READ, target.key)
     # A command must be able to outlast the lease of a node that has died.
     deadline_us = now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
-    with session.host.key_queues.join((session.keyspace, target.key, target.member)) as turn:
-        if not turn.is_set():
-            yield from wait(_await_turn(turn, deadline_us))
-        seen, backoff_s, plan = None, _FIRST_BACKOFF_S, _remembering(plan)
+    # The commands of a buffered run must not wait for the turn that the run itself has.
+    name = session.keyspace, target.key, target.member, session.is_buffered
+    with session.host.key_queues.join(name) as turn:
+        yield from await_turn(turn, deadline_us)
+        seen, backoff_s = None, _FIRST_BACKOFF_S
         while now_us() < deadline_us:
-            seen = seen or (yield from _read(session, target))
-            if (update := (yield from plan(target.value_in(seen)))) is None:
+            seen = seen or (yield from read_latest(session, target))
+            if (update := (yield from plan(seen))) is None:
                 return False
             if _changes_nothing(seen, update):
                 return True
@@ -130,7 +141,7 @@ def rewrite(session: Session, target: Target, plan: Plan) -> Steps[bool]:
                 seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
             elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
                 return True
-    raise _contended()
+    raise contended()
 
 
 def _remembering(plan: Plan) -> Plan:
@@ -146,14 +157,21 @@ def _remembering(plan: Plan) -> Plan:
     return remembering
 
 
+def await_turn(turn: asyncio.Event, deadline_us: int) -> Steps[None]:
+    """Wait to be first in one of the `KeyQueues`, or raise CommandError at the deadline."""
+    if not turn.is_set():
+        yield from wait(_await_turn(turn, deadline_us))
+
+
 async def _await_turn(turn: asyncio.Event, deadline_us: int) -> None:
     try:
         await asyncio.wait_for(turn.wait(), (deadline_us - now_us()) / 1e6)
     except TimeoutError:
-        raise _contended() from None
+        raise contended() from None
 
 
-def _contended() -> CommandError:
+def contended() -> CommandError:
+    """Return the error of a command that has waited for its key in vain."""
     return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
 
 
@@ -192,7 +210,8 @@ def _request(update: Update) -> ConditionalRequest:
     )
 
 
-def _read(session: Session, target: Target) -> Steps[Decision]:
+def read_latest(session: Session, target: Target) -> Steps[Decision]:
+    """Read from a majority of the replicas. A typed key without members counts as absent."""
     return _call(session, target, _READ)
 
 
@@ -213,7 +232,7 @@ def _call(
 
 
 def _with_lease(
-    session: Session, target: Target, plan: Plan, lease: leases.Lease
+    session: Session, target: Target, plan: RecordPlan, lease: leases.Lease
 ) -> Steps[Decision | None]:
     """Read a key again, write its update, and release its lease.
 
@@ -222,19 +241,19 @@ def _with_lease(
     """
     try:
         generation = generation_of(session)  # A flush must not be followed by an older value.
-        seen = yield from _read(session, target)
-        update = yield from plan(target.value_in(seen))
+        seen = yield from read_latest(session, target)
+        update = yield from plan(seen)
         if update is None or _changes_nothing(seen, update) or seen.verdict is Verdict.WON:
-            yield from leases.release(session, lease)
+            yield from leases.release(lease)
             return seen
         if now_us() >= lease.ends_us:
             raise CommandError("the key's lease ran out, and nothing was changed", "TRYAGAIN")
         update = update._replace(generation=update.generation or generation)
         yield from _write(session, target, seen, update, max(lease.version, seen.version + 1))
-    except CommandError:
-        yield from leases.release(session, lease)
+    except Exception:
+        yield from leases.release(lease)
         raise
-    if not (yield from leases.release(session, lease)):
+    if not (yield from leases.release(lease)):
         text = "the write was stored after the key's lease had ended, so another may overlap it"
         raise CommandError(text, "UNCERTAIN")
     return None

@@ -157,7 +157,10 @@ def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **l
 
     async def main() -> None:
         async with RedisSite(*arguments, **limits) as site:
-            await test(site)
+            try:
+                await test(site)
+            finally:
+                site.redis.host.workers.close()
             assert site.alarms == []
 
     run(main)

@@ -1,0 +1,1 @@
+"""Runs Lua in worker processes. Nothing in this package knows the store or its commands."""

@@ -1,0 +1,53 @@
+"""The program of a worker process. It gives up its access to the system, and runs sandbox.lua.
+
+The node starts this file by its path, so that the worker imports nothing but lupa. The arguments
+are the directory that holds lupa, the memory limit in bytes, and the node's process id.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import resource
+import sys
+import time
+
+_LIBRARIES = ("bit", "cjson", "resp")
+_OUT_OF_MEMORY = 3
+"""The exit status after an allocation has failed. sandbox.lua uses it too."""
+
+
+def main() -> None:
+    """Serve the node on standard input and output, until it closes them."""
+    sys.path.append(sys.argv[1])
+    from lupa import lua51  # noqa: PLC0415 (only now can it be found)
+
+    runtime = lua51.LuaRuntime(
+        encoding=None, register_eval=False, register_builtins=False, max_memory=int(sys.argv[2])
+    )
+    serve, *libraries = (runtime.compile(_source(name)) for name in ("sandbox", *_LIBRARIES))
+    _thread.start_new_thread(_exit_with, (int(sys.argv[3]),))
+    # Even code that has escaped from Lua can then open no file or socket, and start no process.
+    for name in ("RLIMIT_CORE", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC"):
+        resource.setrlimit(getattr(resource, name), (0, 0))
+    try:
+        serve(*libraries)
+    except MemoryError:
+        os._exit(_OUT_OF_MEMORY)
+
+
+def _source(name: str) -> bytes:
+    path = os.path.join(os.path.dirname(__file__), f"{name}.lua")  # noqa: PTH118, PTH120
+    with open(path, "rb") as file:  # noqa: PTH123 (importing pathlib would delay the start)
+        return file.read()
+
+
+def _exit_with(node: int) -> None:
+    """End a script that is still computing when its node has been killed."""
+    while os.getppid() == node:
+        time.sleep(1)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
