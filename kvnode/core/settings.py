@@ -16,6 +16,12 @@ def _limit(default: float, *, unit: str, low: float, high: float, doc: str) -> A
     return field(default=default, metadata={"unit": unit, "low": low, "high": high, "doc": doc})
 
 
+def _choice(*choices: str, doc: str) -> Any:
+    """Return a setting that is one of some words, by default the first. Add words at the end."""
+    bounds = {"low": min(choices), "high": max(choices)}
+    return field(default=choices[0], metadata={"unit": "", "doc": doc, "choices": choices} | bounds)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """A node's configurable sizes, rates and timeouts: the `[limits]` table of cluster.toml."""
@@ -166,6 +172,21 @@ class Limits:
         low=1,
         high=65_536,
         doc="Maximum number of client Pipeline streams on one node. Further streams are refused.",
+    )
+    pop_in_doubt: str = _choice(
+        "requeue",
+        "drop",
+        doc="What happens to an item that was popped from a list if a failure leaves it unknown "
+        'whether the client has received it. "requeue" offers it again, so it can be delivered '
+        'twice. "drop" removes it, so it can be lost. Use the same value on all nodes.',
+    )
+    pop_in_doubt_ms: int = _limit(
+        30_000,
+        unit="ms",
+        low=100,
+        high=3_600_000,
+        doc="How long after an unconfirmed pop `pop_in_doubt` applies, and an interrupted LMOVE is "
+        "completed. A reply that takes longer than this can lead to a second delivery.",
     )
     redis_connections: int = _limit(
         10_000,
@@ -469,9 +490,15 @@ class Limits:
     )
 
     def overrides(self) -> dict[str, float]:
-        """Return the limits that differ from their defaults, by name."""
+        """Return the limits that differ from their defaults, by name. A word is given by its
+        position among the choices.
+        """
         values = ((each, getattr(self, each.name)) for each in fields(self))
-        return {each.name: value for each, value in values if value != each.default}
+        return {
+            each.name: each.metadata["choices"].index(value) if each.type == "str" else value
+            for each, value in values
+            if value != each.default
+        }
 
     @classmethod
     def from_overrides(cls, overrides: Mapping[str, float]) -> Limits:
@@ -485,4 +512,8 @@ class Limits:
             for each in fields(cls)
             if each.name in overrides
         }
+        for each in fields(cls):
+            if each.type == "str" and each.name in values:
+                words = dict(enumerate(each.metadata["choices"]))
+                values[each.name] = words.get(int(values[each.name]), each.default)
         return cls(**values)

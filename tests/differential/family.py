@@ -73,6 +73,7 @@ class Family(NamedTuple):
         mirrors: return the command that Redis gets instead, so that it repeats a random choice of
             kvnode. They get only commands that have succeeded, and also need a comparator.
         differences: the documented differences of these commands.
+        blocking: the commands that are never damaged, because they could then wait without end.
     """
 
     templates: Mapping[str, tuple[float, str]]
@@ -83,6 +84,7 @@ class Family(NamedTuple):
     probes: Mapping[str, str] = {}
     mirrors: Mapping[str, Callable[[Case], Command]] = {}
     differences: Sequence[Difference] = ()
+    blocking: Sequence[str] = ()
 
 
 def one_of(*choices: bytes) -> Callable[[Random], bytes]:

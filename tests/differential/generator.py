@@ -119,7 +119,8 @@ class Generator:
                 # Otherwise a key that has taken another type would rarely return to its own.
                 commands.append((b"DEL", self._rng.choice(self._family.keys)))
             words = [self._spelled(name), *self._arguments(TEMPLATES[name][1])]
-            commands.append(tuple(self._damaged(words) if self._rng.random() < 0.1 else words))
+            is_damaged = self._rng.random() < 0.1 and name not in self._family.blocking
+            commands.append(tuple(self._damaged(words) if is_damaged else words))
         return commands
 
     def _arguments(self, template: str) -> Iterator[bytes]:

@@ -18,7 +18,9 @@ def test_every_served_data_command_has_a_template():
     assert [name for name in data_commands() if name not in TEMPLATES] == []
 
 
-@pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda each: each.quotation)
+@pytest.mark.parametrize(
+    "difference", DIFFERENCES, ids=lambda each: f"{each.command} {each.quotation}"
+)
 def test_a_tolerated_difference_is_on_the_compatibility_page(difference):
     if difference.command:
         text = COMMANDS[difference.command.encode()].differences

@@ -33,8 +33,9 @@ def show(seeds: tuple[str, ...]) -> int:
     if known is None:
         raise CommandError(f"no node answers at {', '.join(seeds)}")
     print(config.render(config.settings_now(decode_topology(known))), end="")
-    if changed := next((one.overrides() for one in admin_rpc.limits(seeds)), None):
-        listed = ", ".join(f"{name} = {value}" for name, value in changed.items())
+    limits = next(iter(admin_rpc.limits(seeds)), Limits())
+    if changed := limits.overrides():
+        listed = ", ".join(f"{name} = {getattr(limits, name)}" for name in changed)
         print(f"kvnode: the output omits that node's own [limits]: {listed}", file=sys.stderr)
     return 0
 

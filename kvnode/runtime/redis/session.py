@@ -21,6 +21,7 @@ from kvnode.runtime.redis.discovery import Discovery
 from kvnode.runtime.redis.driver import THIS_NODE
 from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.keyspaces import KeyspaceChanges
+from kvnode.runtime.redis.list_memory import ListMemories
 from kvnode.runtime.redis.logins import NOBODY, Login
 from kvnode.runtime.redis.lua.cache import ScriptCache
 from kvnode.runtime.redis.lua.workers import Workers
@@ -76,6 +77,8 @@ class Host:
     scripts: ScriptCache = field(default_factory=ScriptCache)
     workers: Workers = field(default_factory=Workers)
     """The processes in which scripts run."""
+    lists: ListMemories = field(default_factory=ListMemories)
+    """What this node remembers about the lists whose home it is."""
     large_bytes: int = 0
     """The total size of the large values that commands are reading or building."""
     stats: CommandStats

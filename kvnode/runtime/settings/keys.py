@@ -134,6 +134,9 @@ KEYSPACE: Final = (
 
 
 def _limit_setting(each: dataclasses.Field[Any]) -> Setting:
+    if choices := each.metadata.get("choices"):
+        doc = each.metadata["doc"]
+        return Setting(key=each.name, kind=toml.one_of(choices), default=each.default, doc=doc)
     low, high = each.metadata["low"], each.metadata["high"]
     is_whole = each.type in {"int", int}
     number = toml.whole(low, high) if is_whole else toml.number(low, high)

@@ -6,8 +6,8 @@ count. A key therefore *exists* if its header has a type and at least one member
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import GetResult
@@ -23,6 +23,8 @@ from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 
 PROBES_AT_ONCE = 16
 """The number of typed keys in which one command looks for a member at the same time."""
+MEMBER_PROBES: Final[dict[KeyType, Callable[[Session, bytes], Steps[bool]]]] = {}
+"""For a type whose stored members do not all count, the function that replaces `has_members`."""
 
 
 class Existing(NamedTuple):
@@ -60,6 +62,8 @@ def member_scan(session: Session, key: bytes, prefix: bytes = b"") -> ScanReques
 
 def has_members(session: Session, key: bytes, key_type: KeyType, watermark: int) -> Steps[bool]:
     """Return whether a key has a member of this type that counts."""
+    if (probe := MEMBER_PROBES.get(key_type)) is not None:
+        return (yield from probe(session, key))
     request = member_scan(session, key, key_type.letter)._replace(limit=1)
     while True:
         page = yield from execute(request)

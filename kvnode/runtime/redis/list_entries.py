@@ -1,0 +1,104 @@
+"""The stored form of a list: the positions of its items, and the claims that replace them.
+
+A member's name is its position, and the list is in the order of the names:
+
+    "l" | u64 big-endian: 2^63 + timestamp for RPUSH, 2^63 - timestamp for LPUSH | random bytes
+
+An inserted item has a name between those of its neighbours, which can be longer. A member's value
+is the item itself, unless it begins with a zero byte:
+
+    00 00 | item
+    00 01 | command id | u64 the item's timestamp | u64 destination's timestamp |
+            u16 bytes of the destination | u8 bytes of its position | destination | position | item
+"""
+
+from __future__ import annotations
+
+import struct
+from random import Random
+from typing import Final, NamedTuple
+
+from kvproto.typed_keys import KeyType
+
+FIRST: Final = KeyType.LIST.letter
+"""Sorts before every position."""
+LAST: Final = bytes((KeyType.LIST + 1,))
+"""Sorts after every position."""
+COMMAND_ID_BYTES = 12
+CLAIM_BYTES = 64
+"""A claim is at most this much larger than its item, not counting the key that it moves to."""
+_UNIQUE_BYTES = 6
+_MIDDLE = 1 << 63
+_ESCAPED, _CLAIMED = b"\0\0", b"\0\1"
+_CLAIM = struct.Struct(f"<{COMMAND_ID_BYTES}sQQHB")
+
+
+class Destination(NamedTuple):
+    """Where a move puts its item. Every attempt writes the same position with the same stamp."""
+
+    key: bytes
+    name: bytes
+    stamp: int
+
+
+class Claim(NamedTuple):
+    """An item that a command has taken, and whose delivery is not confirmed yet."""
+
+    command: bytes
+    item: bytes
+    written: int
+    """The item's timestamp. A claim is newer, and so may survive a DEL that removed its item."""
+    destination: Destination | None = None
+
+    def encoded(self) -> bytes:
+        """Return the value that replaces the item."""
+        key, name, stamp = self.destination or (b"", b"", 0)
+        head = _CLAIM.pack(self.command, self.written, stamp, len(key), len(name))
+        return b"".join((_CLAIMED, head, key, name, self.item))
+
+
+def stored(item: bytes) -> bytes:
+    """Return the value that holds an item."""
+    return _ESCAPED + item if item[:1] == b"\0" else item
+
+
+def item_in(value: bytes) -> bytes:
+    """Return the item in a value that is not a claim."""
+    return value.removeprefix(_ESCAPED)
+
+
+def claim_in(value: bytes) -> Claim | None:
+    """Return the claim in a value, or None if the value is an item."""
+    at = len(_CLAIMED) + _CLAIM.size
+    if not value.startswith(_CLAIMED) or len(value) < at:
+        return None
+    command, written, stamp, key_bytes, name_bytes = _CLAIM.unpack_from(value, len(_CLAIMED))
+    middle, end = at + key_bytes, at + key_bytes + name_bytes
+    destination = Destination(value[at:middle], value[middle:end], stamp) if key_bytes else None
+    return Claim(command, value[end:], written, destination)
+
+
+def position(stamp: int, is_right: bool, random: Random) -> bytes:
+    """Return the name of an item that is pushed with this timestamp."""
+    number = _MIDDLE + stamp if is_right else _MIDDLE - stamp
+    return FIRST + number.to_bytes(8) + random.randbytes(_UNIQUE_BYTES)
+
+
+def offset_of(name: bytes) -> int:
+    """Return the timestamp in a position, which is negative at the left end."""
+    return int.from_bytes(name[1:9].ljust(8, b"\0")) - _MIDDLE
+
+
+def between(left: bytes, right: bytes, random: Random) -> bytes:
+    """Return a new name between two names. It grows by a bit each time that a gap is halved."""
+    for size in range(9, max(len(left), len(right)) + 2):
+        low, high = (int.from_bytes(each[:size].ljust(size, b"\0")) for each in (left, right))
+        if high - low > 1:
+            break
+    # No name ends in a zero byte, so that there is room between any two.
+    return ((low + high) // 2).to_bytes(size) + random.randbytes(_UNIQUE_BYTES - 1) + b"\x80"
+
+
+def after(name: bytes) -> bytes:
+    """Return the exclusive end of a range whose last name is `name`."""
+    return name + b"\0"
