@@ -30,7 +30,7 @@ def final_replies(commands: Sequence[Command], replies: Sequence[Reply]) -> list
             queued.append(place)
         elif name == b"MULTI" and reply == _OK:
             queued = []
-        elif name == b"EXEC" and reply.kind == "*":
+        elif name == b"EXEC" and reply.kind == "*" and reply.value is not None:
             for earlier, result in zip(queued, reply.value, strict=True):
                 final[earlier] = result
             final[place] = Reply("*", ())

@@ -72,6 +72,8 @@ class Family(NamedTuple):
         probes: a command that Redis gets first, with the same key. `Case.before` has its reply.
         mirrors: return the command that Redis gets instead, so that it repeats a random choice of
             kvnode. They get only commands that have succeeded, and also need a comparator.
+        before: a command that both servers get just before this one.
+        after: a command that they get just after it.
         differences: the documented differences of these commands.
         blocking: the commands that are never damaged, because they could then wait without end.
     """
@@ -83,6 +85,8 @@ class Family(NamedTuple):
     comparators: Mapping[str, Callable[[Case], bool]] = {}
     probes: Mapping[str, str] = {}
     mirrors: Mapping[str, Callable[[Case], Command]] = {}
+    before: Mapping[str, Command] = {}
+    after: Mapping[str, Command] = {}
     differences: Sequence[Difference] = ()
     blocking: Sequence[str] = ()
 

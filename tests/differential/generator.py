@@ -98,6 +98,10 @@ class Generator:
         commands = self._commands(rng.choice((1, 1, 1, 2, 5, 20)))
         if rng.random() < 0.15:
             end = b"EXEC" if rng.random() < 0.9 else b"DISCARD"
+            if rng.random() < 0.4:
+                watched = self._recent_key
+                commands.append((b"WATCH", watched))
+                commands += [(b"SET", watched, b"1")] if rng.random() < 0.2 else []
             commands += [(b"MULTI",), *self._commands(rng.randrange(6)), (end,)]
             commands += self._commands(rng.randrange(2))
         if any(each[0].upper() == b"MULTI" for each in commands):
@@ -120,7 +124,9 @@ class Generator:
                 commands.append((b"DEL", self._rng.choice(self._family.keys)))
             words = [self._spelled(name), *self._arguments(TEMPLATES[name][1])]
             is_damaged = self._rng.random() < 0.1 and name not in self._family.blocking
-            commands.append(tuple(self._damaged(words) if is_damaged else words))
+            command = tuple(self._damaged(words) if is_damaged else words)
+            before, after = self._family.before.get(name), self._family.after.get(name)
+            commands += filter(None, (before, command, after))
         return commands
 
     def _arguments(self, template: str) -> Iterator[bytes]:

@@ -51,6 +51,8 @@ def keyspace_name(argument: bytes) -> str:
     except CommandError:
         # Surrogates are not printable, so invalid UTF-8 names no keyspace.
         return argument[: KEYSPACE_NAME_BYTES_MAX + 1].decode(errors="surrogateescape")
+    if not -(1 << 31) <= number < 1 << 31:
+        raise CommandError("value is out of range, value must between -2147483648 and 2147483647")
     if not 0 <= number < len(DATABASES):
         raise CommandError("DB index is out of range")
     return DATABASES[number]
