@@ -538,7 +538,8 @@ def redis_page() -> Blocks:
     headings = {module.__name__: heading for heading, module in catalog.GROUPS.items()}
     groups: dict[str, list[Command]] = {heading: [] for heading in catalog.GROUPS}
     for each in all_commands():
-        groups[headings[each.handler.__module__]].append(each)
+        module = each.handler.__module__
+        groups[headings.get(module) or headings[module.rpartition(".")[0]]].append(each)
     header = ("command", "what it does", "differences from Redis", "during a network partition")
     for heading, commands in groups.items():
         yield f"### {heading}"

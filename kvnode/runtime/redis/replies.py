@@ -17,6 +17,7 @@ The classes of this module cover the other types.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
 from kvnode.core.messages import ErrorCode
@@ -104,6 +105,20 @@ def shown(argument: bytes) -> str:
     return argument[:_SHOWN_CHARS].decode(errors="replace")
 
 
+def float_text(number: float) -> bytes:
+    """Return the shortest digits that identify a double, in the notation that Redis 7.2 chooses."""
+    if number and number.is_integer() and abs(number) <= 1 << 62:
+        return b"%d" % number
+    text = repr(number).removesuffix(".0")
+    if "e" not in text and len(text.partition(".")[2]) < 7:
+        return text.encode()
+    decimal = Decimal(text)
+    last = decimal.adjusted() + 1 - len(decimal.as_tuple().digits)  # The last digit's exponent.
+    size = abs(decimal.adjusted())
+    is_plain = last <= 7 if last >= 0 else last > -7 or size < 4
+    return format(decimal, "f" if is_plain else "e").encode()
+
+
 def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
     """Append the encoding of a reply to `out`, in RESP version `protocol`."""
     kind = type(reply)
@@ -125,7 +140,7 @@ def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
     elif isinstance(reply, str):
         encode(reply.encode(), protocol, out)
     elif kind is float:
-        digits = repr(reply).removesuffix(".0").encode()
+        digits = float_text(reply)
         out.append(
             b",%b\r\n" % digits if protocol == 3 else b"$%d\r\n%b\r\n" % (len(digits), digits)
         )

@@ -79,6 +79,8 @@ class Host:
     """The processes in which scripts run."""
     lists: ListMemories = field(default_factory=ListMemories)
     """What this node remembers about the lists whose home it is."""
+    index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
+    """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     large_bytes: int = 0
     """The total size of the large values that commands are reading or building."""
     stats: CommandStats

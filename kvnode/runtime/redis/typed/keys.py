@@ -44,7 +44,7 @@ from kvnode.runtime.redis.values.headers import (
     member_scan,
     retire,
 )
-from kvnode.runtime.redis.values.rewrites import Plan, Target, rewrite
+from kvnode.runtime.redis.values.rewrites import OnWon, Plan, Target, rewrite
 from kvnode.runtime.redis.values.stored import generation_of
 from kvproto.expiry import NEVER
 from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
@@ -150,7 +150,7 @@ class TypedKey:
 
         The requests must be safe to repeat.
         """
-        own, *results = yield from self._run([header_read(self.session, self.key), *requests])
+        own, *results = yield from self.run([header_read(self.session, self.key), *requests])
         self.header = header = header_in(own)
         self.watermark = header.watermark(self.now_ms)
         """A member counts if its timestamp is above this."""
@@ -190,14 +190,14 @@ class TypedKey:
         size = 0
         for start in range(0, len(names), REQUESTS_PER_STEP):
             some = names[start : start + REQUESTS_PER_STEP]
-            found += self._counting(some, (yield from self._run(self.reads(some))))
+            found += self._counting(some, (yield from self.run(self.reads(some))))
             size += sum([len(each.value) for each in found[start:] if each is not None])
             self.require_fits(0, size, "")
         return found
 
     def page(self, span: Span, limit: int = PAGE_KEYS, cursor: bytes = b"") -> Steps[Page]:
         """Return a page of a span, with at most `limit` members."""
-        (result,) = yield from self._run([self._scan(span, limit)._replace(cursor=cursor)])
+        (result,) = yield from self.run([self._scan(span, limit)._replace(cursor=cursor)])
         return self._page(result)
 
     def take(
@@ -234,7 +234,7 @@ class TypedKey:
         if self.watermark <= self.header.swept:
             request = request._replace(what=ScanDetail.COUNT)  # Every stored member counts.
         while True:
-            (page,) = yield from self._run([request])
+            (page,) = yield from self.run([request])
             is_counted = request.what is ScanDetail.COUNT
             total += page.total if is_counted else len(self._page(page).members)
             if not page.cursor:
@@ -289,12 +289,14 @@ class TypedKey:
             [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
         )
 
-    def rewrite(self, name: bytes, plan: Plan) -> Steps[bool]:
+    def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.runtime.redis.values.rewrites does.
 
         A plan that stores a value must call `create` first, and use the expiry NEVER.
         """
-        return rewrite(self.session, Target(self.key, member_key(name), self.watermark), plan)
+        return rewrite(
+            self.session, Target(self.key, member_key(name), self.watermark), plan, on_won
+        )
 
     def after_removal(self) -> Steps[None]:
         """Remove the key's expiry if its last member is gone, as a new key must not inherit it."""
@@ -317,7 +319,8 @@ class TypedKey:
 
     # ---- requests and their results --------------------------------------------------------
 
-    def _run(self, requests: list[Request]) -> Steps[list[Any]]:
+    def run(self, requests: list[Request]) -> Steps[list[Any]]:
+        """Run reads of this key, and return their results."""
         if not self._writes:
             return read_all(requests)
         return for_writer(self.session, (self.key,), self._run_for_write(requests))

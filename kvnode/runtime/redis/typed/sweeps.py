@@ -21,6 +21,7 @@ from kvnode.runtime.clients.requests import ScanResult, Write
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, execute, sleep, write_all
+from kvnode.runtime.redis.typed.zsets.repairs import IndexCheck, with_sweep_requested
 from kvnode.runtime.redis.values.headers import (
     has_members,
     header_in,
@@ -51,7 +52,12 @@ def sweep(session: Session, key: bytes, cutoff_ms: int) -> Steps[int]:
     if watermark > header.swept and (removed := (yield from _remove(session, key, watermark))):
         return removed  # The next sweep confirms that no replica has any of them left.
     swept = min(header.changed(cutoff_ms), timestamp(cutoff_ms))
+    is_index_clean = header.key_type != KeyType.SORTED_SET or (
+        yield from IndexCheck(session, key, watermark, _replicas(session)).repair(cutoff_ms)
+    )
     header = yield from _corrected(session, key, header, cutoff_ms)
+    if not is_index_clean and header.type_at(cutoff_ms) is None:
+        header = with_sweep_requested(session, header)  # The header must outlive the index.
     yield from execute(header_write(session, key, header._replace(cleared=watermark, swept=swept)))
     return 0
 
@@ -60,6 +66,7 @@ def check(session: Session, key: bytes, cutoff_ms: int) -> Steps[None]:
     """Retire a key that has no members, or restore the type of one that has some.
 
     A key that was created after the cutoff is not retired, as its first member may be in flight.
+    A sorted set whose index differs from its members becomes due for a sweep.
 
     Raises:
         CommandError: A request failed.
@@ -67,7 +74,12 @@ def check(session: Session, key: bytes, cutoff_ms: int) -> Steps[None]:
     header = yield from _read_header(session, key)
     if 0 < header.expiry <= session.host.wall_ms():
         return  # The sweep decides.
-    if (corrected := (yield from _corrected(session, key, header, cutoff_ms))) != header:
+    corrected = yield from _corrected(session, key, header, cutoff_ms)
+    if corrected == header and header.type_at(cutoff_ms) is KeyType.SORTED_SET:
+        index = IndexCheck(session, key, header.watermark(cutoff_ms), _replicas(session))
+        if (yield from index.finds_fault()):
+            corrected = with_sweep_requested(session, header)
+    if corrected != header:
         yield from execute(header_write(session, key, corrected))
 
 

@@ -52,6 +52,8 @@ It runs again after a conflict. Its last run is the one that has taken effect.
 
 RecordPlan = Callable[[Decision], Steps[Update | None]]
 """A `Plan` that gets the result of a read. It can run several times with the same one."""
+OnWon = Callable[[int], None]
+"""Gets the timestamp of the version that Paxos has chosen."""
 
 
 class Target(NamedTuple):
@@ -101,7 +103,9 @@ def holds(condition: Condition, stored: bytes | None) -> bool:
     return condition is Condition.NONE or (stored is None) == (condition is Condition.ABSENT)
 
 
-def rewrite(session: Session, target: Target, plan: Plan) -> Steps[bool]:
+def rewrite(
+    session: Session, target: Target, plan: Plan, on_won: OnWon | None = None
+) -> Steps[bool]:
     """Apply the update that `plan` computes from a key's latest value.
 
     Returns:
@@ -111,14 +115,15 @@ def rewrite(session: Session, target: Target, plan: Plan) -> Steps[bool]:
         CommandError: `plan` raised it, the update failed, or its outcome is unknown.
     """
     remembering = _remembering(plan)
-    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)))
+    return rewrite_record(session, target, lambda seen: remembering(target.value_in(seen)), on_won)
 
 
-def rewrite_record(session: Session, target: Target, plan: RecordPlan) -> Steps[bool]:
+def rewrite_record(
+    session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
+) -> Steps[bool]:
     """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
     require(session, Role.READ, target.key)
-    # A command must be able to outlast the lease of a node that has died.
-    deadline_us = now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
+    deadline_us = turn_deadline_us(session)
     # The commands of a buffered run must not wait for the turn that the run itself has.
     name = session.keyspace, target.key, target.member, session.is_buffered
     with session.host.key_queues.join(name) as turn:
@@ -133,6 +138,8 @@ def rewrite_record(session: Session, target: Target, plan: RecordPlan) -> Steps[
             if seen.verdict is not Verdict.UNSUITABLE:
                 seen = yield from _compare_and_set(session, target, seen, update)
                 if seen.verdict is Verdict.WON:
+                    if on_won is not None:
+                        on_won(seen.version)
                     return True
                 if seen.value is None and seen.version:
                     seen = None  # A failure that is answered from its receipt has no value.
@@ -142,6 +149,12 @@ def rewrite_record(session: Session, target: Target, plan: RecordPlan) -> Steps[
             elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
                 return True
     raise contended()
+
+
+def turn_deadline_us(session: Session) -> int:
+    """Return the time at which a command that begins now stops waiting for its key."""
+    # A command must be able to outlast the lease of a node that has died.
+    return now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
 
 
 def _remembering(plan: Plan) -> Plan:
