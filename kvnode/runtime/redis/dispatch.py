@@ -13,7 +13,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from time import monotonic_ns
 from types import GeneratorType
 from typing import Any, NamedTuple
@@ -86,6 +87,8 @@ class Wave:
             most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
             if order is Order.ALONE or key_count > most:
                 return False
+            if Order.PUSH in (order, self.calls[0].order) and not _is_like(call, self.calls[0]):
+                return False
             for key in call.keys:
                 if key in last_uses:
                     used_in, used_as = last_uses[key]
@@ -119,6 +122,8 @@ class Wave:
         calls = self.calls
         if len(calls) == 1:
             return [(yield from run(session, calls[0]))]
+        if calls[0].order is Order.PUSH:
+            return (yield from _run_joined(session, calls, run))
         replies: dict[int, Reply] = {}
         for stage in self._stages:
             results = yield from together([run(session, calls[place]) for place in stage])
@@ -132,6 +137,32 @@ class Wave:
         return with_span(
             steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
         )
+
+
+def _is_like(call: Call, other: Call) -> bool:
+    return call.command is other.command and call.keys == other.keys
+
+
+def _run_joined(
+    session: Session, calls: list[Call], run: Callable[[Session, Call], Steps[Reply]]
+) -> Steps[list[Reply]]:
+    """Run consecutive pushes as one, and return the reply that each would have got."""
+    first, began_ns = calls[0], monotonic_ns()
+    assert first.command is not None
+    items = [item for call in calls for item in call.arguments[2:]]
+    reply = yield from run(session, first._replace(arguments=first.arguments[:2] + items))
+    replies: list[Reply] = []
+    if isinstance(reply, CommandError) and reply.code == "ERR":
+        for call in calls:  # Nothing was written, and the error may concern only one of them.
+            replies.append((yield from run(session, call)))  # noqa: PERF401 (it yields)
+        return replies
+    for _ in calls[1:]:
+        outcome = [outcome_of(reply)] if isinstance(reply, CommandError) else []
+        session.host.stats.note(first.command.name, began_ns, *outcome)
+    if not isinstance(reply, int):
+        return [reply] * len(calls)
+    sizes = [len(call.arguments) - 2 for call in calls]
+    return [*accumulate(sizes, initial=max(0, reply - len(items)))][1:]
 
 
 def _members_of(call: Call) -> list[bytes]:

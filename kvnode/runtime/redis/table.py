@@ -32,6 +32,11 @@ class Order(Enum):
     """Those on other keys, and the same command on other members (`Command.members`)."""
     WRITE = auto()
     """Only those on other keys."""
+    PUSH = auto()
+    """None, but it is joined with the same command on the same key, if that directly precedes it.
+
+    The arguments after the key must be items, and the reply the number of items that the key has.
+    """
     ALONE = auto()
     """None. The command begins after all earlier ones have ended, and ends before later ones."""
 

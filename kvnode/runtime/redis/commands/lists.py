@@ -66,13 +66,13 @@ _taking = partial(command, roles=READS_AND_WRITES, availability=Availability.MAJ
 # ---- adding ----------------------------------------------------------------------------------
 
 
-@_merging("LPUSH", -3, differences=_PUSH)
+@_merging("LPUSH", -3, order=Order.PUSH, differences=_PUSH)
 def lpush(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add items at the left end of a list, and return its length."""
     return _push(session, arguments, _LEFT, must_exist=False)
 
 
-@_merging("RPUSH", -3, differences=_PUSH)
+@_merging("RPUSH", -3, order=Order.PUSH, differences=_PUSH)
 def rpush(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add items at the right end of a list, and return its length."""
     return _push(session, arguments, _RIGHT, must_exist=False)
