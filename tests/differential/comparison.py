@@ -84,7 +84,7 @@ class Comparison:
             if case.redis is not None and self._is_same(case):
                 self.compared[case.name.decode(), case.kvnode.is_error] += 1
                 continue
-            difference = differences.find(case)
+            difference = differences.find(case._replace(history=[c for _, c in self._history]))
             assert difference, self._report(case)
             self.tolerated[difference.quotation] += 1
             if difference.effect is Effect.DATA:

@@ -20,6 +20,7 @@ class Case(NamedTuple):
         batch: all commands of its pipeline, each with kvnode's reply.
         redis: None before the command has been sent to Redis.
         before: the value of Redis's reply to the command's probe (`Family.probes`).
+        history: the commands since the databases were flushed.
     """
 
     command: Command
@@ -27,6 +28,7 @@ class Case(NamedTuple):
     batch: Sequence[tuple[Command, Reply]] = ()
     redis: Reply | None = None
     before: Any = None
+    history: Sequence[Case] = ()
 
     @property
     def name(self) -> bytes:

@@ -28,6 +28,7 @@ from kvnode.core.scan_messages import ClientList, ListResult
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.join import Join
 from kvnode.core.writes.put import Put
 from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.batches import BatchHost, Op, PendingBatch, Submitter
@@ -199,7 +200,11 @@ class Executor:
             operation.expires_ms = min(start_ms + ttl_ms, NEVER)  # type: ignore[misc]
         write_id = os.urandom(WRITE_ID_BYTES) if request.write_id is None else request.write_id
         timestamp = self.clock.tick(now_ms) if request.timestamp is None else request.timestamp
-        if type(request.key) is MemberKey and type(operation) is Put and not request.is_restored:
+        if (
+            type(request.key) is MemberKey
+            and type(operation) in (Put, Join)
+            and not request.is_restored
+        ):
             validator.require_timely(timestamp, now_ms)
         write = validator.build_write(
             op_id, keyspace, request.key, request.collection, request.w,

@@ -19,7 +19,6 @@ REFUSED: Final[dict[str, str]] = {
         "XACK XAUTOCLAIM XCLAIM XGROUP XPENDING XREADGROUP"
     ),
     "kvnode's streams keep no statistics; use XLEN, XRANGE and XREVRANGE": "XINFO XSETID",
-    "kvnode has no HyperLogLogs": "PFADD PFCOUNT PFDEBUG PFMERGE PFSELFTEST",
     "kvnode has no geospatial indexes": (
         "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO "
         "GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE"
@@ -76,7 +75,9 @@ REFUSED: Final[dict[str, str]] = {
     "kvnode reports its activity through its metrics, traces and web UI": (
         "CONFIG|RESETSTAT LATENCY MONITOR SLOWLOG"
     ),
-    "it concerns Redis's internals, which kvnode does not have": "DEBUG LOLWUT MEMORY OBJECT",
+    "it concerns Redis's internals, which kvnode does not have": (
+        "DEBUG LOLWUT MEMORY OBJECT PFDEBUG PFSELFTEST"
+    ),
 }
 """The names of commands, by the reason why they are refused. "CONFIG|SET" names a subcommand, and a
 name such as "FUNCTION" covers all its subcommands.

@@ -13,13 +13,16 @@ from kvnode.core.versions.types.base import CleanupRule, EncodedState, ValueType
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.counter_cleanup import CounterCleanup
+from kvnode.core.versions.types.sketch import SKETCH, SketchCleanup
 
 TYPES: Mapping[int, ValueType] = {
     BLOB.tag: BLOB,
     COUNTER.tag: COUNTER,
+    SKETCH.tag: SKETCH,
 }
 CLEANUP_RULES: Mapping[int, CleanupRule] = {
     COUNTER.tag: CounterCleanup(),
+    SKETCH.tag: SketchCleanup(),
 }
 
 

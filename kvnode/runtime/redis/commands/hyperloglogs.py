@@ -1,1 +1,114 @@
-"""The commands on hyperloglogs."""
+"""The commands on HyperLogLogs, whose counts equal those of Redis.
+
+A HyperLogLog moves between Redis and kvnode, and into an export, as a string in Redis's format:
+
+- GET of a HyperLogLog returns that string.
+- SET of that string is enough to load it. As in Redis, the PF commands accept it as a HyperLogLog.
+  The first PFADD or PFMERGE that raises a register turns it into a typed key, with the same TTL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvnode.core.versions.types import sketch
+from kvnode.runtime.redis.replies import OK, CommandError, Reply
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps, sleep, together
+from kvnode.runtime.redis.table import (
+    ALL_KEYS,
+    ONE_KEY,
+    READS,
+    READS_AND_WRITES,
+    WRITES,
+    Availability,
+    Order,
+    command,
+)
+from kvnode.runtime.redis.typed import sketches
+from kvnode.runtime.redis.typed.sketches import Chunks
+from kvnode.runtime.redis.values import hyperloglog
+from kvnode.runtime.redis.values.headers import PROBES_AT_ONCE
+
+_WORK_AT_ONCE = 1 << 16
+"""Other connections are served after this many bytes of elements have been hashed."""
+_ELEMENT_WORK = 64
+"""Each element costs as much as this many further bytes."""
+
+
+def _order_of_add(arguments: list[bytes]) -> Order:
+    return Order.MEMBERS if len(arguments) > 2 else Order.WRITE
+
+
+@command(
+    "PFADD", -2, keys=ONE_KEY, roles=WRITES, order=_order_of_add, members=slice(2, None),
+    availability=Availability.MERGE,
+    differences="Concurrent commands, also those of one pipeline, can both return 1 for the same "
+    "register. If one side of a partition deletes the key, that can also remove the other side's "
+    "later adds. Of the commands on strings, only GET can read a HyperLogLog. It returns the same "
+    "registers as Redis, in a form that Redis accepts, but not always in the same bytes.",
+)  # fmt: skip
+def pfadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Add elements to a HyperLogLog, and return whether its estimate may have changed."""
+    chunks = yield from _chunks_with(arguments[2:], session.host.limits.value_bytes)
+    return (yield from sketches.add(session, arguments[1], chunks))
+
+
+@command(
+    "PFCOUNT", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
+    differences="It always computes the count, and neither uses nor stores a cached one.",
+)  # fmt: skip
+def pfcount(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Estimate the number of distinct elements in one or more HyperLogLogs together."""
+    return hyperloglog.estimate(sketches.registers_of((yield from _union(session, arguments[1:]))))
+
+
+@command(
+    "PFMERGE", -2, keys=ALL_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    availability=Availability.READ_AND_WRITE,
+    differences="Other clients can see a part of the merge. It can be repeated safely, and "
+    "concurrent adds to the destination are kept. All keys need both rights.",
+)  # fmt: skip
+def pfmerge(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Add the elements of other HyperLogLogs to one."""
+    yield from sketches.read(session, arguments[1])  # Its error precedes those of the sources.
+    yield from sketches.add(session, arguments[1], (yield from _union(session, arguments[2:])))
+    return OK
+
+
+def _chunks_with(elements: Sequence[bytes], longest: int) -> Steps[Chunks]:
+    """Return the chunks of a HyperLogLog that has only these elements."""
+    chunks: dict[int, bytearray] = {}
+    work = 0
+    for element in elements:
+        if len(element) > longest:
+            limit = f"{longest:,} bytes, got {len(element):,}"
+            raise CommandError(f"a member of a HyperLogLog must be at most {limit}")
+        index, value = hyperloglog.register_of(element)
+        number, place = divmod(index, sketch.REGISTERS)
+        if number not in chunks:
+            chunks[number] = bytearray(sketch.REGISTERS)
+        chunks[number][place] = max(chunks[number][place], value)
+        if (work := work + _ELEMENT_WORK + len(element)) >= _WORK_AT_ONCE:
+            work = 0
+            yield from sleep(0)
+    return {number: bytes(registers) for number, registers in chunks.items()}
+
+
+def _union(session: Session, names: Sequence[bytes]) -> Steps[Chunks]:
+    merged: Chunks = {}
+    keys = list(dict.fromkeys(names))
+    for start in range(0, len(keys), PROBES_AT_ONCE):
+        reads = [_read(session, key) for key in keys[start : start + PROBES_AT_ONCE]]
+        for found in (yield from together(reads)):
+            if isinstance(found, CommandError):
+                raise found
+            merged = sketches.union([merged, found])
+    return merged
+
+
+def _read(session: Session, key: bytes) -> Steps[Chunks | CommandError]:
+    try:
+        return (yield from sketches.read(session, key))
+    except CommandError as error:
+        return error

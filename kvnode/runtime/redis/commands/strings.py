@@ -12,7 +12,7 @@ from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.requests import Read, Write
 from kvnode.runtime.redis.arguments import integer, syntax_error
 from kvnode.runtime.redis.dispatch import wrong_arity
-from kvnode.runtime.redis.replies import OK, CommandError, Reply
+from kvnode.runtime.redis.replies import OK, CommandError, Reply, WrongType
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, execute, read_all, write_all
 from kvnode.runtime.redis.table import (
@@ -26,6 +26,7 @@ from kvnode.runtime.redis.table import (
     Order,
     command,
 )
+from kvnode.runtime.redis.typed import sketches
 from kvnode.runtime.redis.values.access import checked, distinct, require
 from kvnode.runtime.redis.values.headers import header_read
 from kvnode.runtime.redis.values.rewrites import Target, holds, rewrite, write_if
@@ -70,7 +71,10 @@ class _Options(NamedTuple):
 def get(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a key's value."""
     key = checked(arguments[1])
-    value: bytes | None = (yield from execute(Read(session.keyspace, key))).value
+    try:
+        value: bytes | None = (yield from execute(Read(session.keyspace, key))).value
+    except WrongType:
+        return (yield from sketches.export(session, key))  # For Redis, a HyperLogLog is a string.
     if value and not value[0]:  # Only then can it begin with the reserved mark.
         return (yield from content(session, key, value))
     return value

@@ -151,6 +151,8 @@ class TypedKey:
         The requests must be safe to repeat.
         """
         own, *results = yield from self.run([header_read(self.session, self.key), *requests])
+        self.own: GetResult = own
+        """The read of the key itself. It is also set if the key has another type."""
         self.header = header = header_in(own)
         self.watermark = header.watermark(self.now_ms)
         """A member counts if its timestamp is above this."""
