@@ -135,8 +135,10 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
 
 
 def _touch(session: Session, key: bytes, expires_ms: int) -> Steps[int]:
+    # The key is judged at a time before its new expiry, which may pass while the command runs.
+    now_ms = min(session.host.wall_ms(), expires_ms - 1) if expires_ms else 0
     result = yield from execute(Write(session.keyspace, key, Touch(expires_ms)))
-    if result.number == TYPED_KEY and (yield from retire_if_empty(session, key)):
+    if result.number == TYPED_KEY and (yield from retire_if_empty(session, key, now_ms)):
         return 0
     return int(result.number != NO_SUCH_KEY.number)
 

@@ -80,9 +80,9 @@ def retire(session: Session, key: bytes, header: Header, now_ms: int) -> Steps[N
     yield from as_node(execute(header_write(session, key, retired)))
 
 
-def retire_if_empty(session: Session, key: bytes) -> Steps[bool]:
-    """Make a key absent if it has a type but no members. Return whether it did."""
-    now_ms = session.host.wall_ms()
+def retire_if_empty(session: Session, key: bytes, now_ms: int = 0) -> Steps[bool]:
+    """Make a key absent if it has a type but no members at `now_ms`. Return whether it did."""
+    now_ms = now_ms or session.host.wall_ms()
     header = header_in((yield from as_node(execute(header_read(session, key)))))
     if (key_type := header.type_at(now_ms)) is None:
         return False

@@ -113,3 +113,12 @@ def test_a_result_that_is_too_large_to_store_leaves_the_destination_unchanged(mo
         assert await redis.pipeline("GET to", "SUNIONSTORE to a", "TTL to") == [b"old", 3, -1]
 
     on_a_node(test)
+
+
+def test_a_short_expiry_does_not_make_an_emptied_set_seem_to_exist():
+    async def test(site):
+        redis = site.connect()
+        for _ in range(30):
+            assert await redis.pipeline("SADD k a", "SREM k a", "PEXPIRE k 1") == [1, 1, 0]
+
+    on_a_node(test)
