@@ -40,7 +40,7 @@ def _next_batch(rows: Iterator[Row]) -> tuple[list[Row], BadLine | None]:
     try:
         for row in rows:
             batch.append(row)
-            size += len(row.value)
+            size += len(row.value) + len(row.member)
             if len(batch) == _BATCH_ROWS or size >= _BATCH_BYTES:
                 break
     except BadLine as error:

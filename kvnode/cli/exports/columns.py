@@ -9,17 +9,36 @@ from __future__ import annotations
 
 import base64
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvnode.cli.exports import expiry, json_values
 from kvnode.cli.exports.options import Notes, Options
-from kvnode.cli.exports.rows import BASE64, COLLECTION, EXPIRES, KEY, TTL, VALUE, BadRow, Row
+from kvnode.cli.exports.rows import (
+    BASE64,
+    COLLECTION,
+    EXPIRES,
+    ID,
+    KEY,
+    MEMBER,
+    TTL,
+    TYPE,
+    TYPED_FIELDS,
+    VALUE,
+    WITHOUT_VALUE,
+    BadRow,
+    Row,
+)
 from kvnode.core.constants import KEY_BYTES_MAX
+from kvproto.typed_keys import KeyType
 
 Record = Mapping[str, Any]
 _LISTED_MAX = 40
 """The maximum number of column names listed in one message."""
+_TYPES = {each.word: each for each in KeyType}
+_SCORE = re.compile(rb"[-+]?(inf|infinity|(\d+\.?\d*|\.\d+)(e[-+]?\d+)?)", re.IGNORECASE)
+_ENTRY_ID = re.compile(rb"\d{1,20}-\d{1,20}")
 
 
 def normalized(name: str) -> str:
@@ -36,6 +55,8 @@ def missing_column(names: Sequence[str], options: Options) -> str | None:
         found |= {name.removesuffix(BASE64) for name in found}
     key = KEY if options.key is None else options.key
     value = VALUE if options.is_export else options.value
+    if _has_typed_columns(names, options):
+        value = None  # The members of sets and lists have none.
     if normalized(key) not in found:
         absent, advice = key, "choose the key with --key COLUMN"
     elif value is not None and normalized(value) not in found:
@@ -44,6 +65,12 @@ def missing_column(names: Sequence[str], options: Options) -> str | None:
     else:
         return None
     return f"there is no column {absent!r} (found: {_listed(names)}); {advice}"
+
+
+def _has_typed_columns(names: Sequence[str], options: Options) -> bool:
+    """Return whether rows can hold members. A column `type` alone is ignored like any other."""
+    found = {normalized(name).removesuffix(BASE64) for name in names}
+    return options.is_export and {TYPE, MEMBER} <= found
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -68,6 +95,8 @@ class Columns:
         if options.is_export:
             coded = (KEY + BASE64, VALUE + BASE64, COLLECTION + BASE64)
             wanted |= {role: role for role in (VALUE, COLLECTION, *coded)}
+            if _has_typed_columns(names, options):
+                wanted |= {role: role for role in TYPED_FIELDS}
         elif options.value is not None:
             wanted[VALUE] = options.value
         if not options.ignore_expiry:
@@ -102,7 +131,8 @@ class Columns:
         if not key:
             raise BadRow(f"it has no key: column {self._name(KEY)!r} is empty")
         value = _utf8(record, "row") if self._stores_record else self._data(record, VALUE)
-        if value is None:
+        key_type = self._type(record) if TYPE in self._columns else None
+        if value is None and key_type not in WITHOUT_VALUE:
             raise BadRow(f"it has no value: column {self._name(VALUE)!r} is null or empty")
         collection = self._data(record, COLLECTION) or b""
         if collection:
@@ -114,7 +144,35 @@ class Columns:
                 f"a key has at most {KEY_BYTES_MAX:,} bytes, but this row's key has {size:,}"
             )
         expires_ms, ttl_s = self._expiry(record)
-        return Row(key, value, expires_ms, collection, ttl_s)
+        row = Row(key, value or b"", expires_ms, collection, ttl_s, key_type)
+        return row if key_type is None else self._with_member(row, key_type, record)
+
+    def _type(self, record: Record) -> KeyType | None:
+        cell = self._cell(record, TYPE)
+        word = "" if cell is None else normalized(_text(cell))
+        if word not in ("", "value", *_TYPES):
+            advice = "--key and --value import the rows as plain values"
+            raise BadRow(f"the type {word[:40]!r} is none of {', '.join(_TYPES)}; {advice}")
+        if word not in _TYPES and self._data(record, MEMBER):
+            raise BadRow(f"it has a {MEMBER}, so it needs a {TYPE}: {', '.join(_TYPES)}")
+        return _TYPES.get(word)
+
+    def _with_member(self, row: Row, key_type: KeyType, record: Record) -> Row:
+        """Complete the row of a typed key. Raises BadRow if its cells do not fit the type."""
+        member, entry_id = self._data(record, MEMBER), self._data(record, ID) or b""
+        if row.collection:
+            raise BadRow(f"a {key_type.label} cannot be in a collection")
+        if member is None and key_type is not KeyType.HYPERLOGLOG:
+            raise BadRow(f"it has no member: column {self._name(MEMBER)!r} is null")
+        if row.value and key_type in WITHOUT_VALUE:
+            raise BadRow(f"a row of a {key_type.label} has a {MEMBER}, but no {VALUE}")
+        if key_type is KeyType.SORTED_SET and not _SCORE.fullmatch(row.value):
+            raise BadRow(f"the {VALUE} in a row of a sorted set must be the member's score")
+        if key_type is not KeyType.STREAM:
+            entry_id = b""
+        elif not _ENTRY_ID.fullmatch(entry_id):
+            raise BadRow(f"a row of a stream needs its entry's {ID}, such as 1798761599000-0")
+        return row._replace(member=member or b"", entry_id=entry_id)
 
     def _name(self, role: str) -> str:
         return self._columns.get(role, role)

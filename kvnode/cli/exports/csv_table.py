@@ -16,7 +16,7 @@ from typing import IO
 from kvnode.cli.exports.columns import Columns, normalized
 from kvnode.cli.exports.csv_header import TITLE_LINES, Header, find_header, reader
 from kvnode.cli.exports.options import Notes, Options
-from kvnode.cli.exports.rows import FIELDS, BadLine, BadRow, Row, fields_of
+from kvnode.cli.exports.rows import FIELDS, TYPED_FIELDS, BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.source import LINE_MAX
 from kvnode.cli.exports.spreadsheet import guarded, hides_formula, unguarded
 
@@ -34,16 +34,19 @@ _ROW_COUNT = re.compile(r"\(([0-9]+) rows?\)")
 class Writer:
     """Writes rows to a text file that was opened with newline=""."""
 
-    def __init__(self, file: IO[str], separator: str = ",") -> None:
+    def __init__(
+        self, file: IO[str], separator: str = ",", *, has_typed_keys: bool = False
+    ) -> None:
         file.write("\ufeff")  # Without a byte order mark, Excel does not detect UTF-8.
         self._separator = separator
         self._table = csv.writer(file, delimiter=separator)
-        self._table.writerow(FIELDS)
+        self._names = FIELDS + TYPED_FIELDS * has_typed_keys
+        self._table.writerow(self._names)
 
     def write(self, row: Row) -> None:
         """Write one row."""
         fields = fields_of(row, self._is_kept)
-        self._table.writerow([guarded(fields.get(name, "")) for name in FIELDS])
+        self._table.writerow([guarded(fields.get(name, "")) for name in self._names])
 
     def _is_kept(self, text: str) -> bool:
         if _NOT_KEPT.search(text) or hides_formula(text, self._separator):

@@ -1,7 +1,7 @@
 """`kvnode export`: writes a keyspace as JSON Lines, CSV or TSV, to a file or a pipe.
 
-An output file is written atomically and contains each key once. A key that cannot be exported is
-reported, and the export continues with the other keys.
+An output file is written atomically and contains each key once. A typed key has a row for each of
+its members. A key that cannot be exported is reported, and the export continues with the others.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import io
 import math
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import repeat
-from typing import BinaryIO, NamedTuple
+from itertools import chain, islice, repeat
+from typing import BinaryIO
 
 import kvclient
 from kvnode.cli import interrupts, terminal
@@ -23,8 +23,9 @@ from kvnode.cli.data import notes
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.errors import FAILED
 from kvnode.cli.exports import csv_table, json_lines
-from kvnode.cli.exports.rows import Row
+from kvnode.cli.exports.rows import Missing, Row
 from kvnode.cli.exports.source import VALUE_MAX
+from kvnode.cli.exports.typed_reads import member_rows, typed_keys
 from kvnode.cli.progress import Progress, progress
 from kvnode.storage.durable import is_stream, writing
 
@@ -33,13 +34,6 @@ _SEPARATORS = {"csv": ",", "tsv": "\t"}
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
 _FINISHED = "the export had finished before the interrupt, so no work was cut short"
-
-
-class Missing(NamedTuple):
-    """A key that could not be exported, and the reason."""
-
-    key: bytes
-    why: str
 
 
 def export(arguments: Arguments) -> int:
@@ -52,13 +46,21 @@ def export(arguments: Arguments) -> int:
         # If the keyspace has a default TTL, write "never" for values without an expiry. Otherwise a
         # re-import would give them that TTL.
         writes_never = settings is not None and settings.ttl_ms > 0
-        sheet = RowWriter(file, _SEPARATORS.get(kind))
+        # Only a table with typed keys has their columns, so look for one before the header.
+        typed = typed_keys(keyspace, arguments.prefix, arguments.timeout)
+        first, last_typed = list(islice(typed, 1)), None
+        sheet = RowWriter(file, _SEPARATORS.get(kind), has_typed_keys=bool(first))
+        rows = chain(
+            rows_of(keyspace, arguments.prefix, arguments.timeout),
+            member_rows(keyspace, chain(first, typed), arguments.timeout),
+        )
         with progress("exported", noun="keys") as shown, ExitStack() as stack:
             stack.callback(sheet.end)
-            for row in rows_of(keyspace, arguments.prefix, arguments.timeout):
+            for row in rows:
                 if isinstance(row, Row):
                     sheet.write(row._replace(ttl_s=math.inf) if writes_never else row)
-                    exported += 1
+                    exported += row.key != last_typed
+                    last_typed = row.key if row.key_type else None
                 else:
                     missing += 1
                     _report_failure(row, missing)
@@ -139,9 +141,14 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
 class RowWriter:
     """Writes rows as a table with a separator, or without one as JSON Lines."""
 
-    def __init__(self, file: BinaryIO, separator: str | None) -> None:
+    def __init__(
+        self, file: BinaryIO, separator: str | None, *, has_typed_keys: bool = False
+    ) -> None:
         self._text = io.TextIOWrapper(file, "utf-8", newline="")
-        self.write = csv_table.Writer(self._text, separator).write if separator else self._as_json
+        self.write: Callable[[Row], None] = self._as_json
+        if separator:
+            table = csv_table.Writer(self._text, separator, has_typed_keys=has_typed_keys)
+            self.write = table.write
 
     def _as_json(self, row: Row) -> None:
         self._text.write(json_lines.encode_row(row))

@@ -27,6 +27,7 @@ from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.exports.source import Source
+from kvnode.cli.exports.typed_writes import Commands, TypedWriter
 from kvnode.cli.progress import Progress, progress
 
 _ROWS = 1_024
@@ -166,8 +167,8 @@ def with_ttl(
             yield row
 
 
-class Collections(Protocol):
-    """The part of a keyspace's interface that an import uses to write to collections."""
+class Collections(Commands, Protocol):
+    """The part of a keyspace's interface that an import uses for collections and typed keys."""
 
     def collection(self, key: bytes, /) -> Store:
         """Return the interface for reading and writing the keys of a collection."""
@@ -194,6 +195,8 @@ class Importer:
         """The rows and bytes in flight."""
         self._capacity = asyncio.Event()
         self._seen = SeenKeys()
+        self._typed = TypedWriter(keyspace, tally, shown)
+        self._has_typed_rows = False
         self._next: dict[tuple[bytes, bytes], Row | None] = {}
         """For each key with a write in flight, the latest row for that key that is queued behind
         the write, if any.
@@ -209,6 +212,7 @@ class Importer:
                         await self._admit(row, group)
                 except BadLine as error:
                     bad = error
+                await self._typed.flush(group)
         except ExceptionGroup as several:
             raise several.exceptions[0] from None
         if bad is not None:
@@ -217,6 +221,13 @@ class Importer:
     async def _admit(self, row: Row, group: asyncio.TaskGroup) -> None:
         """Start the write of a row, or queue it behind the write of the same key."""
         name = (row.collection, row.key)
+        if row.key_type is not None:
+            await self._admit_member(row, group)
+            return
+        if self._has_typed_rows and not row.collection:
+            await self._typed.flush(group)
+            if (earlier := self._typed.in_flight.get(row.key)) is not None:
+                await earlier
         if 0 < row.expires_ms <= time.time() * 1000:
             self._tally.expired += 1
             # Skip an expired row, leaving the stored value alone, unless it has to overwrite an
@@ -234,6 +245,18 @@ class Importer:
         if (superseded := self._next[name]) is not None:
             self._leave(superseded)
         self._next[name] = row
+
+    async def _admit_member(self, row: Row, group: asyncio.TaskGroup) -> None:
+        """Pass the row of a typed key on, once no earlier plain row of that key is in flight."""
+        if 0 < row.expires_ms <= time.time() * 1000:
+            self._tally.expired += 1
+            self._shown.file_done()
+            return
+        while (b"", row.key) in self._next:
+            self._capacity.clear()
+            await self._capacity.wait()  # It is set whenever a row has been written.
+        self._has_typed_rows = True
+        await self._typed.add(row, group)
 
     async def _enter(self, row: Row) -> None:
         """Wait for capacity. Raises: CommandError, after too many consecutive failures."""

@@ -1,4 +1,4 @@
-"""A row of an export or an import: one key, its value and its expiry.
+"""A row of an export or an import: one key, its value and its expiry, or one member of a typed key.
 
 This module decides which fields of a row are written as text and which as base64. `columns` reads
 them back.
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports import expiry
+from kvproto.typed_keys import KeyType
 
 KEY, VALUE, EXPIRES, COLLECTION, TTL = "key", "value", "expires", "collection", "ttl"
 BASE64 = "_base64"
@@ -20,6 +21,11 @@ FIELDS = (
     KEY, VALUE, EXPIRES, COLLECTION, KEY + BASE64, VALUE + BASE64, COLLECTION + BASE64
 )  # fmt: skip
 """The columns of an export."""
+TYPE, MEMBER, ID = "type", "member", "id"
+TYPED_FIELDS = (TYPE, MEMBER, ID, MEMBER + BASE64)
+"""The further columns of an export that has typed keys."""
+WITHOUT_VALUE = (KeyType.SET, KeyType.LIST)
+"""The types whose rows have only a member."""
 
 
 class BadRow(Exception):
@@ -48,12 +54,33 @@ class Row(NamedTuple):
     """The TTL in seconds, infinity for "never", or 0 if the row has none. `expires_ms` takes
     precedence.
     """
+    key_type: KeyType | None = None
+    """Set if the row holds one member of a typed key. The expiry is then that of the whole key."""
+    member: bytes = b""
+    """A member of a set or a sorted set, an item of a list, or a field of a hash or a stream entry.
+
+    `value` is then the field's value or the member's score. A HyperLogLog has only a `value`.
+    """
+    entry_id: bytes = b""
+    """The id of the stream entry that the field belongs to."""
+
+
+class Missing(NamedTuple):
+    """A key that could not be exported, and the reason."""
+
+    key: bytes
+    why: str
 
 
 def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:
     """Return a row's fields by name. Data that is not UTF-8 or fails `is_text` becomes base64."""
     fields = {}
     raw = [(KEY, row.key), (VALUE, row.value)]
+    if row.key_type is not None:
+        fields[TYPE] = row.key_type.word
+        raw[1:1] = [(ID, row.entry_id)] * bool(row.entry_id) + [(MEMBER, row.member)]
+        if row.key_type in WITHOUT_VALUE:
+            raw.pop()
     if row.collection:
         raw.append((COLLECTION, row.collection))
     for name, data in raw:

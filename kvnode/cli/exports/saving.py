@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
@@ -81,6 +82,9 @@ async def _save_files(
         keyspace = client.keyspace(arguments.keyspace)
         saving = Saver(keyspace, os.fsencode(arguments.folder), tally, shown)
         await saving.run(arguments.prefix, jobs=arguments.jobs)
+        if saving.typed_keys:
+            skipped = terminal.count(saving.typed_keys, "typed key")
+            print(f"note: skipped {skipped}; `kvnode export` writes those", file=sys.stderr)
 
 
 class Saver:
@@ -91,6 +95,8 @@ class Saver:
         self._root = os.path.realpath(folder)
         self._tally = tally
         self._shown = shown
+        self.typed_keys = 0
+        """The number of keys that were skipped because they hold members, and not a value."""
 
     async def run(self, prefix: bytes, *, jobs: int) -> None:
         """Save all keys with a prefix. The rest of each key is its file's relative path."""
@@ -109,12 +115,13 @@ class Saver:
 
     async def _one(self, key: bytes, name: bytes) -> None:
         try:
-            place = self._place(name)
             pieces = await self._keyspace.get_pieces(key)
             if pieces is not None:  # None means that the key was deleted after the scan.
-                self._tally.succeed(await self._written(place, pieces))
+                self._tally.succeed(await self._written(self._place(name), pieces))
         except FATAL:
             raise
+        except kvclient.WrongType:
+            self.typed_keys += 1
         except (kvclient.KVError, InvalidPath) as error:
             self._tally.note(_FAILED, key, str(error))
         except OSError as error:

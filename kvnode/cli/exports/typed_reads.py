@@ -1,0 +1,134 @@
+"""Reads hashes, sets and the other typed keys as rows of an export, one for each member.
+
+The first pages of many keys share one request, so small keys need few round trips. A large key is
+read page by page. Like the export as a whole, its rows are then no snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, NamedTuple
+
+import kvclient
+from kvnode.cli.exports.rows import Missing, Row
+from kvproto.typed_keys import KeyType
+
+_KEYS_AT_ONCE = 32
+_PAGE_MEMBERS = 1_000
+_LIST_PAGE_ITEMS = 65_536
+"""A list has large pages, because a node reads through all items before the first one requested."""
+_TYPES = {each.word: each for each in KeyType}
+_SCANS = {KeyType.HASH: "HSCAN", KeyType.SET: "SSCAN", KeyType.SORTED_SET: "ZSCAN"}
+
+
+class _Page(NamedTuple):
+    """A request for some members of a key."""
+
+    key: bytes
+    key_type: KeyType
+    count: int
+    start: Any = None
+    """The cursor, index or id at which the page begins. None is the start of the key."""
+
+    @property
+    def command(self) -> tuple[Any, ...]:
+        """The Redis command that returns the page."""
+        key, key_type, count, start = self
+        if key_type in _SCANS:
+            return _SCANS[key_type], key, start or 0, "COUNT", count
+        if key_type is KeyType.LIST:
+            return "LRANGE", key, start or 0, (start or 0) + count - 1
+        if key_type is KeyType.STREAM:
+            return "XRANGE", key, start or "-", "+", "COUNT", count
+        return "PFDUMP", key
+
+    def parse(self, reply: Any, expires_ms: int) -> tuple[list[Row], _Page | None]:
+        """Return the rows in the command's reply, and the next page if there is one."""
+        key, key_type, count, start = self
+        members: Iterable[tuple[bytes, bytes, bytes]]
+        if key_type in _SCANS:
+            cursor, words = reply
+            is_set, following = key_type is KeyType.SET, int(cursor)
+            pairs = ((word, b"") for word in words) if is_set else _pairs(words)
+            members = ((member, value, b"") for member, value in pairs)
+        elif key_type is KeyType.LIST:
+            members = ((item, b"", b"") for item in reply)
+            following = (start or 0) + count if len(reply) == count else None
+        elif key_type is KeyType.STREAM:
+            members = ((*pair, entry) for entry, words in reply for pair in _pairs(words))
+            following = b"(" + reply[-1][0] if len(reply) == count else None
+        else:
+            members, following = [(b"", reply, b"")] if reply else [], None
+        rows = [
+            Row(key, value, expires_ms, key_type=key_type, member=member, entry_id=entry)
+            for member, value, entry in members
+        ]
+        return rows, self._replace(start=following) if following else None
+
+
+def typed_keys(
+    keyspace: kvclient.Keyspace, prefix: bytes, timeout_s: float
+) -> Iterator[tuple[bytes, KeyType]]:
+    """Yield the typed keys with a prefix."""
+    for key, word in keyspace.key_types(prefix, timeout=timeout_s):
+        if word in _TYPES:
+            yield key, _TYPES[word]
+
+
+def member_rows(
+    keyspace: kvclient.Keyspace, keys: Iterator[tuple[bytes, KeyType]], timeout_s: float
+) -> Iterator[Row | Missing]:
+    """Yield the rows of each key together, and those of a list or a stream in its order.
+
+    Raises:
+        KVError: The cluster could not be read.
+    """
+    while some := list(islice(keys, _KEYS_AT_ONCE)):
+        pages = [_Page(key, key_type, _PAGE_MEMBERS) for key, key_type in some]
+        commands = [each for page in pages for each in (("PEXPIRETIME", page.key), page.command)]
+        try:
+            replies = keyspace.run_commands(commands, timeout=timeout_s)
+        except kvclient.PartialFailure as failure:
+            replies = [failure.results[at] for at in range(len(commands))]
+        for page, (expiry, first) in zip(pages, _pairs(replies), strict=True):
+            try:
+                yield from _rows_of_key(keyspace, page, expiry, first, timeout_s)
+            except kvclient.InvalidRequest as error:  # For example, the key's type has changed.
+                yield Missing(page.key, str(error))
+
+
+def _rows_of_key(
+    keyspace: kvclient.Keyspace, first: _Page, expiry: Any, reply: Any, timeout_s: float
+) -> Iterator[Row]:
+    """Yield a key's rows. `expiry` and `reply` are the replies so far, or their errors."""
+    if isinstance(expiry, kvclient.KVError):
+        (expiry,) = keyspace.run_commands([("PEXPIRETIME", first.key)], timeout=timeout_s)
+    if expiry == -2:
+        return  # The key has no members, or was deleted after the scan.
+    page: _Page | None = first
+    if isinstance(reply, kvclient.KVError):
+        first, reply = _fetch(keyspace, first, timeout_s)
+    rows, page = first.parse(reply, max(0, expiry))
+    yield from rows
+    if page is not None and page.key_type is KeyType.LIST and page.count == _PAGE_MEMBERS:
+        page = page._replace(count=_LIST_PAGE_ITEMS)
+    while page is not None:
+        page, reply = _fetch(keyspace, page, timeout_s)
+        rows, page = page.parse(reply, max(0, expiry))
+        yield from rows
+
+
+def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[_Page, Any]:
+    """Return a page and its reply. The page is made smaller for as long as it is refused."""
+    while True:
+        try:
+            return page, keyspace.run_commands([page.command], timeout=timeout_s)[0]
+        except kvclient.InvalidRequest as error:
+            if page.count == 1 or isinstance(error, kvclient.WrongType):
+                raise
+            page = page._replace(count=max(1, page.count // 8))
+
+
+def _pairs(words: list[Any]) -> Iterator[tuple[Any, Any]]:
+    return zip(words[::2], words[1::2], strict=True)
