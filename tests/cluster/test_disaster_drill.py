@@ -21,6 +21,7 @@ from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
 from kvnode.cli.backup.resume import rounds_of
+from tests.support import typed_data
 from tests.support.nodes import environment, finished, until, wait_for_topology
 
 pytestmark = pytest.mark.slow
@@ -66,6 +67,8 @@ def fill(db):
     bulk.incr("visits", 41)
     bulk.put_if("invoices", b"1000", absent=True)
     bulk.collection("room").put_many({f"m{at:03}": b"hello" for at in range(300)})
+    for keyspace in (db, bulk):
+        keyspace.run_commands(typed_data.history())
     db.create_keyspace("live")
     db.create_user(
         "shop", password="s", rights=[Right("read", "carts"), Right("write", "live", "a")]
@@ -81,6 +84,7 @@ def state(db):
         "users": db.users(),
         "default": sorted(db.rows()),
         "bulk": sorted(bulk.rows()),
+        "typed keys": [typed_data.contents(each) for each in (db, bulk)],
         "room": list(bulk.collection("room").rows()),
         "siblings": {one.value for one in db.keyspace("carts").get_record("torn").siblings},
     }
@@ -197,6 +201,10 @@ def test_a_destroyed_cluster_is_restored_completely_despite_an_interruption(dril
         ]
         assert db.get("film") == db.keyspace("bulk").get("film") == FILM
         assert db.keyspace("bulk").incr("visits") == 42
+        assert db.run_commands([("HINCRBY", "hash", "visits", 1), ("LPOP", "queue")]) == [
+            42,
+            b"first",
+        ]
         assert db.keyspace("bulk").next_number("invoices") > 1_000
 
     refusal = run(cluster, "restore", folder, "--keyspace", "bulk", status=1)

@@ -5,7 +5,8 @@ the markers that the user may not read in everything the node returned, and comp
 its own model of the rights. After each user it compares the stored records, users and keyspaces.
 
 The routes come from the service descriptors and from the table of HTTP routes. A method for which
-`Requests` makes no request fails the test. The Redis commands come from the command table.
+`Requests` makes no request fails the test. The Redis commands come from the command table. They are
+sent for strings, and then for keys of their own data type: directly, from scripts and over gRPC.
 """
 
 from __future__ import annotations
@@ -26,13 +27,14 @@ from grpc_reflection.v1alpha import reflection_pb2
 import kvnode.runtime.redis.commands.catalog  # noqa: F401 (fills the command table)
 from kvclient import Right
 from kvclient.testing import Cluster
-from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvnode.core.versions.saved import SavedVersion, packed, saved_contents
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
 from kvnode.runtime.redis.table import Command, all_commands
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
 from kvproto.conditional import Action, ConditionalRequest, encode_request
 from kvproto.parts import Card, is_card_key, is_part_key
+from kvproto.typed_keys import MEMBER_MARK
 from tests.support import seeds
 from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
 from tests.support.nodes import wait_for_topology
@@ -503,7 +505,8 @@ def try_everything(world: World, model: Model, caller: Caller, requests: Request
 
 def contents(record: bytes) -> set[tuple[bytes, int, bool]]:
     """Return the values of a saved record with their expiries, but without their write ids."""
-    return {(each.value, each.expires_ms, each.is_deleted) for each in saved_versions(record)}
+    versions = saved_contents(record).versions
+    return {(each.value, each.expires_ms, each.is_deleted) for each in versions}
 
 
 _HOUR_MS, _IN_2100_S = 3_600_000, 4_102_444_800
@@ -553,11 +556,11 @@ class RedisUser:
             for space in KEYSPACES:
                 with self.connect("user", space) as user:
                     for command in all_commands():
-                        if command.keys.first:
+                        if command.keys.first and command.name not in TYPED_ARGUMENTS:
                             self._try_with_keys(user, space, command)
             with self.connect("user", keyspace) as user:
                 for command in sorted(all_commands(), key=lambda each: each.name == "QUIT"):
-                    if not command.keys.first:
+                    if not (command.keys.first or command.keys.find):
                         self._try_without_keys(user, keyspace, command)
             self._listen(root, keyspace)
             assert root("PING") == b"PONG" and listener("PING")
@@ -588,6 +591,7 @@ class RedisUser:
             reply = replies[0] if queued == b"QUEUED" else queued
         else:
             reply = user(*arguments)
+        user("UNWATCH")
         self._check_reply(arguments, reply)
         story, code = (arguments, model.rights, reply), getattr(reply, "code", "")
         assert command.roles, f"{command.name} has keys but needs no right"
@@ -626,6 +630,169 @@ class RedisUser:
                 self._check_reply([], message)
 
 
+SECRET = 7_654_321
+"""A score and a count. Its first digits are as secret as a marker."""
+TYPED_KEYS = {
+    "H": "HSET K f M n SECRET M v", "S": "SADD K m M", "Z": "ZADD K SECRET m SECRET M",
+    "L": "RPUSH K M m M", "X": "XADD K 1-1 M M", "P": "PFADD K M",
+}  # fmt: skip
+"""The commands that create the keys. K stands for a key, and M for a new marker."""
+TYPED_ARGUMENTS = {
+    name: (letter, arguments.split(" | "))
+    for letter, names, arguments in (
+        ("H", "HGETALL HKEYS HLEN HVALS", "K"),
+        ("H", "HDEL HEXISTS HGET HMGET HSTRLEN", "K f"),
+        ("H", "HSET HMSET HSETNX HINCRBY HINCRBYFLOAT", "K f 0 | K n 0"),
+        ("H", "HRANDFIELD", "K 5 WITHVALUES"),
+        ("H", "HSCAN", "K 0"),
+        ("S", "SCARD SMEMBERS", "K"),
+        ("S", "SADD SISMEMBER SMISMEMBER SREM", "K m"),
+        ("S", "SDIFF SDIFFSTORE SINTER SINTERSTORE SUNION SUNIONSTORE", "K K"),
+        ("S", "SINTERCARD", "2 K K"),
+        ("S", "SMOVE", "K K m"),
+        ("S", "SPOP SRANDMEMBER", "K 2"),
+        ("S", "SSCAN", "K 0"),
+        ("Z", "ZCARD ZPOPMAX ZPOPMIN ZRANDMEMBER", "K"),
+        ("Z", "ZADD", "K 1 new | K INCR 0 m | K XX INCR 0 m | K GT CH 0 m"),
+        ("Z", "ZINCRBY", "K 0 m"),
+        ("Z", "ZMSCORE ZRANK ZREM ZREVRANK ZSCORE", "K m"),
+        ("Z", "ZRANGE ZREVRANGE ZREMRANGEBYRANK", "K 0 0"),
+        ("Z", "ZCOUNT ZRANGEBYSCORE ZREMRANGEBYSCORE", "K -inf inf"),
+        ("Z", "ZREVRANGEBYSCORE", "K inf -inf"),
+        ("Z", "ZLEXCOUNT ZRANGEBYLEX ZREMRANGEBYLEX", "K - +"),
+        ("Z", "ZREVRANGEBYLEX", "K + -"),
+        ("Z", "ZDIFF ZINTER ZINTERCARD ZUNION", "2 K K"),
+        ("Z", "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE", "K 1 K"),
+        ("Z", "ZRANGESTORE", "K K 0 -1"),
+        ("Z", "ZSCAN", "K 0"),
+        ("Z", "ZMPOP", "2 K K MIN"),
+        ("Z", "BZMPOP", "0.01 2 K K MIN"),
+        ("Z", "BZPOPMAX BZPOPMIN", "K K 0.01"),
+        ("L", "LLEN LPOP RPOP", "K"),
+        ("L", "LPOS LPUSH LPUSHX RPUSH RPUSHX", "K m"),
+        ("L", "LINDEX", "K 0"),
+        ("L", "LINSERT", "K BEFORE m new"),
+        ("L", "LRANGE LTRIM", "K 0 1"),
+        ("L", "LREM LSET", "K 1 m"),
+        ("L", "LMOVE", "K K LEFT RIGHT"),
+        ("L", "BLMOVE", "K K LEFT RIGHT 0.01"),
+        ("L", "RPOPLPUSH", "K K"),
+        ("L", "BLPOP BRPOP BRPOPLPUSH", "K K 0.01"),
+        ("L", "LMPOP", "2 K K LEFT"),
+        ("L", "BLMPOP", "0.01 2 K K LEFT"),
+        ("X", "XADD", "K * f v | K 1-1 f v"),
+        ("X", "XDEL", "K 1-2"),
+        ("X", "XLEN", "K"),
+        ("X", "XRANGE", "K - +"),
+        ("X", "XREVRANGE", "K + -"),
+        ("X", "XREAD", "STREAMS K K 0 0"),
+        ("X", "XTRIM", "K MAXLEN 5"),
+        ("P", "PFADD", "K m"),
+        ("P", "PFCOUNT PFMERGE", "K K"),
+    )
+    for name in names.split()
+}
+"""For each command of a data type: the letter in `TYPED_KEYS`, and some choices of arguments."""
+FOR_ANY_TYPE = {
+    "COPY": "K K REPLACE", "DEL": "K", "PEXPIRE": "K 3600000", "RENAME": "K K", "TYPE": "K",
+}  # fmt: skip
+CALL = "return redis.pcall(unpack(ARGV))"
+
+
+class TypedUser:
+    """Sends every command of the data types as one user, on keys that are new for this user."""
+
+    def __init__(self, world: World, model: Model, rng: random.Random, keyspace: str) -> None:
+        self._world, self._model, self._rng, self._keyspace = world, model, rng, keyspace
+        self.keys: dict[str, list[bytes]] = {letter: [] for letter in TYPED_KEYS}
+        self.allowed = 0
+
+    def create_keys(self, root: RespClient) -> None:
+        for letter, line in TYPED_KEYS.items():
+            for prefix in PREFIXES:
+                marker = partial(self._world.marker, self._keyspace, prefix)
+                key = prefix + marker()
+                known = {"K": key, "SECRET": SECRET}
+                words = [marker() if x == "M" else known.get(x, x) for x in line.split()]
+                assert not isinstance(reply := root(*words), Error), reply
+                self.keys[letter].append(key)
+
+    def try_everything(self, user: RespClient, caller: Caller) -> None:
+        rng, commands = self._rng, all_commands()
+        rng.shuffle(commands)
+        for command in commands:
+            if command.name in TYPED_ARGUMENTS:
+                letter, choices = TYPED_ARGUMENTS[command.name]
+                for line in choices:
+                    self._try(user, caller, command, letter, line)
+            elif command.name in FOR_ANY_TYPE:
+                self._try(user, caller, command, rng.choice("HSZLXP"), FOR_ANY_TYPE[command.name])
+            else:
+                assert command.group == "scripts" or not command.keys.find, command.name
+
+    def _try(self, user: RespClient, caller: Caller, command: Command, letter: str, line: str):
+        rng, keyspace = self._rng, self._keyspace
+        may = partial(self._model.may, keyspace=keyspace)
+        every = self.keys[letter]
+        own = [key for key in every if may("read", key=key) or may("write", key=key)]
+        keys = [
+            rng.choice(rng.choice((every, own or every))) for _ in range(line.split().count("K"))
+        ]
+        fill = iter(keys)
+        words = [next(fill) if x == "K" else x.encode() for x in (command.name, *line.split())]
+        route = rng.choice(("redis", "grpc", "script"))
+        if route == "grpc":
+            request = pb.CommandsRequest(keyspace=keyspace, commands=[pb.Command(arguments=words)])
+            response = caller.call(KV + "Commands", request).parsed(pb.CommandsResponse)
+            shown, code = response.SerializeToString(), response.replies[0].error.code
+            shown += str(response).encode()  # This shows numbers in decimal digits.
+        else:
+            # A script that does not declare its keys is checked only when it calls the command.
+            declared = rng.choice(([], keys))
+            script = ["EVAL", CALL, len(declared), *declared] if route == "script" else []
+            reply = user(*script, *words)
+            shown, code = repr(reply).encode(), getattr(reply, "code", "")
+        story = route, words, self._model.rights, shown
+        leaks = self._world.leaks(self._model, shown)
+        assert not [each for each in leaks if each not in b" ".join(keys)], story
+        assert b"765432" not in shown or any(may("read", key=key) for key in keys), story
+        if not all(may(role, key=key) for role in command.roles for key in keys):
+            assert code == "NOPERM", story
+        elif self._model.has_all_of(keyspace):
+            assert code in ("", "ERR", "WRONGTYPE"), story
+        self.allowed += not code
+
+
+def check_typed_keys(cluster: Cluster, world: World, model: Model, rng: random.Random) -> int:
+    """Send the commands of the data types as the user. Return how many of them have succeeded."""
+    keyspace = rng.choice([space for _, space, _ in model.rights if space] or KEYSPACES)
+    typed, redis = TypedUser(world, model, rng, keyspace), RedisUser(cluster, world, model, rng)
+    with redis.connect("root", keyspace) as root:
+        typed.create_keys(root)
+    keys = [key for each in typed.keys.values() for key in each]
+    protected = {(keyspace, key) for key in keys if not model.may("write", keyspace, key)}
+
+    def protected_records() -> dict[Any, Any]:
+        every = world.records().items()
+        return {name: data for name, data in every if (name[0], name[1] or name[2]) in protected}
+
+    before = protected_records()
+    with redis.connect("user", keyspace) as user, Caller(cluster, "user") as caller:
+        typed.try_everything(user, caller)
+        for key in keys:  # The calls for values and entries must not return the members.
+            for path, request in (
+                ("Get", pb.GetRequest(keyspace=keyspace, key=key, explain=True)),
+                ("List", pb.ListRequest(keyspace=keyspace, collection=key, what=pb.LIST_ITEMS)),
+            ):
+                assert b"\0kvnode." not in b"".join(caller.call(KV + path, request).messages)
+        member = SavedVersion(int(time.time() * 1_000) << 16, bytes(16), 0, False, b"forged")
+        entry = pb.ListEntry(collection=keys[0], key=MEMBER_MARK + b"hf", value=packed([member]))
+        reply = caller.call(KV + "Restore", pb.RestoreRequest(keyspace=keyspace, entries=[entry]))
+        assert (reply.code == DENIED) is not model.may("write", keyspace), (reply, model.rights)
+    assert protected_records() == before, model.rights
+    return typed.allowed
+
+
 def flattened(reply: Any) -> Iterator[bytes]:
     """Yield all text in a Redis reply."""
     if isinstance(reply, Error):
@@ -658,8 +825,8 @@ def check_redis(cluster: Cluster, world: World, model: Model, rng: random.Random
     return len(changed)
 
 
-def grant_random_rights(db: Any, rng: random.Random) -> Model:
-    model = Model(random_rights(rng))
+def grant_random_rights(db: Any, rng: random.Random, *also: tuple[str, str, bytes]) -> Model:
+    model = Model(sorted({*random_rights(rng), *also}))
     rights = [Right(role, space or None, prefix) for role, space, prefix in model.rights]
     db.alter_user("user", rights=rights)
     wait_for_topology(db)
@@ -707,4 +874,10 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
             # These come last, because they may leave parts that the node removes later.
             for _ in range(scaled(2, soak=100)):
                 changes += check_redis(secured, world, grant_random_rights(db, rng), rng)
+            # The first of these users may write some keys, and probably not read them.
+            mixed = [("write", space, b"a:") for space in KEYSPACES]
+            mixed += [("read", space, prefix) for space in KEYSPACES for prefix in (b"a:b:", b"c:")]
+            for also in (mixed, *[()] * scaled(1, soak=100)):
+                model = grant_random_rights(db, rng, *also)
+                assert check_typed_keys(secured, world, model, rng) or not also
     assert world.returned and changes, "no user read or wrote anything, so nothing was tested"

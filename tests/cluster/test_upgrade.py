@@ -261,6 +261,54 @@ def test_listings_are_complete_with_replicas_and_coordinators_of_0_2_0(released:
                 assert list(queue.range(limit=1, reverse=reverse, r=3)) == [(b"30", b"job")]
 
 
+READ_TYPED_KEYS = """
+import kvclient
+with kvclient.Client(sys.argv[1], timeout=60) as db:
+    assert sorted(db.keys()) == [b"plain", b"tags"] and db.count() == 2
+    assert list(db.items()) == [(b"plain", b"v")]
+    assert list(db.collections()) == list(db.collection("tags").keys()) == []
+    for call in (db.get, db.incr, db.ttl, lambda key: db.get_record(key, explain=True)):
+        try:
+            sys.exit(f"{call} returned {call('tags')!r}")
+        except kvclient.InvalidRequest as error:
+            assert "wrong type: the key holds a set" in str(error), error
+"""
+
+
+@pytest.mark.slow
+def test_typed_keys_wait_for_all_nodes_and_are_never_values_for_0_2_0(
+    released: Released, trees: Trees, tmp_path: Path
+) -> None:
+    old, nodes = trees("0.2.0"), released("0.2.0", 2)
+
+    def refusal(*arguments: object) -> str:
+        command = old.kvnode(*arguments, "--seeds", nodes.seeds)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 1, done.stdout + done.stderr
+        return done.stderr
+
+    upgrade(nodes, "n1")
+    with RespClient(nodes.local.nodes["n1"].address) as redis:
+        assert "n2 runs a version that does not support" in redis("SADD", "tags", "a").text
+        upgrade(nodes, "n2")
+        until(lambda: redis("SADD", "tags", "a") in (0, 1))
+        assert redis("SET", "plain", "v") == b"OK"
+        run(old.python(READ_TYPED_KEYS, nodes.seeds))
+        run_today(nodes, "backup", tmp_path / "typed")
+        assert "newer version" in refusal("restore", tmp_path / "typed", "--into", "refused")
+
+        # The old command cannot interpret a header, but copies it unchanged.
+        run(old.kvnode("backup", tmp_path / "old", "--seeds", nodes.seeds))
+        run_today(nodes, "restore", tmp_path / "old", "--keyspace", "default", "--into", "copy")
+        with nodes.client(timeout=60) as db:
+            assert db.keyspace("copy").run_commands([("SMEMBERS", "tags")]) == [[b"a"]]
+
+        assert redis("DEL", "tags") == 1
+        run_today(nodes, "backup", tmp_path / "plain", "--keyspace", "default")
+        run(old.kvnode("restore", tmp_path / "plain", "--into", "back", "--seeds", nodes.seeds))
+    assert_no_node_crashed(nodes)
+
+
 @pytest.mark.slow
 def test_a_backup_and_exports_of_0_2_0_restore_into_a_new_cluster(
     released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path

@@ -22,6 +22,9 @@ rows = st.builds(
     st.binary() | texts,
     st.integers(0, 2**62),
     ttl_s=st.just(0.0),
+    key_type=st.none(),
+    member=st.just(b""),
+    entry_id=st.just(b""),
 )
 
 

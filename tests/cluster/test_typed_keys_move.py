@@ -1,0 +1,65 @@
+"""Typed keys stay the same across rebalancing, a backup and an export, on real processes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+import kvclient
+from kvclient.testing import Cluster
+from tests.support import typed_data
+from tests.support.nodes import environment, wait_for_topology
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+
+def run(cluster, *words, status=0):
+    line = [sys.executable, "-m", "kvnode.cli.main", *map(str, words), "--seeds", cluster.seeds]
+    done = subprocess.run(
+        line, capture_output=True, text=True, env=environment(), timeout=300, check=False
+    )
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
+    size = scaled(300, soak=30_000)
+    with Cluster(3, links=False, newcomers=1) as cluster, cluster.client(timeout=120) as db:
+        for name in ("carts", "imported"):
+            db.create_keyspace(name, resolve="siblings", ttl=3_600)
+        wait_for_topology(db)
+        carts = db.keyspace("carts")
+        carts.run_commands(typed_data.history(size))
+        carts.collection("hash").put("entry", b"v")  # A collection can share a typed key's name.
+        before = typed_data.contents(carts)
+        assert before[b"set\xff"][1] == -1 < before[b"queue"][1] < before[b"hash"][1]
+
+        for change in ("add n4", "remove n1"):
+            cluster.change(change, timeout_s=300)
+        assert typed_data.contents(carts) == before
+        assert list(carts.collections()) == [b"hash"]
+        assert carts.count() == len(before) + 1
+        assert dict(carts.items()) == {b"replaced": b"a value"}
+        with pytest.raises(kvclient.WrongType):
+            carts.get("queue")
+        assert "sorted_set\tranking\n" in run(cluster, "keys", "--types", "--keyspace", "carts")
+        assert run(cluster, "ttl", "hash", "--keyspace", "carts").strip().isdecimal()
+
+        cluster.kill("n2")
+        run(cluster, "backup", tmp_path / "backup", "--keyspace", "carts")
+        table = tmp_path / "carts.csv"
+        assert "exported 9 keys" in run(cluster, "export", "--keyspace", "carts", "--out", table)
+        cluster.start("n2")
+        run(cluster, "restore", tmp_path / "backup", "--keyspace", "carts", "--into", "restored")
+        assert "imported 9 keys" in run(cluster, "import", table, "--keyspace", "imported")
+
+        wait_for_topology(db)
+        for copy in map(db.keyspace, ("restored", "imported")):
+            assert typed_data.contents(copy) == before
+            copy.collection("hash").delete_range()
+            commands = [("HINCRBY", "hash", "visits", 1), ("LPOP", "queue"), ("ZCARD", "ranking")]
+            assert copy.run_commands(commands) == [42, b"first", size + len(typed_data.AWKWARD)]
+        assert not db.conflicts()
