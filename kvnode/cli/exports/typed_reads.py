@@ -41,7 +41,7 @@ class _Page(NamedTuple):
             return "LRANGE", key, start or 0, (start or 0) + count - 1
         if key_type is KeyType.STREAM:
             return "XRANGE", key, start or "-", "+", "COUNT", count
-        return "PFDUMP", key
+        return "GET", key  # A HyperLogLog is returned in the format of Redis.
 
     def parse(self, reply: Any, expires_ms: int) -> tuple[list[Row], _Page | None]:
         """Return the rows in the command's reply, and the next page if there is one."""

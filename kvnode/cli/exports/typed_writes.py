@@ -64,7 +64,8 @@ def _additions(rows: Sequence[Row]) -> list[Command]:
             entries = groupby(rows, lambda row: row.entry_id)
             return [("XADD", key, entry_id, *_fields(fields)) for entry_id, fields in entries]
         case _:
-            return [("PFLOAD", key, row.value) for row in rows]
+            # PFMERGE turns a string in the format of Redis into a HyperLogLog.
+            return [("SET", key, rows[-1].value), ("PFMERGE", key)]
 
 
 def _fields(rows: Iterable[Row]) -> list[bytes]:
