@@ -29,8 +29,7 @@ from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
-from kvnode.cli.backup.segments import count_keys, keys_of, packed
-from kvnode.cli.backup.typed_keys import is_member
+from kvnode.cli.backup.segments import count_keys, is_member, keys_of, packed
 from kvnode.cli.errors import CommandError
 from kvnode.core.versions.saved import (
     SavedVersion,

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
-from kvnode.cli.backup.typed_keys import is_member
 from kvnode.core.versions.saved import saved_contents
 from kvproto.parts import is_part_key
+from kvproto.typed_keys import MEMBER_MARK
 
 SEGMENT_LEAST = 1 << 20
 SEGMENT_MOST = 16 << 20
@@ -94,6 +94,11 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
     if max(start, end) > len(data):
         raise DamagedSegment("the backup's data file is truncated")
     return data[start:end], end
+
+
+def is_member(record: SavedRecord) -> bool:
+    """Return whether a record holds a member of a typed key."""
+    return bool(record.collection) and record.key.startswith(MEMBER_MARK)
 
 
 def count_keys(records: Iterable[SavedRecord]) -> int:

@@ -5,18 +5,21 @@ header hides them. A restore cannot rely on that: it writes the header and the m
 times, while the cleanup job runs. A backup therefore leaves those members out, and marks each other
 member with its key's expiry, so that a restore skips the members of a key that has expired since.
 
+The index of a sorted set is computed from its members. The scan reads the stored index earlier than
+the members, so that index would lack every member whose score has changed in between.
+
 No clock is consulted. A keyspace whose typed keys are all deleted leaves no typed record, so
 release 0.2.0 can restore its backup.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 
 from kvclient._calls.raw_keyspace import SavedRecord
+from kvnode.cli.backup.segments import is_member
 from kvnode.core.versions.saved import (
-    SavedVersion,
     is_saved_header,
     packed,
     packed_member,
@@ -24,12 +27,8 @@ from kvnode.core.versions.saved import (
     saved_versions,
 )
 from kvnode.core.versions.types.header import Header, cleared_by
-from kvproto.typed_keys import MEMBER_MARK, type_of_member
-
-
-def is_member(record: SavedRecord) -> bool:
-    """Return whether a record holds a member of a typed key."""
-    return bool(record.collection) and record.key.startswith(MEMBER_MARK)
+from kvnode.runtime.redis.typed.zsets.layout import INDEX, INDEX_END, entry_of
+from kvproto.typed_keys import MEMBER_MARK, KeyType, type_of_member
 
 
 async def without_deleted_members(
@@ -39,15 +38,15 @@ async def without_deleted_members(
     own = SavedRecord(b"", b"", b"")
     async with aclosing(records):
         async for record in records:
-            kept: SavedRecord | None = record
             if not record.collection:
                 own = record
-                if is_saved_header(record.versions):
-                    kept = _own_record(record)
-            elif is_member(record):
+            if is_member(record):
                 header = _header_of(own) if own.key == record.collection else Header()
-                kept = _member(record, header)
-            if kept is not None:
+                for each in _member(record, header):
+                    yield each
+            elif not is_saved_header(record.versions):
+                yield record
+            elif (kept := _own_record(record)) is not None:
                 yield kept
 
 
@@ -64,21 +63,21 @@ def _header_of(record: SavedRecord) -> Header:
     return header or Header(cleared_by(max((one.timestamp for one in versions), default=0)))
 
 
-def _member(record: SavedRecord, header: Header) -> SavedRecord | None:
-    """Return a member as it is saved, or None if it does not count."""
-    versions, key_type = _newest(saved_versions(record.versions)), header.type_at(0)
-    if all(one.is_deleted for one in versions):
-        return None
-    if not header.created and type_of_member(record.key) is None:
-        return record  # An entry that an application stored before such keys were reserved.
-    stamp = versions[0].timestamp
-    is_other_type = key_type is not None and type_of_member(record.key) not in (None, key_type)
-    if stamp <= header.cleared or is_other_type:
-        return None
-    expires_ms = header.expiry if stamp <= header.watermark(header.expiry) else 0
-    return record._replace(versions=packed_member(versions, expires_ms))
-
-
-def _newest(versions: Sequence[SavedVersion]) -> list[SavedVersion]:
-    """Return the versions with the highest timestamp, one of which a read returns."""
-    return [one for one in versions if one.timestamp == versions[-1].timestamp]
+def _member(record: SavedRecord, header: Header) -> Iterator[SavedRecord]:
+    """Yield a member as it is saved, unless it does not count."""
+    newest, name = saved_versions(record.versions)[-1], record.key[len(MEMBER_MARK) :]
+    own_type, key_type = type_of_member(record.key), header.type_at(0)
+    if newest.is_deleted:
+        return
+    if not header.created and own_type is None:
+        yield record  # An application may have stored it before such keys were reserved.
+        return
+    is_other_type = own_type is not None and key_type not in (None, own_type)
+    is_derived = name.startswith((INDEX.prefix, INDEX_END))
+    if newest.timestamp <= header.cleared or is_other_type or is_derived:
+        return
+    expires_ms = header.expiry if newest.timestamp <= header.watermark(header.expiry) else 0
+    yield record._replace(versions=packed_member([newest], expires_ms))
+    if own_type is KeyType.SORTED_SET:
+        entry, empty = MEMBER_MARK + entry_of(name, newest.value), newest._replace(value=b"")
+        yield SavedRecord(record.collection, entry, packed_member([empty], expires_ms))

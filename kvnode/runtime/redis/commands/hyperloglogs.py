@@ -72,7 +72,8 @@ def pfcount(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def pfmerge(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add the elements of other HyperLogLogs to one."""
     yield from sketches.read(session, arguments[1])  # Its error precedes those of the sources.
-    yield from sketches.add(session, arguments[1], (yield from _union(session, arguments[2:])))
+    sources = yield from _union(session, arguments[2:])
+    yield from sketches.add(session, arguments[1], sources, converts=True)
     return OK
 
 

@@ -87,8 +87,10 @@ def export(session: Session, name: bytes) -> Steps[bytes | None]:
     return (yield from content(session, name, key.own.value))  # It may have been replaced since.
 
 
-def add(session: Session, name: bytes, chunks: Chunks) -> Steps[bool]:
+def add(session: Session, name: bytes, chunks: Chunks, *, converts: bool = False) -> Steps[bool]:
     """Raise a key's registers to at least those given. Return whether the key has changed.
+
+    With `converts`, a string in Redis's format becomes a typed key even if no register rises.
 
     Raises:
         CommandError: The key holds something other than a HyperLogLog, or a request failed.
@@ -98,7 +100,7 @@ def add(session: Session, name: bytes, chunks: Chunks) -> Steps[bool]:
     try:
         results = yield from key.open_with(key.reads(_names(numbers)))
     except WrongType:
-        return (yield from _add_to_string(key, chunks))
+        return (yield from _add_to_string(key, chunks, converts=converts))
     writes, exists = [], False
     for number, result in zip(numbers, results, strict=True):
         member = key.member_in(_name(number), result)
@@ -150,17 +152,16 @@ def _string_in(key: TypedKey) -> Steps[Chunks]:
     return chunks_of(hyperloglog.from_string(text))
 
 
-def _add_to_string(key: TypedKey, chunks: Chunks) -> Steps[bool]:
-    """Turn a string into a typed key with the same expiry, unless no register would rise."""
+def _add_to_string(key: TypedKey, chunks: Chunks, *, converts: bool) -> Steps[bool]:
+    """Turn a string into a typed key with the same expiry, if a register rises or `converts`."""
     generation = generation_of(key.session)
     old = yield from for_writer(key.session, (key.key,), _string_in(key))
-    if (new := union([old, chunks])) == old:
+    if (new := union([old, chunks])) == old and not converts:
         return False
     key.stamp_after(key.header.least_stamp(key.now_ms))
     layer = layer_for(key, None)
-    yield from write_all(
-        [_joining(key, at, each, layer) for at, each in new.items() if each != ZEROS]
-    )
+    used = {at: each for at, each in new.items() if each != ZEROS} or {0: ZEROS}
+    yield from write_all([_joining(key, at, each, layer) for at, each in used.items()])
     expires_ms = stored_expiry(key.own.expires_ms)
     header = key.header.create(key.key_type, key.stamp, key.now_ms, expires_ms)
     with after_write("the registers were stored, but the key may still hold the string"):

@@ -221,3 +221,33 @@ def test_any_header_that_is_accepted_leaves_a_key_that_can_be_used(seed):
             assert await redis.pipeline(("SMEMBERS", key), ("DEL", key)) == [[b"a"], 1], header
 
     on_a_node(test)
+
+
+def test_a_sorted_set_is_restored_with_an_index_that_matches_its_members(tmp_path):
+    def is_index(record):
+        return record.key.startswith(MEMBER_MARK + b"i")
+
+    async def test(site):
+        redis, store = site.connect(), Store(site)
+        await redis("ZADD", "z", 1, "a", 2, "b")
+        old = [each async for each in store.saved()]
+        await redis("ZADD", "z", 3, "a")
+
+        async def scan_during_the_change():
+            for each in old:
+                if is_index(each) or not each.collection:
+                    yield each
+            async for each in store.saved():
+                if each.collection and not is_index(each):
+                    yield each
+
+        records.extend([each async for each in without_deleted_members(scan_during_the_change())])
+
+    async def check_restored(site):
+        await restore(site, BackupFolder(tmp_path), records)
+        replies = await site.connect().pipeline("ZRANGE z 0 -1", "ZRANK z a", "ZCARD z")
+        assert replies == [[b"b", b"a"], 1, 2]
+
+    records = []
+    on_a_node(test)
+    on_a_node(check_restored)

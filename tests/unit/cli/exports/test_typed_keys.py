@@ -157,4 +157,4 @@ def test_a_row_that_does_not_fit_its_type_is_refused(line):
 def test_a_column_called_type_is_ignored_without_a_column_of_members():
     rows, notes = read_with_notes("key,value,type\nk,v,set\n")
     assert rows == [Row(b"k", b"v")]
-    assert notes == ["these columns were not imported: type"]
+    assert notes == "these columns were not imported: type"
