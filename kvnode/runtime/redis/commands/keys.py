@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from kvnode.core.messages import GetResult
 from kvnode.core.writes.put import Delete
-from kvnode.runtime.clients.requests import Read, Write
+from kvnode.runtime.clients.requests import Write
 from kvnode.runtime.redis.arguments import syntax_error
 from kvnode.runtime.redis.commands.databases import select
+from kvnode.runtime.redis.commands.key_copies import read_copy, write_copy
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, Status
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, write_all
@@ -26,12 +26,9 @@ from kvnode.runtime.redis.table import (
     Order,
     command,
 )
+from kvnode.runtime.redis.typed.member_writes import STORED_MEMBERS_MAX
 from kvnode.runtime.redis.values.access import checked, distinct, require
 from kvnode.runtime.redis.values.headers import find_keys
-from kvnode.runtime.redis.values.rewrites import write_if
-from kvnode.runtime.redis.values.stored import content, store
-from kvproto.conditional import Condition
-from kvproto.expiry import requested_expiry
 from kvproto.typed_keys import KeyType
 
 TYPE_NAMES: Final = {
@@ -45,6 +42,7 @@ TYPE_NAMES: Final = {
 }
 """Redis's name of each type."""
 _NONE = Status("none")
+_COPIES_MEMBERS = f"The members of a typed key are copied, and there can be {STORED_MEMBERS_MAX:,}."
 
 
 def _deletes(name: str) -> Callable[[Handler], Handler]:
@@ -95,7 +93,8 @@ def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     availability=Availability.READ_AND_WRITE,
     differences="It reads the source, writes the destination and deletes the source, which is not "
     "atomic. Other clients can see both keys, two concurrent commands can both succeed, and a "
-    "write to the source in between is lost. After an UNCERTAIN error both keys may exist.",
+    "write to the source in between is lost. After an UNCERTAIN error both keys may exist. "
+    + _COPIES_MEMBERS,
 )  # fmt: skip
 def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Rename a key, and replace any key with the new name."""
@@ -105,8 +104,8 @@ def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "RENAMENX", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="Only one command can create the destination. Otherwise the differences of RENAME "
-    "apply.",
+    differences="If the source is a string, only one command can create the destination. For the "
+    "other types, a read checks the destination. Otherwise the differences of RENAME apply.",
 )  # fmt: skip
 def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Rename a key if no key has the new name."""
@@ -117,7 +116,8 @@ def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     "COPY", -3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
     differences="Reading the source and writing the destination are separate steps. With REPLACE, "
     "the write is a plain one and needs no majority. Both keys need both rights. DB takes what "
-    "SELECT takes.",
+    "SELECT takes. For a type other than string, two concurrent commands can both succeed. "
+    + _COPIES_MEMBERS,
 )  # fmt: skip
 def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Copy a key's value and TTL to another key."""
@@ -135,36 +135,21 @@ def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
             require(destination, role, target)
     if (session.keyspace, source) == (destination.keyspace, target):
         raise CommandError("source and destination objects are the same")
-    found = yield from execute(Read(session.keyspace, source))
-    if (value := (yield from content(session, source, found.value))) is None:
+    if (contents := (yield from read_copy(session, source))) is None:
         return 0
-    return (yield from _write_copy(destination, target, value, found, replaces=replaces))
+    return (yield from write_copy(destination, target, contents, replaces=replaces))
 
 
 def _move(session: Session, source: bytes, target: bytes, *, replaces: bool) -> Steps[bool]:
-    checked(target)
-    found = yield from execute(Read(session.keyspace, checked(source)))
-    if found.value is not None and source == target:
+    if checked(source) == checked(target) and (yield from find_keys(session, [source])):
         return False
-    if (value := (yield from content(session, source, found.value))) is None:
+    if source == target or (contents := (yield from read_copy(session, source))) is None:
         raise CommandError("no such key")
-    if not (yield from _write_copy(session, target, value, found, replaces=replaces)):
+    if not (yield from write_copy(session, target, contents, replaces=replaces)):
         return False
     try:
         yield from execute(Write(session.keyspace, source, Delete()))
     except CommandError as error:
         text = f"the destination was written, but the source may still exist: {error}"
         raise CommandError(text, "UNCERTAIN") from None
-    return True
-
-
-def _write_copy(
-    session: Session, key: bytes, value: bytes, original: GetResult, *, replaces: bool
-) -> Steps[bool]:
-    """Store a value with the expiry of its original. Return whether the key was written."""
-    # The parts of a large value belong to one key, so a copy needs its own.
-    update = yield from store(session, key, value, requested_expiry(original.expires_ms))
-    if not replaces:
-        return (yield from write_if(session, key, Condition.ABSENT, update))
-    yield from execute(update.as_write(session.keyspace, key))
     return True
