@@ -75,7 +75,7 @@ def block(
     waiters, wait = session.host.waiters, _Wait(session, [*keys, *other_keys], timeout_s)
     session.waiter = waiter = Waiter([topic_of(session.keyspace, key) for key in keys], takes=takes)
     waiters.add(waiter)  # This comes first, so that no announcement during an attempt is missed.
-    may_have_more = True
+    may_have_more, was_empty = True, False
     try:
         while True:
             waiter.is_woken, error = False, None
@@ -83,8 +83,9 @@ def block(
                 if (result := (yield from attempt())) is not None:
                     _give_back_if_gone(session, waiter)
                     return result
+                was_empty = True
             except WrongType:
-                if not (outlasts_wrong_type and waiter.is_blocked):
+                if not (outlasts_wrong_type and was_empty):
                     raise
                 waiters.step_aside(waiter)
             except CommandError as failure:

@@ -136,6 +136,15 @@ def test_a_command_that_meets_another_type_can_step_aside(queue):
     on_a_node(test)
 
 
+def test_a_key_that_was_never_found_empty_fails_with_its_wrong_type(queue):
+    async def test(site):
+        queue.options["outlasts_wrong_type"] = True
+        queue.items += [CommandError("busy", "TRYAGAIN"), WrongType()]
+        assert (await site.connect()("TAKE", "k", 0)).text.startswith("WRONGTYPE")
+
+    on_a_node(test)
+
+
 @pytest.mark.parametrize("how", ["disconnect", "half-close", "kill", "drain"])
 def test_a_blocked_command_ends_without_a_reply_when_its_connection_does(queue, how):
     async def test(site):
