@@ -41,6 +41,12 @@ WAVE_BYTES = 4 << 20
 """A wave ends at this size of its commands, and at this expected size of its replies."""
 STALL_S = 10.0
 """How long the node waits for a client that is closing, or that only writes and never reads."""
+RECEIPT_MS = 1_000
+"""How long the work that follows a blocking command waits for the client's next command.
+
+A consumer such as Celery records an item elsewhere before it asks for the next one. If this node
+dies in between, that write fails, and only the pop's claim keeps the item from being lost.
+"""
 _FIRST_WAVE_COMMANDS = 32
 """The size limit of a connection's first wave, when nothing is known about its replies."""
 _SLICE_BYTES = 16 << 10
@@ -117,6 +123,7 @@ class RedisConnection(asyncio.Protocol):
         """Whether nothing more is written."""
         self._has_dropped_input = self._has_hung_up = False
         self._timer: asyncio.TimerHandle | None = None
+        self._receipt_timer: asyncio.TimerHandle | None = None
         self.session = open_session(self)
 
     def start(self, first: bytes) -> None:
@@ -177,6 +184,7 @@ class RedisConnection(asyncio.Protocol):
         self.session.interrupt()
         self._drop_input()
         self._set_timer(None)
+        self._on_receipt()
         self._shared.unread_output.forget(self)
         self._ticket.release()
         if self.session.login is not None:
@@ -242,6 +250,8 @@ class RedisConnection(asyncio.Protocol):
                     self._schedule()
                 elif (wave := self._next_wave()).calls:
                     self._is_running = has_begun = True
+                    if self._receipt_timer is not None:
+                        self._on_receipt()
                     session.host.totals.commands += len(wave.calls)
                     self._shared.driver.run(wave.run(session), session.caller, self._on_replies)
                 elif is_drained := not self._backlog or self._error is not None:
@@ -327,12 +337,28 @@ class RedisConnection(asyncio.Protocol):
         elif count == self._wave_commands and 2 * size <= WAVE_BYTES:
             self._wave_commands = min(2 * count, WAVE_COMMANDS_MAX)
         if self.session.follow_ups:
-            self._flush()
-            is_lost = self._has_hung_up or self._is_finished or self._transport.is_closing()
-            self.session.on_replied(is_lost=is_lost)
+            self._follow_up()
         elif self._out_bytes > _SLICE_BYTES:
             self._flush()
         self._advance()
+
+    def _follow_up(self) -> None:
+        """Write the replies, and start or schedule the work that waits for them."""
+        self._flush()
+        session = self.session
+        is_lost = self._has_hung_up or self._is_finished or self._transport.is_closing()
+        if is_lost or not session.follow_ups[-1].awaits_receipt:
+            session.on_replied(is_lost=is_lost)
+        else:
+            delay_ms = min(RECEIPT_MS, session.host.limits.pop_in_doubt_ms / 4)
+            self._receipt_timer = self._loop.call_later(delay_ms / 1_000, self._on_receipt)
+
+    def _on_receipt(self) -> None:
+        """Start the work that waits for a sign that the client has its reply, if there is any."""
+        if self._receipt_timer is not None:
+            self._receipt_timer.cancel()
+            self._receipt_timer = None
+            self.session.on_replied(is_lost=False)
 
     def _flush(self) -> None:
         if not self._out:
@@ -431,6 +457,7 @@ class RedisConnection(asyncio.Protocol):
         if self._is_finished:
             return
         self._is_finished = True
+        self._on_receipt()
         may_send_more = self._has_dropped_input or self.input_bytes or self.unsent_bytes
         self._drop_input()
         self._set_timer("")

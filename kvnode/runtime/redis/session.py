@@ -161,6 +161,9 @@ class FollowUp(NamedTuple):
 
     steps: Steps[None]
     if_lost: Steps[None] | None
+    awaits_receipt: bool
+    """Whether the command is a blocking one, whose client should first show that it has the reply.
+    """
 
 
 @dataclass(slots=True)
@@ -216,11 +219,14 @@ class Session:
         Inside a transaction or a script, that is the reply of the whole. Without a connection, the
         steps begin at once. A CommandError ends them silently.
 
+        After a blocking command, a Redis connection also waits briefly for its client's next
+        command (kvnode.runtime.redis.connection.RECEIPT_MS).
+
         Args:
             steps: A generator that has not been started.
             if_lost: Runs instead if the connection has closed, so that the reply was not written.
         """
-        self.follow_ups.append(FollowUp(steps, if_lost))
+        self.follow_ups.append(FollowUp(steps, if_lost, self.waiter is not None))
         if not self.client.reports_replies:
             self.on_replied(is_lost=self.client.is_closing)
 
@@ -228,7 +234,7 @@ class Session:
         """Start the work that `after_reply` has put off."""
         follow_ups = self.follow_ups[:]
         self.follow_ups.clear()
-        for steps, if_lost in follow_ups:
+        for steps, if_lost, _ in follow_ups:
             self.host.spawn(if_lost if is_lost and if_lost is not None else steps)
 
     def interrupt(self) -> None:

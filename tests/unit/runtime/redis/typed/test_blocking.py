@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.redis import table
+from kvnode.runtime.redis import connection, table
 from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.steps import sleep
@@ -226,6 +226,26 @@ def test_follow_ups_run_after_the_reply_of_a_whole_transaction(queue):
         assert queue.log == ["attempt"] * 3 + [("sent", b"a"), ("sent", b"b")]
 
     on_a_node(test)
+
+
+@pytest.mark.parametrize("sign", ["next command", "disconnect", "drain", "time"])
+def test_the_follow_up_of_a_blocking_command_waits_for_a_sign_of_receipt(queue, monkeypatch, sign):
+    async def test(site):
+        monkeypatch.setattr(connection, "RECEIPT_MS", 1 if sign == "time" else 3_600_000)
+        redis = site.connect()
+        queue.items.append(b"item")
+        assert await redis("TAKE", "k", 0) == b"item"
+        assert sign == "time" or queue.log == []
+        if sign == "next command":
+            await redis("PING")
+        elif sign == "disconnect":
+            redis.close()
+        elif sign == "drain":
+            await site.redis.drain(30)
+        await until(lambda: queue.log)
+        assert queue.log == [("sent", b"item")]
+
+    on_a_node(test, pop_in_doubt_ms=3_600_000)
 
 
 @pytest.mark.parametrize("how", ["disconnect", "half-close"])
