@@ -23,7 +23,7 @@ from kvproto.typed_keys import MEMBER_MARK, KeyType, MemberKey, type_in
 
 PROBES_AT_ONCE = 16
 """The number of typed keys in which one command looks for a member at the same time."""
-MEMBER_PROBES: Final[dict[KeyType, Callable[[Session, bytes], Steps[bool]]]] = {}
+MEMBER_PROBES: Final[dict[KeyType, Callable[[Session, bytes, int], Steps[bool]]]] = {}
 """For a type whose stored members do not all count, the function that replaces `has_members`."""
 
 
@@ -63,11 +63,22 @@ def member_scan(session: Session, key: bytes, prefix: bytes = b"") -> ScanReques
 def has_members(session: Session, key: bytes, key_type: KeyType, watermark: int) -> Steps[bool]:
     """Return whether a key has a member of this type that counts."""
     if (probe := MEMBER_PROBES.get(key_type)) is not None:
-        return (yield from probe(session, key))
+        return probe(session, key, watermark)
+    return scan_for_member(session, key, key_type, watermark)
+
+
+def scan_for_member(
+    session: Session,
+    key: bytes,
+    key_type: KeyType,
+    watermark: int,
+    counts: Callable[[bytes], bool] = lambda _: True,
+) -> Steps[bool]:
+    """Return whether a key stores a member above the watermark whose value `counts` accepts."""
     request = member_scan(session, key, key_type.letter)._replace(limit=1)
     while True:
         page = yield from execute(request)
-        if any(row.timestamp > watermark for row in page.rows):
+        if any(row.timestamp > watermark and counts(row.value) for row in page.rows):
             return True
         if not page.cursor:
             return False

@@ -22,7 +22,7 @@ from kvnode.runtime.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.runtime.redis.typed.lists import claims
 from kvnode.runtime.redis.typed.lists.home import HomeList, await_turn
 from kvnode.runtime.redis.typed.lists.passes import PAGE_ITEMS
-from kvnode.runtime.redis.values.headers import MEMBER_PROBES
+from kvnode.runtime.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvproto.conditional import Verdict
 from kvproto.typed_keys import KeyType
 
@@ -57,22 +57,35 @@ def _on_list(
 
 @home_procedure(reads=True)
 def list_has_items(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Reply]:
-    """Return 1 if the list has an item, and otherwise 0. Claims do not count."""
+    """Return 1 if the list has an item, and otherwise 0. Claims do not count.
+
+    The reply is None if the list has expired or was deleted since the caller read its watermark.
+    """
     with session.host.lists.use(session.keyspace, key) as memory:
         home = HomeList(session, key, memory, writes=True)
         try:
             yield from home.open(is_probe=True)
         except WrongType:
-            return 0
+            return None
+        if home.key.watermark > int(arguments[0]):
+            return None
         if not memory.is_counted and memory.has_found_item:
             return 1
         yield from claims.resolve_claims(home)
         home.require_counted()
-        return int(memory.length > 0)
+        return None if memory.watermark > int(arguments[0]) else int(memory.length > 0)
 
 
-def _has_items(session: Session, key: bytes) -> Steps[bool]:
-    return bool((yield from call_home(session, key, list_has_items, [])))
+def _has_items(session: Session, key: bytes, watermark: int) -> Steps[bool]:
+    reply = yield from call_home(session, key, list_has_items, [b"%d" % watermark])
+    if reply is not None:
+        return bool(reply)
+    # A caller that took an expired list for an emptied one would retire it, and cancel its expiry.
+    return (yield from scan_for_member(session, key, KeyType.LIST, watermark, _is_item))
+
+
+def _is_item(value: bytes) -> bool:
+    return list_entries.claim_in(value) is None
 
 
 MEMBER_PROBES[KeyType.LIST] = _has_items

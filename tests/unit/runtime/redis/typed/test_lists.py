@@ -15,7 +15,7 @@ from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.typed.keys import TypedKey
 from kvnode.runtime.redis.typed.lists import claims, passes, procedures
-from kvnode.runtime.redis.values.headers import member_scan
+from kvnode.runtime.redis.values.headers import member_scan, retire_if_empty
 from kvproto.typed_keys import MEMBER_MARK, KeyType
 from tests.support.resp import Error, packed
 from tests.unit.runtime.clients.test_service import ALONE
@@ -258,6 +258,19 @@ def test_a_returning_home_notices_that_another_has_served_the_list(no_passes, mo
         site.redis.host.lists = first
         assert await redis("LLEN", "k") == 5
         assert await redis("LRANGE", "k", 0, 9) == [b"y", b"x", b"b", b"c", b"z"]
+
+    on_a_node(test)
+
+
+def test_an_expiry_that_passes_while_the_home_looks_for_items_is_not_cancelled():
+    async def test(site):
+        redis, host = site.connect(), site.redis.host
+        await redis.pipeline("RPUSH k a", "PEXPIRE k 300")
+        before_ms = await redis("PEXPIRETIME", "k") - 1
+        await eventually(redis, 0, "EXISTS", "k")
+        retired = retire_if_empty(node_session(host, "default"), b"k", max(0, before_ms))
+        assert not await site.run_steps(retired)
+        assert await redis("LLEN", "k") == 0
 
     on_a_node(test)
 
