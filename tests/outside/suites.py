@@ -66,6 +66,7 @@ SUITES = {
         _redis_py(2),
         _redis_py(3),
         Suite("resp-compatibility", ("-m", "resp_compatibility_driver")),
+        Suite("valkey", ("-m", "valkey_driver")),
     )
 }
 

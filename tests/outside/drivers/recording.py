@@ -46,14 +46,19 @@ def record_refusal(name: str, command: str) -> None:
     record(name, "failed")
 
 
+def note_refusal(error: str) -> None:
+    """Remember the command that an error has refused, if any."""
+    if (refusal := _REFUSAL.search(error)) and refusal[2] not in _OPTIONAL:
+        _refusals.append(("|" if refusal[1] else "") + refusal[2].upper())
+
+
 def _refuse_other_addresses(event, arguments):
     if event == "socket.connect" and arguments[1] != (HOST, PORT):
         raise RuntimeError(f"the test tried to connect to {arguments[1]}, which is not the node")
 
 
 def _parse_error(cls, response):
-    if (refusal := _REFUSAL.search(response)) and refusal[2] not in _OPTIONAL:
-        _refusals.append(("|" if refusal[1] else "") + refusal[2].upper())
+    note_refusal(response)
     return _original_parse_error(cls, response)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from kvnode.cli.backup.folder import BackupFolder
 from kvnode.core.versions.types.sketch import SKETCH, SketchState
 from kvnode.core.writes.join import Join
 from kvnode.runtime.clients.requests import Write
@@ -12,6 +13,7 @@ from kvnode.runtime.redis.typed.keys import member_key
 from kvnode.runtime.redis.typed.sweeps import sweep
 from kvnode.runtime.redis.values import hyperloglog
 from kvnode.runtime.redis.values.headers import member_scan
+from tests.unit.cli.backup.test_typed_keys import backup_after, restore
 from tests.unit.runtime.redis.builders import on_a_node
 from tests.unit.runtime.redis.typed.test_headers import run_job, stored_header, stored_members
 
@@ -131,3 +133,18 @@ def test_a_hundred_thousand_visitors_are_counted_within_two_percent():
         index, value = hyperloglog.register_of(b"visitor:%d" % number)
         registers[index] = max(registers[index], value)
     assert 98_000 < hyperloglog.estimate(bytes(registers)) < 102_000
+
+
+def test_a_restored_hyperloglog_and_counting_field_go_on_counting(tmp_path):
+    history = ["PFADD k old", "HINCRBY h f 9", "DEL k h", "PFADD k a b", "HINCRBY h f 2"]
+    records = backup_after(history)
+
+    async def test(site):
+        await restore(site, BackupFolder(tmp_path), records)
+        redis = site.connect()
+        assert await redis.pipeline("PFCOUNT k", "PFADD k a", "HINCRBY h f 1") == [2, 0, 3]
+        for key in ("k", "expected"):
+            await redis("PFADD", key, "a", "b", *range(100))
+        assert await redis("GET", "k") == await redis("GET", "expected")
+
+    on_a_node(test)

@@ -1,0 +1,56 @@
+# Runs one file of Valkey's tests against a node: tclsh valkey_driver.tcl HOST PORT FILE
+#
+# It uses the suite's own procedures, but not its scheduler, which listens on ports of its own.
+# Each event is printed as a line of hexadecimal fields, which valkey_driver.py reads.
+
+set driver_arguments $argv
+set helper [read [open tests/test_helper.tcl]]
+eval [string range $helper 0 [string first "\n# parse arguments" $helper]]
+lassign $driver_arguments ::host ::port driver_file
+foreach flag {external singledb ignoreencoding ignoredigest durable no_latency} {set ::$flag 1}
+set ::denytags {
+    needs:debug needs:pfdebug needs:repl needs:reset needs:save needs:config-maxmemory slow
+}
+set ::test_server_fd stdout
+
+proc send_data_packet {fd status data {elapsed 0}} {
+    puts "event $status [binary encode hex [encoding convertto utf-8 $data]]"
+    flush stdout
+}
+
+# A test can reach nothing but the node, and can start no program that could.
+rename socket any_socket
+proc socket {args} {
+    if {$args ne [list $::host $::port]} {error "the test tried to use the address $args"}
+    any_socket {*}$args
+}
+rename exec any_exec
+proc exec {args} {
+    if {[lindex $args 0] ne "uname"} {error "the test tried to run $args"}
+    any_exec {*}$args
+}
+
+# The files tune Redis's encodings, often outside any test. kvnode has no such settings.
+set tuning {^(list|set|zset|hash|hll|stream|lazyfree)-}
+rename ::redis::__dispatch__ ::redis::dispatch_to_node
+proc ::redis::__dispatch__ {id method args} {
+    set command [string tolower "$method [lindex $args 0]"]
+    if {$command eq "function flush"} {return OK}
+    if {[regexp $::tuning [lindex $args 1]]} {
+        if {$command eq "config set"} {return OK}
+        if {$command eq "config get"} {return [list [lindex $args 1] 128]}
+    }
+    ::redis::dispatch_to_node $id $method {*}$args
+}
+
+# An error between tests is reported, and the tests after it in the same block do not run.
+proc start_server {options {code undefined}} {
+    set outer $::tags
+    if {[dict exists $options tags]} {
+        lappend ::tags {*}[string map {\" ""} [dict get $options tags]]
+    }
+    if {[tags_acceptable $::tags why]} {run_external_server_test $code {}}
+    set ::tags $outer
+}
+
+execute_test_file unit/$driver_file
