@@ -11,6 +11,22 @@ from kvnode.core.versions.types.counter import COUNTER, CounterState, merge
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Change, ClientWrite, Site
 
+_RESTART_MARK = b"restart:"
+
+
+def restart_id(watermark: int) -> bytes:
+    """Return the write id of the delete that restarts a hash's field after this watermark."""
+    return _RESTART_MARK + watermark.to_bytes(8)
+
+
+def is_restart(write: ClientWrite) -> bool:
+    """Return whether a delete restarts a hash's field, and so must reset what any replica counts.
+
+    Such a delete cannot be restamped if its coordinator turns out to have missed the counter,
+    because all its attempts must be one write. It therefore always reads first.
+    """
+    return write.write_id.startswith(_RESTART_MARK) and is_member(write.key)
+
 
 def known_count(write: ClientWrite, record: Record) -> tuple[CounterState, bool]:
     """Return the counter's state, merged from the local record and from the read of other replicas

@@ -31,7 +31,7 @@ from kvnode.core.versions.merge import newest_rival, put, replaced_at_put
 from kvnode.core.versions.record import EncodedChange, compiled, make_version
 from kvnode.core.versions.types.counter import COUNTER, CounterBase
 from kvnode.core.versions.types.table import type_of
-from kvnode.core.writes.counters import known_count, merged_count, with_count
+from kvnode.core.writes.counters import is_restart, known_count, merged_count, with_count
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
 
 _put_encoded = compiled("apply_put")
@@ -45,7 +45,7 @@ class _Overwrite(Operation):
     is_tombstone: ClassVar[bool] = False
 
     def should_read(self, write: ClientWrite, record: Record, now_ms: int) -> bool:
-        return type_of(record) is COUNTER
+        return type_of(record) is COUNTER or (self.is_tombstone and is_restart(write))
 
     def earlier_attempt(self, write: ClientWrite, record: Record) -> Change | None:
         if (version := find_write(record, write.write_id)) is not None:
@@ -55,7 +55,7 @@ class _Overwrite(Operation):
         return None
 
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
-        if type_of(record) is COUNTER:
+        if type_of(record) is COUNTER or (self.is_tombstone and is_restart(write)):
             return self._reset_counter(write, record, site)
         timestamp, seen = Timestamp(write.timestamp), write.seen
         # A version with a timestamp far in the future was written while a clock was wrong. A put
@@ -83,9 +83,9 @@ class _Overwrite(Operation):
     def apply_encoded(
         write: ClientWrite, stored: bytes | None, dot: Dot, voter: int
     ) -> EncodedChange | None:
-        if write.seen.dots:
-            return None
         operation = write.operation
+        if write.seen.dots or (type(operation) is Delete and is_restart(write)):
+            return None
         flags = (type(operation) is Delete) * TOMBSTONE | operation.is_explicit * EXPLICIT
         change: EncodedChange | None = _put_encoded(
             write.key, stored, write.seen.vector, write.write_id, write.timestamp,

@@ -268,7 +268,9 @@ class Execution:
         op = self._ops[position]
         if isinstance(result, PutResult):
             assert isinstance(op, ClientWrite)
-            return WriteResult(result.context, op.timestamp, result.acked, result.number)
+            return WriteResult(
+                result.context, op.timestamp, result.acked, result.number, result.newer
+            )
         if isinstance(result, ListResult):
             assert isinstance(op, ClientList)
             return scan_result(self._executor.validator, op, result)

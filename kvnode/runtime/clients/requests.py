@@ -67,6 +67,8 @@ class WriteResult(NamedTuple):
     acked: tuple[NodeNumber, ...]
     number: bytes
     """As in PutResult: a counter's new value, or "0" if a touch found no value."""
+    newer: int = 0
+    """As in PutResult. A caller that supplies the timestamp has to restamp the write itself."""
 
 
 class ConditionalCall(NamedTuple):

@@ -12,6 +12,10 @@ set ::denytags {
     needs:debug needs:pfdebug needs:repl needs:reset needs:save needs:config-maxmemory slow
 }
 set ::test_server_fd stdout
+# Each of these sends tens of thousands of commands, one after the other.
+set ::skiptests {
+    {/^Fuzzing dense/sparse} {/^PFCOUNT multiple-keys merge} {/^SDIFF fuzzing} {/^Hash fuzzing.*512}
+}
 
 proc send_data_packet {fd status data {elapsed 0}} {
     puts "event $status [binary encode hex [encoding convertto utf-8 $data]]"

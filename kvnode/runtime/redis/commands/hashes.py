@@ -6,10 +6,10 @@ an increment that races with the deletion of its hash cannot bring the old count
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 
-from kvnode.core.constants import KEY_BYTES_MAX, WRITE_ID_BYTES
+from kvnode.core.constants import KEY_BYTES_MAX
+from kvnode.core.writes.counters import restart_id
 from kvnode.runtime.redis.arguments import integer
 from kvnode.runtime.redis.dispatch import wrong_arity
 from kvnode.runtime.redis.replies import OK, CommandError, Pairs, Reply
@@ -152,7 +152,7 @@ def restart_field(key: TypedKey, name: bytes) -> Steps[None]:
     The delete depends only on the watermark. The restarts of concurrent commands are therefore
     attempts of one write, and a late one does not cancel the increments since the first.
     """
-    write_id = hashlib.blake2b(b"%d" % key.watermark, digest_size=WRITE_ID_BYTES).digest()
+    write_id = restart_id(key.watermark)
     try:
         yield from execute(key.writing(name, None, key.watermark + 1)._replace(write_id=write_id))
     except CommandError as error:

@@ -22,7 +22,14 @@ from kvnode.core.messages import ErrorCode, Failure, GetResult
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.versions.hlc import LOGICAL_BITS, Timestamp
 from kvnode.core.writes.put import Delete, Put
-from kvnode.runtime.clients.requests import Read, Request, ScanRequest, ScanResult, Write
+from kvnode.runtime.clients.requests import (
+    Read,
+    Request,
+    ScanRequest,
+    ScanResult,
+    Write,
+    WriteResult,
+)
 from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import (
@@ -99,6 +106,26 @@ def in_order_of_writing(members: list[Member]) -> list[Member]:
     """Sort a short reply by timestamp, which resembles the order of a small key in Redis."""
     is_short = len(members) <= MEMBERS_PER_STEP
     return sorted(members, key=lambda member: member.timestamp) if is_short else members
+
+
+def reset_missed_counters(writes: Sequence[Write], results: Sequence[WriteResult]) -> Steps[None]:
+    """Repeat the writes of fields whose coordinators did not know that the fields were counters.
+
+    Such a write resets no increments, so they would be added to its value. Its result has its own
+    timestamp as `newer`, and its coordinator now has the counter.
+
+    Raises:
+        CommandError: A repeat failed, which is UNCERTAIN.
+    """
+    repeats = [
+        write._replace(timestamp=result.newer + 1)
+        for write, result in zip(writes, results, strict=True)
+        if result.newer == write.timestamp
+    ]
+    try:
+        yield from write_all(repeats)
+    except CommandError as error:
+        raise CommandError(f"a field may keep its earlier count: {error}", "UNCERTAIN") from None
 
 
 class TypedKey:
@@ -287,9 +314,10 @@ class TypedKey:
         stamp, host = self.stamp, self.session.host
         self.stamp += len(changes)
         host.clock.observe(Timestamp(self.stamp), host.wall_ms())
-        yield from write_all(
-            [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
-        )
+        writes = [self.writing(*change, stamp + at) for at, change in enumerate(changes.items())]
+        results = yield from write_all(writes)
+        if self.key_type is KeyType.HASH:
+            yield from reset_missed_counters(writes, results)
 
     def rewrite(self, name: bytes, plan: Plan, on_won: OnWon | None = None) -> Steps[bool]:
         """Change one member by a conditional write, as kvnode.runtime.redis.values.rewrites does.

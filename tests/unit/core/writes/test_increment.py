@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.dvvset import EMPTY, Dot, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.types.counter import (
     COUNTER,
@@ -15,10 +16,13 @@ from kvnode.core.versions.types.counter import (
     CounterState,
     WriterTotal,
     encode,
+    merge,
 )
+from kvnode.core.writes.counters import restart_id
 from kvnode.core.writes.increment import Increment
 from kvnode.core.writes.operation import Change, InvalidWrite, RemoteRecord
 from kvproto.counter_writers import first_writer_id
+from kvproto.typed_keys import MEMBER_MARK
 from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, record, topology, version
 
 WRITER = first_writer_id(WALL_MS + 60_000) + 5
@@ -211,3 +215,16 @@ def test_increment_result_includes_the_increment_after_an_expiry_or_a_concurrent
     assert write.operation.outcome(write, change, [state], WALL_MS + 1).number == b"9"
     reset = read(count.put(CounterBase(2, bytes(16), None))).record
     assert write.operation.outcome(write, change, [state, reset], WALL_MS).number == b"9"
+
+
+def test_the_restart_of_a_field_resets_a_counter_that_its_coordinator_has_missed() -> None:
+    key = encode_key("default", b"hash") + MEMBER_MARK + b"hfield"
+    restart = put(is_delete=True, ms=5, key=key, write_id=restart_id(7))
+    operation, missed = restart.operation, CounterState().add(WRITER, WriterTotal(1, 40))
+    assert operation.apply_encoded(restart, None, Dot(1, 1), 1) is None
+    assert operation.should_read(restart, EMPTY, WALL_MS)
+    assert not operation.should_read(restart._replace(key=KEY), EMPTY, WALL_MS)
+    owner = Owner()
+    owner.replica.begin({key: None}, frozenset(), WALL_MS)
+    change = operation.apply(restart._replace(remote=read(missed)), EMPTY, owner.replica.site(key))
+    assert merge(COUNTER.state_of(change.record.versions), missed).value(WALL_MS) is None
