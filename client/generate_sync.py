@@ -36,6 +36,12 @@ SOURCES = (
     "_api/async_keyspace.py",
     "_api/async_lease.py",
     "_api/async_typed.py",
+    "_api/containers/async_base.py",
+    "_api/containers/async_handles.py",
+    "_api/containers/async_hashes.py",
+    "_api/containers/async_lists.py",
+    "_api/containers/async_sets.py",
+    "_api/containers/async_sorted_sets.py",
     "_calls/async_connection_base.py",
     "_calls/async_scan_iterators.py",
 )

@@ -100,7 +100,8 @@ def amount(value: object, unit: str = "") -> str:
 
 MAIN_CLASSES = (
     "Client", "SessionClient", "Keyspace", "Collection", "TypedKeyspace", "TypedCollection",
-    "Session", "Listing", "Lease",
+    "RemoteHash", "RemoteSet", "RemoteSortedSet", "RemoteHyperLogLog", "RemoteList", "Session",
+    "Listing", "Lease",
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
 

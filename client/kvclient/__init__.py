@@ -22,6 +22,14 @@ from kvclient._api.async_keyspace import (
 from kvclient._api.async_lease import AsyncLease
 from kvclient._api.client import Client
 from kvclient._api.collection import Collection, TypedCollection
+from kvclient._api.containers.async_hashes import AsyncRemoteHash
+from kvclient._api.containers.async_lists import AsyncRemoteList
+from kvclient._api.containers.async_sets import AsyncRemoteHyperLogLog, AsyncRemoteSet
+from kvclient._api.containers.async_sorted_sets import AsyncRemoteSortedSet
+from kvclient._api.containers.hashes import RemoteHash
+from kvclient._api.containers.lists import RemoteList
+from kvclient._api.containers.sets import RemoteHyperLogLog, RemoteSet
+from kvclient._api.containers.sorted_sets import RemoteSortedSet
 from kvclient._api.exports import publish as _publish
 from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
 from kvclient._api.lease import Lease
@@ -76,6 +84,11 @@ __all__ = [
     "AsyncKeyspace",
     "AsyncLease",
     "AsyncListing",
+    "AsyncRemoteHash",
+    "AsyncRemoteHyperLogLog",
+    "AsyncRemoteList",
+    "AsyncRemoteSet",
+    "AsyncRemoteSortedSet",
     "AsyncSessionClient",
     "AsyncTypedCollection",
     "AsyncTypedKeyspace",
@@ -111,6 +124,11 @@ __all__ = [
     "PermissionDenied",
     "Plan",
     "Record",
+    "RemoteHash",
+    "RemoteHyperLogLog",
+    "RemoteList",
+    "RemoteSet",
+    "RemoteSortedSet",
     "ReplicaReport",
     "Reply",
     "Right",

@@ -221,9 +221,12 @@ class DecodeError(KVError):
 
     Attributes:
         key: The key concerned.
+        value: The stored bytes of a hash's value or a list's item, which a pop has removed by then.
+            None after other calls.
     """
 
     key: bytes = b""
+    value: bytes | None = None
 
 
 class Unauthenticated(KVError):

@@ -9,11 +9,13 @@ from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
+from kvclient._api.containers.async_handles import AsyncHandles
 from kvclient._api.mixins import AsyncRawAccess
 from kvclient._calls import validation
 from kvclient._calls.async_scan_iterators import AsyncListing
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
+from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
 from kvclient.results import Row
@@ -21,12 +23,18 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncRawAccess):
+class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncHandles[bytes, bytes], AsyncRawAccess):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan
     exactly once, and may or may not return a key that is written or deleted meanwhile.
     """
+
+    _codec = RAW
+
+    @property
+    def _commands(self) -> AsyncCommands:
+        return self
 
     def collection(self, key: Key) -> AsyncCollection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.
@@ -238,7 +246,7 @@ class AsyncKeyspace(AsyncKeys, AsyncCommands, AsyncRawAccess):
         return await self._count_of(request, timeout, watch)
 
 
-class AsyncTypedKeyspace(AsyncTypedKeys[T]):
+class AsyncTypedKeyspace(AsyncTypedKeys[T], AsyncHandles[str, T]):
     """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
@@ -250,6 +258,11 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T]):
         super().__init__(raw, value_format)
         self.raw = raw
         self.count = raw.count
+        self._codec = codec_of(value_format)
+
+    @property
+    def _commands(self) -> AsyncCommands:
+        return self.raw
 
     def collection(self, key: Key) -> AsyncTypedCollection[T]:
         """Return a view of a collection, in the same format.

@@ -8,12 +8,14 @@ from typing import Any
 
 from kvclient._api.collection import Collection, TypedCollection
 from kvclient._api.commands import Commands
+from kvclient._api.containers.handles import Handles
 from kvclient._api.keys import Keys
 from kvclient._api.mixins import RawAccess
 from kvclient._api.typed import TypedKeys
 from kvclient._calls import validation
 from kvclient._calls.entry_position import EntryPosition
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
+from kvclient._calls.members import RAW, codec_of
 from kvclient._calls.scan_iterators import Listing
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.validation import Key
@@ -22,12 +24,18 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class Keyspace(Keys, Commands, RawAccess):
+class Keyspace(Keys, Commands, Handles[bytes, bytes], RawAccess):
     """Reads, writes and scans the keys of one keyspace.
 
     A scan reads r replicas of each partition. It returns a key that exists throughout the scan
     exactly once, and may or may not return a key that is written or deleted meanwhile.
     """
+
+    _codec = RAW
+
+    @property
+    def _commands(self) -> Commands:
+        return self
 
     def collection(self, key: Key) -> Collection:
         """Return a collection: a named, ordered set of keys that are stored in one partition.
@@ -239,7 +247,7 @@ class Keyspace(Keys, Commands, RawAccess):
         return self._count_of(request, timeout, watch)
 
 
-class TypedKeyspace(TypedKeys[T]):
+class TypedKeyspace(TypedKeys[T], Handles[str, T]):
     """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
@@ -251,6 +259,11 @@ class TypedKeyspace(TypedKeys[T]):
         super().__init__(raw, value_format)
         self.raw = raw
         self.count = raw.count
+        self._codec = codec_of(value_format)
+
+    @property
+    def _commands(self) -> Commands:
+        return self.raw
 
     def collection(self, key: Key) -> TypedCollection[T]:
         """Return a view of a collection, in the same format.

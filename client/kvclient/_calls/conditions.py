@@ -79,7 +79,7 @@ def lease_seconds(ttl: float | timedelta) -> float:
 
 
 def wait_seconds(wait: float | timedelta) -> float:
-    """Validate how long to wait for a lock, and return it in seconds."""
+    """Validate how long to wait for a lock or an item, and return it in seconds."""
     if isinstance(wait, timedelta):
         wait = wait.total_seconds()
     if isinstance(wait, bool) or not isinstance(wait, int | float):

@@ -77,7 +77,7 @@ def test_annotations_of_public_classes_can_be_resolved():
 
 # ---- Docstrings ----
 
-HANDLE_NAMES = "Client|^(Async)?(Typed)?(Keyspace|Collection|Lease|Listing)$|^(Session|TLS)$"
+HANDLE_NAMES = "Client|Remote|^(Async)?(Typed)?(Keyspace|Collection|Lease|Listing)$|^(Session|TLS)$"
 HANDLES = [cls for name, cls in CLASSES.items() if re.search(HANDLE_NAMES, name)]
 CANNOT_FAIL = {
     "as_text", "as_json", "stored", "decoded", "close", "of", "of_node", "export", "pause",
@@ -103,7 +103,7 @@ def documentation_faults(function, docstring):
     if (signature.return_annotation not in (None, "None")) != bool(section(docstring, "Returns")):
         faults.append("Returns")
     errors = entry_names(docstring, "Raises")
-    known = {*CLASSES, "TypeError", "ValueError", "RuntimeError"}
+    known = {*CLASSES, "TypeError", "ValueError", "RuntimeError", "KeyError", "IndexError"}
     if not (errors or function.__name__ in CANNOT_FAIL) or not set(errors) <= known:
         faults.append("Raises")
     return faults
@@ -121,7 +121,7 @@ def test_every_public_method_documents_its_arguments_result_and_errors(cls):
     faults = {
         name: documentation_faults(method, inspect.getdoc(method) or "")
         for name, method in inspect.getmembers(cls, inspect.isroutine)
-        if not name.startswith("_")
+        if not name.startswith("_") and method.__module__ != "collections.abc"
     }
     assert faults
     assert {name: found for name, found in faults.items() if found} == {}

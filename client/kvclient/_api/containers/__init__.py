@@ -1,0 +1,1 @@
+"""Handles for hashes, sets, sorted sets, HyperLogLogs and lists. They send Redis data commands."""

@@ -1,0 +1,341 @@
+"""The handle for a list."""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
+from time import monotonic
+from typing import Any, Literal, TypeAlias
+
+from kvclient._api.containers.async_base import AsyncContainer
+from kvclient._api.containers.protocols import AsyncSequenceAccess
+from kvclient._calls import validation
+from kvclient._calls.commands import Argument
+from kvclient._calls.conditions import wait_seconds
+from kvclient._calls.members import PAGE_MEMBERS, V, groups_of, inclusive, index_of, next_page_size
+from kvclient._calls.validation import Key
+from kvclient.errors import InvalidRequest
+
+End: TypeAlias = Literal["left", "right"]
+
+_BLOCK_S = 0.001, 60.0
+"""The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
+_NO_SUCH_INDEX = ("index out of range", "no such key")
+
+
+class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
+    """A list, from `db.list(key)`. It works like a `collections.deque`, and serves as a queue.
+
+    With a `Client` it is a `Sequence`. Calls that remove or replace single items need a majority of
+    the key's replicas. Every call raises `WrongType` if the key has another type.
+    """
+
+    async def append(self, item: V, *, timeout: float | None = None) -> None:
+        """Add an item at the right end.
+
+        Args:
+            item: The item.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        await self._run("RPUSH", *self._encoded(item), timeout=timeout)
+
+    async def appendleft(self, item: V, *, timeout: float | None = None) -> None:
+        """Add an item at the left end.
+
+        Args:
+            item: The item.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        await self._run("LPUSH", *self._encoded(item), timeout=timeout)
+
+    async def extend(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+        """Add any number of items at the right end, in groups. This is not atomic.
+
+        Args:
+            items: The items.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        await self._run_groups("RPUSH", groups_of(items, self._encoded), timeout)
+
+    async def extendleft(self, items: Iterable[V], *, timeout: float | None = None) -> None:
+        """Add any number of items at the left end, one after the other, which reverses them.
+
+        Args:
+            items: The items.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        await self._run_groups("LPUSH", groups_of(items, self._encoded), timeout)
+
+    async def pop(self, *, wait: float = 0, timeout: float | None = None) -> V:
+        """Remove the item at the right end. No other caller gets it.
+
+        Args:
+            wait: Seconds to wait for an item if the list is empty. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
+
+        Returns:
+            The item.
+
+        Raises:
+            IndexError: The list is empty.
+            DecodeError: The item is not in the view's format. It is in the error's `value`.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        return await self._take("RPOP", wait=wait, timeout=timeout)
+
+    async def popleft(self, *, wait: float = 0, timeout: float | None = None) -> V:
+        """Remove the item at the left end. No other caller gets it.
+
+        Args:
+            wait: Seconds to wait for an item if the list is empty. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
+
+        Returns:
+            The item.
+
+        Raises:
+            IndexError: The list is empty.
+            DecodeError: The item is not in the view's format. It is in the error's `value`.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        return await self._take("LPOP", wait=wait, timeout=timeout)
+
+    async def move(
+        self,
+        destination: Key,
+        *,
+        take: End = "left",
+        put: End = "right",
+        wait: float = 0,
+        timeout: float | None = None,
+    ) -> V:
+        """Move an item to another list, so that it is not lost if its worker crashes.
+
+        Args:
+            destination: The key of a list in this keyspace.
+            take: The end of this list from which the item is removed.
+            put: The end of the destination at which it is added.
+            wait: Seconds to wait for an item if the list is empty. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
+
+        Returns:
+            The item.
+
+        Raises:
+            IndexError: The list is empty.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        if not {take, put} <= {"left", "right"}:
+            raise InvalidRequest(
+                f"take and put must be 'left' or 'right', got {take!r} and {put!r}"
+            )
+        arguments = validation.key_bytes(destination), take, put
+        return await self._take("LMOVE", *arguments, wait=wait, timeout=timeout)
+
+    async def get(self, index: int, *, timeout: float | None = None) -> V:
+        """Read one item. The time grows with its distance from the end that `index` counts from.
+
+        Args:
+            index: The position. A negative one counts from the right end.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The item.
+
+        Raises:
+            IndexError: The list has no such position.
+            KVError: The read failed.
+        """
+        if (stored := await self._run("LINDEX", index_of(index), timeout=timeout)) is None:
+            raise IndexError("list index out of range")
+        return self._codec.value(self._key, stored)
+
+    async def put(self, index: int, item: V, *, timeout: float | None = None) -> None:
+        """Replace one item.
+
+        Args:
+            index: The position. A negative one counts from the right end.
+            item: The new item.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            IndexError: The list has no such position.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        try:
+            await self._run("LSET", index_of(index), *self._encoded(item), timeout=timeout)
+        except InvalidRequest as error:
+            if str(error) not in _NO_SUCH_INDEX:
+                raise
+            raise IndexError("list assignment index out of range") from None
+
+    async def range(
+        self, start: int | None = None, stop: int | None = None, *, timeout: float | None = None
+    ) -> list[V]:
+        """Read up to 100,000 items by position. To read more, iterate over the list.
+
+        Args:
+            start: The first position, as in a slice.
+            stop: The position after the last, as in a slice.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The items.
+
+        Raises:
+            KVError: The read failed.
+        """
+        found = await self._run("LRANGE", *inclusive(start, stop), timeout=timeout)
+        return [self._codec.value(self._key, each) for each in found]
+
+    async def trim(
+        self, start: int | None = None, stop: int | None = None, *, timeout: float | None = None
+    ) -> None:
+        """Keep only a slice of the list. `trim(-100)` keeps the last 100 items.
+
+        Args:
+            start: The first position to keep, as in a slice.
+            stop: The position after the last, as in a slice.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        await self._run("LTRIM", *inclusive(start, stop), timeout=timeout)
+
+    async def remove(self, item: V, *, timeout: float | None = None) -> None:
+        """Remove the first occurrence of an item.
+
+        Args:
+            item: The item. A view compares the encoded bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            ValueError: The list does not have the item.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        if not await self._run("LREM", 1, *self._encoded(item), timeout=timeout):
+            raise ValueError("the item is not in the list")
+
+    async def index(self, item: V, *, timeout: float | None = None) -> int:  # type: ignore[override,unused-ignore]
+        """Find the first occurrence of an item.
+
+        Args:
+            item: The item. A view compares the encoded bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Its position.
+
+        Raises:
+            ValueError: The list does not have the item.
+            KVError: The read failed.
+        """
+        if (index := await self._run("LPOS", *self._encoded(item), timeout=timeout)) is None:
+            raise ValueError("the item is not in the list")
+        return int(index)
+
+    async def count(self, item: V, *, timeout: float | None = None) -> int:
+        """Count the occurrences of an item.
+
+        Args:
+            item: The item. A view compares the encoded bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Their number.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return len(await self._run("LPOS", *self._encoded(item), "COUNT", 0, timeout=timeout))
+
+    async def contains(self, item: V, *, timeout: float | None = None) -> bool:
+        """Check whether the list has an item.
+
+        Args:
+            item: The item. A view compares the encoded bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the list has it.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return await self._run("LPOS", *self._encoded(item), timeout=timeout) is not None
+
+    async def length(self, *, timeout: float | None = None) -> int:
+        """Count the items.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The number of items.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return int(await self._run("LLEN", timeout=timeout))
+
+    def __aiter__(self) -> AsyncIterator[V]:
+        return self._items(reverse=False)
+
+    async def _items(self, *, reverse: bool) -> AsyncIterator[V]:
+        def command(start: int, count: int) -> tuple[Argument, ...]:
+            last = start + count - 1
+            return ("LRANGE", ~last, ~start) if reverse else ("LRANGE", start, last)
+
+        start, count = 0, PAGE_MEMBERS
+        while True:
+            page, count = await self._page(partial(command, start), count, None)
+            for stored in reversed(page) if reverse else page:
+                yield self._codec.value(self._key, stored)
+            if len(page) < count:
+                return
+            start, count = start + count, next_page_size(count, sum(map(len, page)))
+
+    async def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
+        """Run a command that removes an item, or its blocking form, and return the item."""
+        left_s = wait_seconds(wait)
+        ends_at = monotonic() + left_s
+        timeout_s = validation.timeout_seconds(timeout, self._default_timeout_s)
+        reply = None if left_s else await self._run(name, *arguments, timeout=timeout_s)
+        while reply is None and left_s > 0:
+            block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
+            reply = await self._run(f"B{name}", *arguments, block_s, timeout=block_s + timeout_s)
+            left_s = ends_at - monotonic()
+        if reply is None:
+            raise IndexError("pop from an empty list")
+        return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
+
+    @property
+    def _default_timeout_s(self) -> float:
+        return self._keyspace._connection.timeout_s  # noqa: SLF001
+
+    def _encoded(self, item: V) -> tuple[bytes]:
+        return (self._codec.values.encode(item),)

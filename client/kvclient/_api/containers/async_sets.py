@@ -1,0 +1,225 @@
+"""The handles for a set and for a HyperLogLog."""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from kvclient._api.containers.async_base import AsyncContainer
+from kvclient._api.containers.protocols import AsyncEstimateAccess, AsyncSetAccess
+from kvclient._calls.members import K, groups_of, index_of, name_bytes
+from kvclient._calls.validation import Key, key_bytes
+from kvclient.errors import InvalidRequest
+
+
+class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
+    """A set, from `db.set(key)`.
+
+    With a `Client` it is a `MutableSet`. Members are given as str or bytes, and are iterated in no
+    particular order. Every call raises `WrongType` if the key has another type.
+    """
+
+    async def add(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+        """Add a member.
+
+        Args:
+            member: The member.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run("SADD", name_bytes(member), timeout=timeout)
+
+    async def update(self, members: Iterable[Key], *, timeout: float | None = None) -> None:
+        """Add any number of members, in groups. This is not atomic.
+
+        Args:
+            members: The members.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: Some members may have been written. The call can be repeated.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run_groups("SADD", groups_of(members, _encoded), timeout)
+
+    async def discard(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+        """Remove a member, whether or not the set has it.
+
+        Args:
+            member: The member.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run("SREM", name_bytes(member), timeout=timeout)
+
+    async def remove(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+        """Remove a member that the set has. Concurrent callers can both succeed.
+
+        Args:
+            member: The member.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            KeyError: The set does not have the member.
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        if not await self._run("SREM", name_bytes(member), timeout=timeout, exact=True):
+            raise KeyError(member)
+
+    async def difference_update(
+        self, members: Iterable[Key], *, timeout: float | None = None
+    ) -> None:
+        """Remove any number of members, in groups. This is not atomic.
+
+        Args:
+            members: The members.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: Some members may have been written. The call can be repeated.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run_groups("SREM", groups_of(members, _encoded), timeout)
+
+    async def pop(self, *, timeout: float | None = None) -> K:
+        """Remove a random member, which no other caller gets. This needs a majority of replicas.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The member.
+
+        Raises:
+            KeyError: The set is empty.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        if (member := await self._run("SPOP", timeout=timeout)) is None:
+            raise KeyError("pop from an empty set")
+        return self._codec.name(member)
+
+    async def sample(self, count: int, *, timeout: float | None = None) -> list[K]:
+        """Read random members.
+
+        Args:
+            count: How many members to read.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            That many distinct members, or all members of a smaller set.
+
+        Raises:
+            KVError: The read failed.
+        """
+        if (count := index_of(count)) < 0:
+            raise InvalidRequest(f"count must be at least 0, got {count}")
+        return list(map(self._codec.name, await self._run("SRANDMEMBER", count, timeout=timeout)))
+
+    async def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+        """Check whether the set has a member.
+
+        Args:
+            member: The member.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the set has it.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return bool(await self._run("SISMEMBER", name_bytes(member), timeout=timeout))
+
+    async def length(self, *, timeout: float | None = None) -> int:
+        """Count the members. The time grows with their number.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The number of members.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return int(await self._run("SCARD", timeout=timeout))
+
+    async def __aiter__(self) -> AsyncIterator[K]:
+        async for page in self._scan("SSCAN", None):
+            for member in page:
+                yield self._codec.name(member)
+
+
+class AsyncRemoteHyperLogLog(AsyncContainer[Any, Any], AsyncEstimateAccess):
+    """A HyperLogLog, from `db.hyperloglog(key)`: it estimates how many distinct elements it got.
+
+    With a `Client`, `len()` returns the estimate. Every call raises `WrongType` if the key has
+    another type.
+    """
+
+    async def add(self, element: Key, *, timeout: float | None = None) -> None:
+        """Add an element.
+
+        Args:
+            element: The element, as str or bytes.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run("PFADD", name_bytes(element), timeout=timeout)
+
+    async def update(self, elements: Iterable[Key], *, timeout: float | None = None) -> None:
+        """Add any number of elements, in groups. This is not atomic.
+
+        Args:
+            elements: The elements, as str or bytes.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: Some members may have been written. The call can be repeated.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run_groups("PFADD", groups_of(elements, _encoded), timeout)
+
+    async def count(self, *others: Key, timeout: float | None = None) -> int:
+        """Estimate the number of distinct elements.
+
+        Args:
+            *others: The keys of further HyperLogLogs in this keyspace, whose elements count too.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The estimate, whose standard error is 0.81 %.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return int(await self._run("PFCOUNT", *map(key_bytes, others), timeout=timeout))
+
+    async def merge(self, *others: Key, timeout: float | None = None) -> None:
+        """Add the elements of other HyperLogLogs.
+
+        Args:
+            *others: Their keys in this keyspace.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run("PFMERGE", *map(key_bytes, others), timeout=timeout)
+
+
+def _encoded(member: Key) -> tuple[bytes]:
+    return (name_bytes(member),)

@@ -1,0 +1,343 @@
+"""The handle for a sorted set."""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from typing import Any
+
+from kvclient._api.containers.async_base import AsyncContainer
+from kvclient._api.containers.protocols import MISSING, AsyncMappingAccess
+from kvclient._calls.members import (
+    K,
+    Pairs,
+    groups_of,
+    inclusive,
+    name_bytes,
+    number_bytes,
+    pairs_of,
+)
+from kvclient._calls.score_pages import ScorePages
+from kvclient._calls.validation import Key
+
+
+class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float]):
+    """A sorted set, from `db.sorted_set(key)`: members with scores, in the order of the scores.
+
+    With a `Client` it is a `MutableMapping` from members to scores. Members are given as str or
+    bytes. Those with equal scores are ordered by their bytes. Every call raises `WrongType` if the
+    key has another type.
+    """
+
+    async def get(self, member: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+        """Read a member's score.
+
+        Args:
+            member: The member.
+            default: The result if the member is absent.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The score as a float, or `default`.
+
+        Raises:
+            KVError: The read failed.
+        """
+        score = await self._run("ZSCORE", name_bytes(member), timeout=timeout)
+        return default if score is None else float(score)
+
+    async def put(self, member: Key, score: float, *, timeout: float | None = None) -> None:
+        """Add a member, or change its score.
+
+        Args:
+            member: The member.
+            score: Its new score.
+            timeout: Seconds for the whole call, including retries.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run("ZADD", *_encoded((member, score)), timeout=timeout)
+
+    async def update(self, scores: Pairs[float], *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
+        """Add or change any number of members, in groups. This is not atomic.
+
+        Args:
+            scores: A mapping, or pairs of member and score.
+            timeout: Seconds for each group, including retries.
+
+        Raises:
+            Uncertain: Some members may have been written. The call can be repeated.
+            KVError: Any other failure. Nothing was written.
+        """
+        await self._run_groups("ZADD", groups_of(pairs_of(scores), _encoded), timeout)
+
+    async def setdefault(
+        self, member: Key, default: float, *, timeout: float | None = None
+    ) -> float:  # type: ignore[override,unused-ignore]
+        """Add a member unless it exists. This needs a majority of the key's replicas.
+
+        Args:
+            member: The member.
+            default: The score of a new member.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The member's score afterwards.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        score, name = _encoded((member, default))
+        commands = ("ZADD", "NX", score, name), ("ZSCORE", name)
+        is_new, found = await self._run_all(*commands, timeout=timeout)
+        return float(default if is_new or found is None else found)
+
+    async def incr(self, member: Key, by: float = 1, *, timeout: float | None = None) -> float:
+        """Add to a member's score, or to 0. This needs a majority of the key's replicas.
+
+        Args:
+            member: The member.
+            by: The amount, which may be negative.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The new score.
+
+        Raises:
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        amount = number_bytes("by", by)
+        return float(await self._run("ZINCRBY", amount, name_bytes(member), timeout=timeout))
+
+    async def discard(self, *members: Key, timeout: float | None = None) -> int:
+        """Remove members, whether or not they exist.
+
+        Args:
+            *members: The members.
+            timeout: Seconds for each group, including retries.
+
+        Returns:
+            How many of them a read found just before the last attempt.
+
+        Raises:
+            Uncertain: Some members may have been written. The call can be repeated.
+            KVError: Any other failure. Nothing was written.
+        """
+        groups = groups_of(members, lambda member: (name_bytes(member),))
+        return sum(await self._run_groups("ZREM", groups, timeout))
+
+    async def discard_between(
+        self, low: float, high: float, *, timeout: float | None = None
+    ) -> int:
+        """Remove the members whose scores lie in a range. This is not atomic.
+
+        Args:
+            low: The lowest score, inclusive.
+            high: The highest score, inclusive.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            How many members the last attempt has removed.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        return int(await self._run("ZREMRANGEBYSCORE", *_bounds(low, high), timeout=timeout))
+
+    async def pop(
+        self, member: Key, default: Any = MISSING, *, timeout: float | None = None
+    ) -> Any:
+        """Read a member's score and then remove it. Concurrent callers can both succeed.
+
+        Args:
+            member: The member.
+            default: The result if the member is absent.
+            timeout: Seconds for each of the two requests.
+
+        Returns:
+            The score, or `default`.
+
+        Raises:
+            KeyError: The member is absent, and there is no default.
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        if (score := await self.get(member, timeout=timeout)) is not None:
+            await self.discard(member, timeout=timeout)
+            return score
+        if default is MISSING:
+            raise KeyError(member)
+        return default
+
+    async def pop_min(self, *, timeout: float | None = None) -> tuple[K, float]:
+        """Remove the first member, which no other caller gets. This needs a majority of replicas.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The member and its score.
+
+        Raises:
+            KeyError: The sorted set is empty.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        return self._popped(await self._run("ZPOPMIN", timeout=timeout))
+
+    async def pop_max(self, *, timeout: float | None = None) -> tuple[K, float]:
+        """Remove the last member, which no other caller gets. This needs a majority of replicas.
+
+        Args:
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The member and its score.
+
+        Raises:
+            KeyError: The sorted set is empty.
+            Uncertain: The call may have been applied, so repeating it may apply it twice.
+            KVError: Any other failure. Nothing was changed.
+        """
+        return self._popped(await self._run("ZPOPMAX", timeout=timeout))
+
+    async def rank(
+        self, member: Key, *, reverse: bool = False, timeout: float | None = None
+    ) -> int:
+        """Find a member's position. The time grows with the result.
+
+        Args:
+            member: The member.
+            reverse: Count from the highest score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The number of members before it.
+
+        Raises:
+            KeyError: The member is absent.
+            KVError: The read failed.
+        """
+        name = "ZREVRANK" if reverse else "ZRANK"
+        if (rank := await self._run(name, name_bytes(member), timeout=timeout)) is None:
+            raise KeyError(member)
+        return int(rank)
+
+    async def range(
+        self,
+        start: int | None = None,
+        stop: int | None = None,
+        *,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> list[tuple[K, float]]:
+        """Read up to 100,000 members by position. `range(0, 10, reverse=True)` is the top ten.
+
+        Args:
+            start: The first position, as in a slice.
+            stop: The position after the last, as in a slice.
+            reverse: Count from the highest score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Pairs of member and score.
+
+        Raises:
+            KVError: The read failed.
+        """
+        options = ("REV", "WITHSCORES") if reverse else ("WITHSCORES",)
+        found = await self._run("ZRANGE", *inclusive(start, stop), *options, timeout=timeout)
+        return [(self._codec.name(member), float(score)) for member, score in found]
+
+    async def between(
+        self,
+        low: float = -math.inf,
+        high: float = math.inf,
+        *,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[tuple[K, float]]:
+        """Iterate over any number of members whose scores lie in a range, one page at a time.
+
+        Args:
+            low: The lowest score, inclusive.
+            high: The highest score, inclusive.
+            reverse: Begin with the highest score.
+            timeout: Seconds for each page.
+
+        Returns:
+            An iterator of pairs of member and score.
+
+        Raises:
+            KVError: The read failed.
+        """
+        pages = ScorePages(*_bounds(low, high), reverse=reverse)
+        while not pages.is_complete:
+            page, count = await self._page(pages.command, pages.count, timeout)
+            for member, score in pages.take(page, count):
+                yield self._codec.name(member), score
+
+    async def contains(self, member: Key, *, timeout: float | None = None) -> bool:
+        """Check whether a member exists.
+
+        Args:
+            member: The member.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether it exists.
+
+        Raises:
+            KVError: The read failed.
+        """
+        return await self.get(member, timeout=timeout) is not None
+
+    async def length(
+        self, low: float = -math.inf, high: float = math.inf, *, timeout: float | None = None
+    ) -> int:
+        """Count the members, or those in a range of scores. The time grows with their number.
+
+        Args:
+            low: The lowest score, inclusive.
+            high: The highest score, inclusive.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The number of members.
+
+        Raises:
+            KVError: The read failed.
+        """
+        if (low, high) == (-math.inf, math.inf):
+            return int(await self._run("ZCARD", timeout=timeout))
+        return int(await self._run("ZCOUNT", *_bounds(low, high), timeout=timeout))
+
+    def _items(self, timeout: float | None) -> AsyncIterator[tuple[K, float]]:
+        return self.between(timeout=timeout)
+
+    async def _names(self, timeout: float | None) -> AsyncIterator[K]:
+        async for member, _ in self.between(timeout=timeout):
+            yield member
+
+    async def _remove(self, name: Key) -> bool:
+        return bool(await self._run("ZREM", name_bytes(name), timeout=None, exact=True))
+
+    def _popped(self, reply: list[Any]) -> tuple[K, float]:
+        if not reply:
+            raise KeyError("pop from an empty sorted set")
+        return self._codec.name(reply[0]), float(reply[1])
+
+
+def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
+    member, score = item
+    return number_bytes("a score", score), name_bytes(member)
+
+
+def _bounds(low: float, high: float) -> tuple[bytes, bytes]:
+    return number_bytes("low", low), number_bytes("high", high)
