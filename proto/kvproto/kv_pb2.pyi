@@ -1826,7 +1826,7 @@ class CommandsRequest(_message.Message):
     """---- commands -------------------------------------------------------------------------------
 
     Commands that run in order, as a Redis pipeline does. They are not atomic, and one that fails does not stop the later
-    ones. Only commands on keys are allowed, and SCAN, KEYS, DBSIZE and RANDOMKEY.
+    ones. Only commands on keys are allowed, and SCAN, KEYS, DBSIZE and RANDOMKEY. A blocking command must be the first.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1846,8 +1846,8 @@ class CommandsRequest(_message.Message):
     cluster_id: _builtins.bytes
     """If set, a node of another cluster refuses the request as UNAVAILABLE."""
     cancel: _builtins.bool
-    """Instead of being a request, this message ends the running request with the same id, as its timeout would. That
-    request is still answered, but the items that it pops from lists count as not delivered.
+    """Instead of being a request, this message ends the running request with the same id. That request then fails as
+    UNCERTAIN, and the items that it has popped from lists are given back. If it has already ended, its response stands.
     """
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
@@ -1910,7 +1910,7 @@ class CommandsResponse(_message.Message):
 
     @_builtins.property
     def failure(self) -> Global___Failure:
-        """Set instead of `replies` if the request was refused. No command has run."""
+        """Set instead of `replies` if the request was refused or cancelled."""
 
     def __init__(
         self,

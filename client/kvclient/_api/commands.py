@@ -31,7 +31,8 @@ class Commands(KeyspaceView[Connection]):
         conditional write twice.
 
         Args:
-            commands: Up to 1,024 commands, each a sequence of bytes, str, int or float.
+            commands: Up to 1,024 commands, each a sequence of bytes, str, int or float. Only the
+                first may be a blocking one.
             repeat_writes: Whether writes such as HSET, SADD and DEL are sent again if their outcome
                 is unknown. The count in their reply then describes only the last attempt.
             timeout: Seconds for the whole call, including retries. It must be longer than a

@@ -3,7 +3,8 @@
 A request has a session of its own, so it leaves no state behind.
 
 Invariants:
-- If a request is refused as a whole, none of its commands has run.
+- If a request is refused as a whole, none of its commands has run, unless it was cancelled.
+- An item that is popped from a list is given back unless its reply is written to the stream.
 - Every command of an accepted request gets a reply. An error other than UNCERTAIN means that the
   command has changed nothing.
 """
@@ -48,7 +49,7 @@ def size_of(message: kv_pb2.CommandsRequest, encoded_bytes: int) -> int:
 def commands_of(message: kv_pb2.CommandsRequest) -> list[list[bytes]]:
     """Return a request's commands. Raise InvalidOperation if one is not a data command."""
     commands = [each.arguments[:] for each in message.commands]
-    for arguments in commands:
+    for place, arguments in enumerate(commands):
         if not arguments:
             raise InvalidOperation("a command must have a name")
         name = arguments[0].upper()
@@ -60,6 +61,9 @@ def commands_of(message: kv_pb2.CommandsRequest) -> list[list[bytes]]:
             raise InvalidOperation(
                 f"{command.name} is not a data command, so it needs a Redis connection"
             )
+        # An item that an earlier command has popped would be offered again during a long wait.
+        if command is not None and place and _may_block(command, arguments):
+            raise InvalidOperation(f"{command.name} blocks, so it must be the first of its request")
     return commands
 
 
@@ -74,6 +78,7 @@ class RunningRequest(NoConnection):
     """
 
     session: Session
+    reports_replies = True
 
     def __init__(
         self,
@@ -89,8 +94,7 @@ class RunningRequest(NoConnection):
         """The memory that `reserve` has granted for the replies."""
         self.is_abandoned = False
         """Whether the caller has cancelled the request, or has disconnected."""
-        self.has_lost_reply = False
-        """Whether the reply of a command had to be replaced by an error."""
+        self._has_lost_reply = False
         self._on_hold, self._reserve = on_hold, reserve
         self._held_bytes = 0
         self._why_sent_away = ""
@@ -100,6 +104,11 @@ class RunningRequest(NoConnection):
         change, self._held_bytes = size - self._held_bytes, size
         if change:
             self._on_hold(change)
+
+    def close(self) -> None:
+        """Begin no further command, and end the one that is blocked."""
+        self.is_closing = True
+        self.session.interrupt()
 
     def abandon(self) -> None:
         """End the request as soon as possible, because nobody waits for its replies."""
@@ -117,26 +126,44 @@ class RunningRequest(NoConnection):
         host, name = session.host, session.keyspace
         if commands and host.node.topology.keyspace(name) is None:  # noqa: SIM102
             if not (yield from wait(host.keyspaces.exists(name))):
-                failure = self.response.failure
-                failure.code, failure.outcome = kv_pb2.UNKNOWN_KEYSPACE, kv_pb2.NOT_APPLIED
-                failure.message = f"unknown keyspace {shown(name.encode())!r}"
+                text = f"unknown keyspace {shown(name.encode())!r}"
+                self._refuse(kv_pb2.UNKNOWN_KEYSPACE, kv_pb2.NOT_APPLIED, text)
                 return
         for wave in waves_of(session, commands):
-            has_refusals_only = all(call.command is None for call in wave.calls)
-            if self.is_closing and not has_refusals_only:
+            if self.is_closing:
                 break
+            earlier = len(session.follow_ups)
             host.totals.commands += len(wave.calls)
             results = yield from wave.run(session)
             self.hold(0)
             for call, reply in zip(wave.calls, results, strict=True):
                 self._add(call, reply)
+            if self._has_lost_reply:
+                self._give_back(after=earlier)
+        if self.is_abandoned:
+            self._refuse(kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME, "the request was cancelled")
+            return
         while len(replies) < len(commands):
             fill(replies.add(), self._not_run())
+
+    def _refuse(
+        self, code: kv_pb2.ErrorCode.ValueType, outcome: kv_pb2.Outcome.ValueType, text: str
+    ) -> None:
+        failure = kv_pb2.Failure(code=code, outcome=outcome, message=text)
+        self.response = kv_pb2.CommandsResponse(id=self.response.id, failure=failure)
+
+    def _give_back(self, *, after: int) -> None:
+        """Undo the pops of the latest wave, whose reply has been replaced by an error."""
+        follow_ups, self._has_lost_reply = self.session.follow_ups, False
+        delivered = follow_ups[:after]
+        del follow_ups[:after]
+        self.session.on_replied(is_lost=True)
+        follow_ups += delivered
 
     def _not_run(self) -> CommandError:
         if self._why_sent_away:
             return CommandError(self._why_sent_away, "TRYAGAIN", ErrorCode.UNAVAILABLE)
-        text = "the request timed out or was cancelled before this command began"
+        text = "the request timed out before this command began"
         return CommandError(text, "TRYAGAIN", ErrorCode.TIMEOUT)
 
     def _add(self, call: Call, reply: Reply) -> None:
@@ -173,11 +200,17 @@ class RunningRequest(NoConnection):
     def _lost(self, call: Call, why: str, code: str = "ERR") -> CommandError:
         if call.command is None or call.command.roles == READS or not call.keys:
             return CommandError(why, code)
-        self.has_lost_reply = True
+        self._has_lost_reply = True
         return CommandError(f"the command ran, but {why}", "UNCERTAIN")
 
 
 def _has_waited_in_vain(call: Call, reply: Reply) -> bool:
     """Return whether a blocking command has ended without a result."""
-    may_block = call.command is not None and call.command.name.startswith(("B", "XREAD"))
+    may_block = call.command is not None and _may_block(call.command, call.arguments)
     return may_block and (reply is None or isinstance(reply, NullArray))
+
+
+def _may_block(command: Command, arguments: list[bytes]) -> bool:
+    if command.name == "XREAD":
+        return b"BLOCK" in (each.upper() for each in arguments[1:4:2])
+    return command.name.startswith(("BL", "BR", "BZ"))

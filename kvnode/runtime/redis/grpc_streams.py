@@ -255,8 +255,7 @@ class _CommandStream:
     async def _write(self, calls: Stream) -> None:
         while not self._is_ended:
             if items := list(self._unsent):
-                responses = (x.response if isinstance(x, RunningRequest) else x for x in items)
-                await calls.write(*(each.SerializeToString() for each in responses))
+                await _write_all(calls, items)
                 for _ in items:
                     self._release(self._unsent.popleft(), is_sent=True)
                 self._has_written.set()
@@ -273,6 +272,19 @@ class _CommandStream:
         if isinstance(item, RunningRequest):
             self._shared.replies.give_back(item.reserved_bytes)
             self._reply_bytes -= item.reserved_bytes
+            item.session.on_replied(is_lost=item.is_abandoned or not is_sent)
+
+
+async def _write_all(calls: Stream, items: list[kv_pb2.CommandsResponse | RunningRequest]) -> None:
+    responses = (each.response if isinstance(each, RunningRequest) else each for each in items)
+    try:
+        await calls.write(*(each.SerializeToString() for each in responses))
+    except BaseException:
+        # The replies may have arrived, so their items stay claimed and `pop_in_doubt` applies.
+        for each in items:
+            if isinstance(each, RunningRequest) and not each.is_abandoned:
+                each.session.follow_ups.clear()
+        raise
 
 
 def _refusal(wire_id: int, why: InvalidOperation) -> kv_pb2.CommandsResponse:

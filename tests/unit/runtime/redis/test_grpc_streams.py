@@ -183,6 +183,77 @@ def test_a_client_that_is_sent_away_is_notified_and_its_requests_are_refused():
     on_a_node(test)
 
 
+async def until_blocked(site, count):
+    await until(lambda: site.redis.grpc.running == count)
+
+
+def test_a_blocked_pop_does_not_hold_up_the_other_requests_of_its_stream():
+    async def test(site):
+        async with talking(site) as talk:
+            talk.send("BLPOP q 0", id=1)
+            await until_blocked(site, 1)
+            assert "still running" in (await talk("GET k", id=1)).failure.message
+            assert "must be the first" in (await talk("LPOP q", "BLPOP q 0", id=2)).failure.message
+            responses = [await talk("RPUSH q a", id=2), await talk.responses.get()]
+            assert {each.id: values(each) for each in responses} == {1: [[b"q", b"a"]], 2: [1]}
+
+    on_a_node(test)
+
+
+@pytest.mark.parametrize("end", ["cancel", "timeout", "disconnect", "send away"])
+def test_a_blocked_pop_that_has_ended_takes_no_item(end):
+    async def test(site):
+        async with talking(site) as talk:
+            talk.send("BLPOP q 0", "SET k v", id=1, timeout_ms=50 if end == "timeout" else 0)
+            if end == "timeout":
+                assert values(await talk.responses.get()) == [None, "TRYAGAIN"]
+            else:
+                await until_blocked(site, 1)
+            if end == "cancel":
+                assert (await talk(id=1, cancel=True)).failure.code == pb.UNCERTAIN
+            if end == "send away":
+                site.redis.end_connections()
+                assert (await talk.responses.get()).closing
+                causes = [each.error.cause for each in (await talk.responses.get()).replies]
+                assert causes == [pb.UNAVAILABLE] * 2
+        assert await site.connect().pipeline("RPUSH q a", "LPOP q", "GET k") == [1, b"a", None]
+
+    on_a_node(test)
+
+
+def test_an_item_whose_reply_is_not_sent_is_given_back(monkeypatch):
+    monkeypatch.setattr(grpc_requests, "REPLIES_BYTES_MAX", 1_500)
+
+    async def test(site):
+        redis, items = site.connect(), [b"a" * 1_000, b"b" * 1_000]
+        await redis("RPUSH", "q", *items)
+        async with talking(site) as talk:
+            assert values(await talk("LPOP q", "LPOP q")) == [items[0], "UNCERTAIN"]
+            await until(lambda: site.redis.is_idle)
+            talk.send("LPOP q", id=1)
+            assert (await talk(id=1, cancel=True)).failure.code == pb.UNCERTAIN
+        await until(lambda: site.redis.is_idle)
+        assert await redis("LRANGE", "q", 0, -1) == items[1:]
+
+    on_a_node(test)
+
+
+def test_one_stream_cannot_take_all_the_capacity_for_running_requests():
+    async def test(site):
+        async with talking(site) as greedy:
+            for number in range(3):
+                greedy.send("BLPOP q 0", id=number)
+            refused = await greedy.responses.get()
+            assert (refused.id, refused.failure.code) == (2, pb.OVERLOADED)
+            other = Talk()
+            serving = asyncio.create_task(site.redis.grpc.serve(other))
+            assert values(await other("GET k")) == [None]
+            other.requests.put_nowait(None)
+            await serving
+
+    on_a_node(test, redis_connections=4)
+
+
 @pytest.mark.parametrize(
     ("reply", "expected"),
     [
