@@ -20,7 +20,11 @@ def _import(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
-    parser.add_argument("file", metavar="FILE", help="CSV, TSV or JSON; - for standard input")
+    parser.add_argument(
+        "file",
+        metavar="FILE",
+        help="CSV, TSV or JSON; - for standard input; or redis://HOST:PORT[/DB] for a Redis server",
+    )
     parser.add_argument(
         "--key", metavar="COLUMN",
         help="the column with the keys; without --value, each row is stored as a JSON object",
@@ -86,7 +90,9 @@ def _save(parser: Parser) -> None:
 
 COMMANDS = {
     "import": Command(
-        "Store the rows of a CSV, TSV or JSON file.", "exports.importing:import_rows", _import
+        "Store a CSV, TSV or JSON file, or a Redis database.",
+        "exports.importing:import_rows",
+        _import,
     ),
     "export": Command(
         "Write keys and values as JSON, CSV or TSV.", "exports.exporting:export", _export

@@ -23,6 +23,8 @@ from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loader, Store, Tally, re
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.background_reading import abandonable, read_in_background
+from kvnode.cli.exports.from_redis.command import import_redis
+from kvnode.cli.exports.from_redis.urls import is_redis_url
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
@@ -53,7 +55,9 @@ class ImportTally(Tally):
 
 
 def import_rows(arguments: Arguments) -> int:
-    """Run `kvnode import`, which stores the rows of a file."""
+    """Run `kvnode import`, which stores the rows of a file or the keys of a Redis server."""
+    if is_redis_url(arguments.file):
+        return import_redis(arguments)
     if arguments.file != "-":
         with open(arguments.file, "rb") as file:  # noqa: PTH123 (Path would normalise the name)
             return _import(file, arguments)

@@ -1,0 +1,1 @@
+"""`kvnode import redis://HOST:PORT`: copies a database of a running Redis server."""
