@@ -16,7 +16,7 @@ from kvclient._calls.formats import Format, decode_key
 from kvclient._calls.validation import Key, require_several, value_bytes
 from kvclient.errors import DecodeError, InvalidRequest
 
-K = TypeVar("K")
+K = TypeVar("K", bound=Key)
 V = TypeVar("V")
 
 Pairs: TypeAlias = Mapping[str, V] | Mapping[bytes, V] | Mapping[Key, V] | Iterable[tuple[Key, V]]
@@ -68,7 +68,7 @@ def number_bytes(what: str, number: float) -> bytes:
     """Validate a score or an amount, and return it in decimal."""
     if isinstance(number, bool) or not isinstance(number, (int, float)):
         raise TypeError(f"{what} must be an int or a float, got {type(number).__name__}")
-    if isinstance(number, float) and math.isnan(number):
+    if not isinstance(number, int) and math.isnan(number):
         raise InvalidRequest(f"{what} must not be NaN")
     return argument_bytes(number)
 
@@ -76,7 +76,7 @@ def number_bytes(what: str, number: float) -> bytes:
 def pairs_of(pairs: Pairs[V]) -> Iterable[tuple[Key, V]]:
     """Return the items of a mapping, or the pairs themselves."""
     require_several(pairs, "expected a mapping or pairs")
-    return pairs.items() if isinstance(pairs, Mapping) else pairs  # type: ignore[return-value]
+    return pairs.items() if isinstance(pairs, Mapping) else pairs
 
 
 def groups_of(

@@ -100,7 +100,8 @@ class CommandStream:
             StreamEnded: The request was not sent.
         """
         self._last = number = request.id = self._last + 1
-        answer = self._waiting[number] = self._loop.create_future()
+        answer: asyncio.Future[pb.CommandsResponse] = self._loop.create_future()
+        self._waiting[number] = answer
         self._unsent[number] = request
         self._has_unsent.set()
         timed_out = Status(Code.DEADLINE_EXCEEDED, "timed out waiting for a response")

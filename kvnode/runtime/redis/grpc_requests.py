@@ -171,6 +171,7 @@ class RunningRequest(NoConnection):
             reply = self._not_run()  # A null would mean that the command's timeout has passed.
         # An own message for each reply, because a message never frees the memory of a field.
         node = kv_pb2.CommandReply()
+        error: CommandError | None
         try:
             fill(node, reply)
         except TooDeep:

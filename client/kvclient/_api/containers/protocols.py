@@ -59,7 +59,7 @@ class MappingAccess(_Sized, MutableMapping[K, V]):
     _items: Callable[..., Iterator[tuple[K, V]]]
 
     def __getitem__(self, name: K | Key) -> V:
-        value: Any = self.get(name, MISSING)  # type: ignore[arg-type]
+        value: Any = self.get(name, MISSING)  # type: ignore[arg-type,unused-ignore]
         if value is MISSING:
             raise KeyError(name)
         return value  # type: ignore[no-any-return]

@@ -102,7 +102,7 @@ class Connection:
         assert self._streams is not None
         assert all(command[0] in READ_ONLY for command in commands)
         reader, writer = self._streams
-        writer.write(b"".join(map(hiredis.pack_command, commands)))
+        writer.write(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
         replies: list[Any] = []
         while len(replies) < len(commands):
             if (reply := self._parser.gets()) is not _INCOMPLETE:
