@@ -22,6 +22,7 @@ from tests.support.nodes import environment
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 SCRIPT_PAGES = [
+    "client-data-types.md",
     "installation.md",
     "data-model.md",
     "from-redis-or-cassandra.md",
