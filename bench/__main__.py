@@ -20,6 +20,7 @@ import uvloop
 from bench import (
     cas,
     compare,
+    data_types,
     driver,
     failover,
     growth,
@@ -243,6 +244,24 @@ def redis_protocol(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def typed_keys(arguments: argparse.Namespace) -> int:
+    """Print the costs of the data types, each beside the cost that it should stay close to."""
+    where = _machine(arguments.dir)
+    plan = data_types.Plan(
+        parts=arguments.only,
+        members=arguments.members,
+        commands=arguments.commands,
+        rounds=arguments.rounds,
+        parent=arguments.dir,
+        report=lambda line: print(line, file=sys.stderr, flush=True),
+    )
+    measured = data_types.measure(plan)
+    made = data_types.document(machine=where, settings=_kept(arguments), measured=measured)
+    print("\n\n".join(map(report.aligned, data_types.tables(made))))
+    _keep(arguments.json, made)
+    return 0
+
+
 def draw(arguments: argparse.Namespace) -> int:
     """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
@@ -269,6 +288,7 @@ _DOES = {
     "single": single_operations,
     "cas": compare_and_set,
     "resp": redis_protocol,
+    "types": typed_keys,
     "page": draw,
     "top": top,
 }

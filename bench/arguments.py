@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from bench import cas, profiler
+from bench import cas, data_types, profiler
 from bench.compare import FIGURES
 from bench.target import SYSTEMS
 from kvnode.bench import keys
@@ -92,6 +92,27 @@ def _add_single(parser: argparse.ArgumentParser) -> None:
 def _add_resp(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=_duration, default=1.0, help="duration of each run")
     parser.add_argument("--rounds", type=_positive, default=3, metavar="N")
+    _add_folder(parser)
+
+
+def _add_types(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--members",
+        type=_positive,
+        default=1_000_000,
+        metavar="N",
+        help="members of the large sorted set, and visitors of the HyperLogLog",
+    )
+    parser.add_argument(
+        "--only",
+        type=_several(_word(data_types.PARTS)),
+        default=data_types.PARTS,
+        metavar=",".join(data_types.PARTS),
+    )
+    parser.add_argument(
+        "--commands", type=_positive, default=200, metavar="N", help="commands of a kind per round"
+    )
+    parser.add_argument("--rounds", type=_positive, default=5, metavar="N")
     _add_folder(parser)
 
 
@@ -317,6 +338,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
+    "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),
     "top": ("list the most expensive functions in raw profiles", _add_top),
 }

@@ -67,7 +67,8 @@ runpy.run_module("bench.calls", run_name="__main__")
 
 
 @contextmanager
-def _counted_cluster() -> Iterator[Target]:
+def counted_cluster() -> Iterator[Target]:
+    """Run three nodes that can count their calls, and whose background jobs are quiet."""
     with tempfile.TemporaryDirectory(prefix="kvnode-calls-") as folder, closing(Ports(3)) as ports:
         settings = configured(3, ports.numbers[0], Durability.FSYNC)
         limits = dataclasses.replace(settings.limits, **_NODE_LIMITS)
@@ -82,7 +83,7 @@ def _counted_cluster() -> Iterator[Target]:
             cluster.stop(timeout_s=0)
 
 
-def _start_counting(pids: Mapping[str, int]) -> None:
+def start_counting(pids: Mapping[str, int]) -> None:
     """Start counting in the nodes, and wait for the end of the work that follows their startup."""
     for pid in pids.values():
         counted.start_in(pid)
@@ -136,11 +137,11 @@ def measure(
     taken: dict[str, list[Calls]] = {name: [] for name in names}
     keys = [f"key{number}" for number in range(_KEYS_PER_CALLER * callers)]
     connect = CLIENTS[client] if callers == 1 else partial(async_client, callers=callers)
-    with _counted_cluster() as target:
+    with counted_cluster() as target:
         counted.start()
         try:
             with connect(target.where, keys, _CLIENT) as run:
-                _start_counting(target.pids)
+                start_counting(target.pids)
                 # The operations take turns, so that a background job spoils few rounds of each.
                 for _ in range(_WARM_ROUNDS + rounds):
                     for name, each in taken.items():

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import cas, growth, resp, scale, single, starting
+from bench import cas, data_types, growth, resp, scale, single, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import WORKLOADS
@@ -211,6 +211,16 @@ def _redis_protocol(name: str, document: Document) -> tuple[list[str], list[Plot
     return [*lines, *_markdown_tables([resp.table(document)])], []
 
 
+def _data_types(name: str, document: Document) -> tuple[list[str], list[Plot]]:
+    about = (
+        "One Redis client sends each command and the one that it is compared with, in alternating\n"
+        "rounds. The CPU time and the Python calls are those of all nodes, per command. ZADD\n"
+        "gives a member a new score. A sliding window repeats ZREMRANGEBYSCORE, ZCARD and ZADD.\n"
+    )
+    lines = [*_origin(name, document, "Data types"), about]
+    return [*lines, *_markdown_tables(data_types.tables(document))], []
+
+
 def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
     """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
@@ -228,6 +238,7 @@ _SECTIONS = {
     "single": _single,
     "cas": _compared_and_set,
     "resp": _redis_protocol,
+    "types": _data_types,
 }
 
 

@@ -140,7 +140,8 @@ def _keys_of_xread(arguments: list[bytes]) -> list[bytes]:
 @command(
     "XREAD", -4, keys=Keys(find=_keys_of_xread), roles=READS, availability=Availability.READ,
     differences="A reader that has passed an id does not get the lower ids that another side of a "
-    "partition has added, or that a failed XADD stores late.",
+    "partition has added, or that a failed XADD stores late. In RESP 3, a key that is named twice "
+    "appears once.",
 )  # fmt: skip
 def xread(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the entries that follow an id in each of several streams, or wait for one."""

@@ -92,7 +92,11 @@ def zrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return writes.remove(session, arguments[1], list(dict.fromkeys(arguments[2:])))
 
 
-@command("ZSCORE", 3, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ)
+@command(
+    "ZSCORE", 3, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
+    differences="All commands print a score with the fewest digits that identify it. Redis prints "
+    "more for a few numbers.",
+)  # fmt: skip
 def zscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a member's score."""
     return (yield from _scores(session, arguments))[0]
