@@ -2,7 +2,8 @@
 
 The requests that all connections of one caller make in one pass of the event loop form one batch of
 the executor. They therefore share replication messages and syncs, as the operations of a frame do.
-Each connection continues as soon as its own requests are answered.
+Each connection continues as soon as its own requests are answered. Equal reads of a typed key in
+one batch are made once. That read begins after all were requested, so it is recent enough.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
-from kvnode.runtime.clients.requests import Caller, Request, Response
+from kvnode.runtime.clients.requests import Caller, Read, Request, Response
 from kvnode.runtime.redis.steps import AsNode, Steps, Traced
 
 _SMALL_VALUE_BYTES = 4 << 10
@@ -41,12 +42,28 @@ class _Run:
 class _Batch:
     """The requests of one caller, and for each the run and the position that it belongs to."""
 
-    __slots__ = ("caller", "owners", "repeats", "requests")
+    __slots__ = ("caller", "owners", "repeats", "requests", "sharers")
 
     def __init__(self, caller: Caller, repeats: int = 0) -> None:
         self.caller, self.repeats = caller, repeats
         self.requests: list[Request] = []
         self.owners: list[tuple[_Run, int]] = []
+        self.sharers: dict[int, list[tuple[_Run, int]]] = {}
+        """By the position of a read, the further runs that get its response."""
+
+    def share_reads(self) -> None:
+        """Keep only the first of equal reads of a header or a member."""
+        requests, owners = self.requests, self.owners
+        self.requests, self.owners = [], []
+        positions: dict[Read, int] = {}
+        for request, owner in zip(requests, owners, strict=True):
+            if type(request) is Read and (request.with_header or request.collection):
+                position = positions.setdefault(request, len(self.requests))
+                if position < len(self.requests):
+                    self.sharers.setdefault(position, []).append(owner)
+                    continue
+            self.requests.append(request)
+            self.owners.append(owner)
 
 
 class Driver:
@@ -117,6 +134,8 @@ class Driver:
         batches, self._batches = self._batches, {}
         try:
             for batch in batches.values():
+                if len(batch.requests) > 2:
+                    batch.share_reads()
                 for start in range(0, len(batch.requests), FRAME_OPERATIONS_MAX):
                     end = start + FRAME_OPERATIONS_MAX
                     on_response = partial(self._on_response, batch, start)
@@ -125,9 +144,14 @@ class Driver:
             self._fail(exc)
 
     def _on_response(self, batch: _Batch, start: int, position: int, response: Response) -> None:
-        if type(response) is Failure and self._repeat_if_flushed(batch, start + position, response):
+        position += start
+        if type(response) is Failure and self._repeat_if_flushed(batch, position, response):
             return
-        run, place = batch.owners[start + position]
+        self._deliver(*batch.owners[position], response)
+        for run, place in batch.sharers.get(position, ()):
+            self._deliver(run, place, response)
+
+    def _deliver(self, run: _Run, place: int, response: Response) -> None:
         if (
             type(response) is GetResult
             and (size := len(response.value or b"")) > _SMALL_VALUE_BYTES
@@ -155,6 +179,7 @@ class Driver:
             return False
         again = _Batch(batch.caller, batch.repeats + 1)
         again.requests, again.owners = [request], [batch.owners[position]]
+        again.sharers[0] = batch.sharers.get(position, [])
         self._executor.start(again.requests, again.caller, partial(self._on_response, again, 0))
         return True
 
