@@ -55,6 +55,7 @@ def _rolling(name: str, kind: str) -> Job:
 COMMAND = "tests/cluster/test_command.py"
 CONDITIONAL = "tests/cluster/test_conditional_load.py"
 HINTS = "tests/cluster/test_hints.py"
+LISTS = "tests/cluster/test_redis_lists.py"
 SLOW = "tests/cluster/test_slow_nodes.py"
 MUTANTS = "tests/sim/test_mutants.py"
 RETURNING = "tests/cluster/test_returning.py"
@@ -105,6 +106,12 @@ JOBS = (
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
     Job("rate limiter", ("tests/cluster/test_rate_limiter.py",)),
+    Job("queue with its home killed", (
+        f"{LISTS}::test_every_job_reaches_one_worker_while_the_home_is_killed",
+    )),
+    Job("used queue", (
+        f"{LISTS}::test_a_used_queue_is_as_fast_as_a_new_one_and_leaves_nothing_behind",
+    )),
     Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_of_one_node",)),
     Job("sequence", (
         f"{CONDITIONAL}::test_no_number_is_given_twice_while_nodes_are_killed_in_turn",
