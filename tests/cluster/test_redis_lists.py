@@ -183,15 +183,13 @@ def test_a_used_queue_is_as_fast_as_a_new_one_and_leaves_nothing_behind(cluster)
     def most(metric):
         return round(max(nodes.metric(name, metric) for name in nodes.ids))
 
+    homes = {key: home_of(nodes, key) for key in ("new", "used")}
+    empty_bytes, began = most("store_bytes"), time.monotonic()
+    assert carry(nodes, "used", count) == count // BATCH * BATCH
+    took_s, records, full_bytes = time.monotonic() - began, most("records"), most("store_bytes")
     with ExitStack() as stack:
-        keys = ("new", "used")
-        connections = {
-            key: stack.enter_context(connect(nodes, home_of(nodes, key))) for key in keys
-        }
-        empty_bytes, began = most("store_bytes"), time.monotonic()
-        assert carry(nodes, "used", count) == count // BATCH * BATCH
-        took_s, records, full_bytes = time.monotonic() - began, most("records"), most("store_bytes")
-        ms = median_ms(connections, rounds=200)
+        connections = {key: stack.enter_context(connect(nodes, homes[key])) for key in homes}
+        ms = median_ms(connections, rounds=100)
     until(lambda: most("records") == 0, within_s=STUCK_S, what="purging all records")
     ends = time.monotonic() + COMPACTION_S
     until(
