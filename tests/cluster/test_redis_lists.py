@@ -28,9 +28,9 @@ BATCH = 100
 COMPACTION_S = 90
 GROWTH_BYTES = 2 << 20
 """A node does not compact in order to free a mebibyte or so."""
-QUICK_CLEANUP = """max_skew_ms = 1000
+QUICK_CLEANUP = """max_skew_ms = 5000
 cleanup_grace_ms = 1000
-exchange_interval_ms = 1000
+exchange_interval_ms = 3000
 exchange_grace_ms = 300
 """
 
@@ -156,7 +156,11 @@ def carry(nodes, key, count, lanes=4):
         return popped
 
     with ThreadPoolExecutor(lanes) as pool:
-        return sum(pool.map(lane, range(lanes)))
+        popped = sum(pool.map(lane, range(lanes)))
+    with connect(nodes, nodes.ids[0]) as redis:
+        while type(rest := redis("RPOP", key, BATCH)) is list:  # A pop above may have failed.
+            popped += len(rest)
+    return popped
 
 
 def median_ms(connections, rounds):

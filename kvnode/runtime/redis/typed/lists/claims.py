@@ -48,12 +48,21 @@ class Taken(NamedTuple):
 
 
 def replacing(
-    session: Session, key: bytes, name: bytes, version: int, value: bytes | None
+    session: Session,
+    key: bytes,
+    name: bytes,
+    version: int,
+    value: bytes | None,
+    *,
+    is_claim: bool = False,
 ) -> ConditionalCall:
-    """Return the request that replaces or deletes a member if it still has this version."""
+    """Return the request that replaces or deletes a member if it still has this version.
+
+    No plain write changes a claim other than by deleting it, so `is_claim` saves a round trip.
+    """
     request = ConditionalRequest(
         Action.DELETE if value is None else Action.PUT, Condition.VERSION, value or b"", version,
-        ttl_ms=0 if value is None else NEVER, is_raw=True,
+        ttl_ms=0 if value is None else NEVER, is_raw=True, is_exclusive=is_claim,
     )  # fmt: skip
     return ConditionalCall(session.keyspace, member_key(name), request, key)
 
@@ -70,6 +79,7 @@ def pop(
         CommandError: No claim is confirmed, and a request failed.
     """
     taken: list[Taken] = []
+    ends_ms = None
     try:
         while len(taken) < count and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
             if not (items := (yield from _reserve(home, is_right, count - len(taken)))):
@@ -80,6 +90,11 @@ def pop(
             taken += [each for each in results if isinstance(each, Taken)]
             if errors := [each for each in results if isinstance(each, CommandError)]:
                 raise max(errors, key=lambda error: error.code == "UNCERTAIN")
+            if None in results:  # Another home may be taking the same items, and always be first.
+                now_ms = home.host.wall_ms()
+                ends_ms = ends_ms or now_ms + home.host.limits.timeout_ms
+                if now_ms >= ends_ms:
+                    raise CommandError("other commands kept taking the items first", "TRYAGAIN")
     except CommandError:
         if not taken:
             raise
@@ -193,7 +208,7 @@ def list_release(session: Session, key: bytes, arguments: list[bytes]) -> Steps[
     with session.host.lists.use(session.keyspace, key) as memory:
         for start in range(0, len(claims), REQUESTS_PER_STEP):
             some = claims[start : start + REQUESTS_PER_STEP]
-            results = yield [replacing(session, key, *claim, None) for claim in some]
+            results = yield [replacing(session, key, *claim, None, is_claim=True) for claim in some]
             for (name, _), result in zip(some, results, strict=True):
                 if isinstance(result, Failure):
                     raise error_of(result)

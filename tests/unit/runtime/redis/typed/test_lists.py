@@ -9,6 +9,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.redis import list_entries, list_memory
+from kvnode.runtime.redis.commands import lists
 from kvnode.runtime.redis.list_entries import CLAIM_BYTES, FIRST, Claim, Destination
 from kvnode.runtime.redis.list_memory import ListMemories
 from kvnode.runtime.redis.replies import CommandError
@@ -200,6 +201,43 @@ def test_restored_claims_are_requeued_or_moved_unless_their_item_was_deleted():
         assert await redis("LRANGE", "other", 0, -1) == [b"moved"]
 
     on_a_node(test, pop_in_doubt_ms=100)
+
+
+def test_a_pop_that_keeps_losing_its_items_gives_up(monkeypatch):
+    async def test(site):
+        redis, host = site.connect(), site.redis.host
+        await redis("RPUSH", "k", *range(10))
+        claiming, limits = claims.claiming, host.limits
+
+        def lose(home, item, claim):
+            yield from claiming(home, item, claim._replace(command=COMMAND))
+            seen = yield from claiming(home, item, claim)
+            host.limits = replace(limits, timeout_ms=0)
+            return seen
+
+        with monkeypatch.context() as patch:
+            patch.setattr(claims, "claiming", lose)
+            assert (await redis("LPOP", "k")).text.startswith("TRYAGAIN")
+        host.limits = limits
+        assert await redis("LPOP", "k") == b"1"
+
+    on_a_node(test, pop_in_doubt_ms=HOUR_MS)
+
+
+def test_a_pop_takes_a_limited_number_of_items_and_bytes(monkeypatch):
+    monkeypatch.setattr(lists, "POP_ITEMS_MAX", 300)
+    monkeypatch.setattr(list_memory, "CLAIMS_REMEMBERED_MAX", 10)
+
+    async def test(site):
+        redis, items = site.connect(), [b"%d" % number for number in range(600)]
+        assert await redis("RPUSH", "k", *items) == 600
+        assert await redis("LPOP", "k", 1 << 62) == items[:300]
+        monkeypatch.setattr(claims, "POP_BYTES_MAX", 1)
+        rest = await redis("LPOP", "k", 300)
+        assert 0 < len(rest) < 300 and rest == items[300 : 300 + len(rest)]
+        assert len(await stored_names(site, b"k")) == 300 - len(rest)
+
+    on_a_node(test)
 
 
 def test_a_client_that_has_left_takes_nothing():
