@@ -58,7 +58,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 from kvnode.core.versions.paxos_note import Ballot
-from kvnode.core.versions.types.table import type_of
+from kvnode.core.versions.types.table import has_header, type_of
 
 _SLICE, _SLICE_BUSY = 512, 128
 """How many tombstone index entries one step of tombstone purging reads in total. The smaller number
@@ -84,6 +84,15 @@ def may_reap_convergent(is_nothing_kept: bool, is_supported: bool) -> bool:
     whether every member supports cleanup.
     """
     return is_nothing_kept and is_supported
+
+
+def needs_check(key: StorageKey, record: Record) -> bool:
+    """Return whether a typed key must be checked after this record has been purged.
+
+    After a member, the key may be empty. After the header, it may have a member that was added
+    through a replica which had missed the deletion.
+    """
+    return is_member(key) or has_header(record)
 
 
 class _Stretch(NamedTuple):
@@ -192,7 +201,7 @@ class Reaper(Service):
         self._is_busy = False
         self.reaped = self.reaped_counters = 0
         self.on_member_reaped: Callable[[StorageKey, int], None] = lambda *_: None
-        """Gets the key of a typed key's member that was reaped, and the wall-clock time in ms."""
+        """Gets the key of a member or a header that was reaped, and the wall-clock time in ms."""
 
     @property
     def tombstones(self) -> int:
@@ -479,7 +488,7 @@ class Reaper(Service):
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)
             self.reaped += 1
             self.reaped_counters += is_crdt
-            if is_member(key):
+            if needs_check(key, record):
                 self.on_member_reaped(key, self._wall_ms)
 
     def _leave_for(self, partition: Partition, name: bytes, blocker: ReapBlocker) -> None:

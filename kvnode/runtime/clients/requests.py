@@ -56,7 +56,7 @@ class Write(NamedTuple):
     generation: int = 0
     """If set, the write fails unless this is `Keyspace.generation` + 1."""
     is_restored: bool = False
-    """Whether the write comes from a backup, so that a member may have an old timestamp."""
+    """Whether a member may have an old timestamp, as one from a backup or a resumed move has."""
 
 
 class WriteResult(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from kvnode.core.users.rights import Role
 from kvnode.core.writes.put import Delete
@@ -138,8 +139,10 @@ def _touch(session: Session, key: bytes, expires_ms: int) -> Steps[int]:
     # The key is judged at a time before its new expiry, which may pass while the command runs.
     now_ms = min(session.host.wall_ms(), expires_ms - 1) if expires_ms else 0
     result = yield from execute(Write(session.keyspace, key, Touch(expires_ms)))
-    if result.number == TYPED_KEY and (yield from retire_if_empty(session, key, now_ms)):
-        return 0
+    # The expiry is stored by now, so a failure of this check must not be reported as a refusal.
+    with suppress(CommandError):
+        if result.number == TYPED_KEY and (yield from retire_if_empty(session, key, now_ms)):
+            return 0
     return int(result.number != NO_SUCH_KEY.number)
 
 

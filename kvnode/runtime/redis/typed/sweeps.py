@@ -74,6 +74,8 @@ def check(session: Session, key: bytes, cutoff_ms: int) -> Steps[None]:
     header = yield from _read_header(session, key)
     if 0 < header.expiry <= session.host.wall_ms():
         return  # The sweep decides.
+    if _has_no_sweep(header):
+        yield from _remove(session, key, header.cleared)
     corrected = yield from _corrected(session, key, header, cutoff_ms)
     if corrected == header and header.type_at(cutoff_ms) is KeyType.SORTED_SET:
         index = IndexCheck(session, key, header.watermark(cutoff_ms), _replicas(session))
@@ -81,6 +83,14 @@ def check(session: Session, key: bytes, cutoff_ms: int) -> Steps[None]:
             corrected = with_sweep_requested(session, header)
     if corrected != header:
         yield from execute(header_write(session, key, corrected))
+
+
+def _has_no_sweep(header: Header) -> bool:
+    """Return whether only a plain put or delete hides the key's members, if it has any.
+
+    Such a record is never swept, so the members would count again once it is purged.
+    """
+    return header.cleared > 0 and not header.created
 
 
 def _replicas(session: Session) -> int:

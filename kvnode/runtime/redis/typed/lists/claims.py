@@ -8,7 +8,8 @@ Invariants:
 - A claim holds its item, so the item is stored at every moment.
 - A move's claim is removed only after the destination has the item.
 - Every attempt of a move writes the same position with the same timestamp, so a repeated put loses
-  against the claim or the tombstone of whichever command has taken the copy.
+  against the claim or the tombstone of whichever command has taken the copy. Only a move that is
+  completed much later, and finds nothing at that position, takes a new timestamp.
 """
 
 from __future__ import annotations
@@ -248,15 +249,24 @@ def list_put(session: Session, key: bytes, arguments: list[bytes]) -> Steps[Repl
             (found,) = yield from home.open(home.key.reads([name]))
         except WrongType:
             return None  # The key was replaced after the move began, which removes the item too.
+        if is_long_ago(home, stamp) and not found.timestamp:
+            # The cleanup job may have raised the watermark since, although nobody deleted the key.
+            stamp = home.key.stamp
         if stamp <= home.key.watermark or found.timestamp > stamp:
             return None
-        write = home.key.writing(name, list_entries.stored(item), stamp)
+        # The watermark has just been checked, so an old timestamp need not be refused as late.
+        write = home.key.writing(name, list_entries.stored(item), stamp)._replace(is_restored=True)
         is_new = not found.timestamp and name not in memory.in_flight
         memory.is_suspect |= not is_new
         with home.adding([name] if is_new else [], is_pushed=True):
             yield from home.create()
             yield from execute(write)
     return None
+
+
+def is_long_ago(home: HomeList, stamp: int) -> bool:
+    """Return whether a move began so long ago that its destination may have been cleaned up."""
+    return ms_of_hlc(stamp) < home.key.now_ms - 2 * home.host.limits.max_skew_ms
 
 
 def destination_in(home: HomeList, key: bytes, is_right: bool) -> Steps[Destination]:
