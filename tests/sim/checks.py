@@ -62,11 +62,11 @@ from tests.sim.history import UNCERTAIN as UNCERTAIN
 from tests.sim.history import KeyHistory, is_seen_by
 from tests.sim.history import Read as Read
 from tests.sim.history import Write as Write
-from tests.sim.keys import is_conditional
+from tests.sim.keys import header_of, is_conditional, is_typed
 from tests.sim.slots import Slots
 from tests.sim.steps import Steps, hint_of, loser_of
 from tests.sim.stores import Held, Stores, WriteOutcomes
-from tests.sim.story import Answer, Broken, Removed, Stored, brief_key
+from tests.sim.story import Answer, Broken, Removed, Stored, TypedRecord, brief_key
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
@@ -102,6 +102,8 @@ class Watch:
         """When a node last started, and when a fault last damaged or destroyed a disk."""
         self.hinted: set[StorageKey] = set()
         """The keys for which a fallback node has ever stored a hint."""
+        self.fallback_read_us: dict[StorageKey, int] = {}
+        """When a fallback node was last asked for a typed key's header or one of its members."""
         self.excuses = Excuses()
         self.node_clock = FloorHistory(cluster)
         self.unproven_us: dict[int, int] = {}
@@ -255,6 +257,9 @@ class Watch:
             return False
         if family is Family.RECORDS:
             self.cleanup.on_write(node, key, data)
+        if is_typed(key) and family in (Family.RECORDS, Family.HINTS):
+            what = "store" if family is Family.RECORDS else "hint"
+            self._note(header_of(key), what, node, TypedRecord(key, data, family is Family.HINTS))
         if family is Family.RECORDS and data is not None:
             self._cluster.passing.on_stored(node, key)
         return True
@@ -297,6 +302,7 @@ class Watch:
                 self.steps.note_versions(message)  # a store sees only the last write of each turn
             if type(message) is ReplicaRead and message.is_fallback:
                 self.of(message.key).fallback_read_us = self._cluster.now_us
+                self.fallback_read_us[header_of(message.key)] = self._cluster.now_us
             if type(message) is not PutResult:
                 continue
             put = self._sent_on.get((target, message.id))

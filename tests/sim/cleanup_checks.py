@@ -110,6 +110,11 @@ class CleanupChecks:
         self._keys: dict[StorageKey, _History] = {}
         self._restored_us = -1
 
+    @property
+    def has_restored(self) -> bool:
+        """Whether a node's disk has been replaced by an old copy."""
+        return self._restored_us >= 0
+
     def track(self, key: StorageKey) -> None:
         """Apply these rules to a key."""
         self._keys.setdefault(key, _History())

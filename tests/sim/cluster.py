@@ -128,6 +128,8 @@ class Cluster:
         """The maximum latency of a disk read, or 0 if every record is cached."""
         self.supports_digests = False
         """Whether nodes support digest requests, which clients need for direct reads."""
+        self.serves_redis = False
+        """Whether members run their Redis front ends (tests/sim/redis_front.py)."""
         self.on_settling: Callable[[StorageKey], None] = lambda _: None
         """Called when a replica is asked to log the losing siblings of a key."""
         self.incarnations = 0
@@ -343,6 +345,12 @@ class Cluster:
             front = self._fronts[node] = Front(self, host)
         return front
 
+    def serve_redis(self) -> None:
+        """Run the members' Redis front ends from now on."""
+        self.serves_redis = True
+        for host in self.hosts.values():
+            host.serve_redis()
+
     def answer(self, node: NodeNumber, session: SessionId, results: list[Result]) -> None:
         """Hand the results of a turn to the node's clients."""
         front = self.front(node)
@@ -445,7 +453,8 @@ class Cluster:
         """Return whether the rules for single writes skip a key.
 
         Counters have their own rules (tests/sim/counters.py), and so have conditional keys
-        (tests/sim/conditional_checks.py) and dropped keyspaces (tests/sim/passing.py).
+        (tests/sim/conditional_checks.py), typed keys (tests/sim/typed_checks.py) and dropped
+        keyspaces (tests/sim/passing.py).
         """
         return has_own_rules(key) or self.is_dropped(key)
 

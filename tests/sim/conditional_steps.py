@@ -289,7 +289,8 @@ class ConditionalSteps:
 
     def _on_marks(self, node: NodeNumber, engine: Engine, name: bytes, promise: Ballot) -> None:
         is_enabled = self._cluster.topology.has_conditional_writes
-        if not self.calls_by_id and (is_enabled or promise != NO_BALLOT):
+        is_used = self.calls_by_id or self._cluster.serves_redis
+        if not is_used and (is_enabled or promise != NO_BALLOT):
             text = f"node {node} stores a promise, although there has been no conditional call"
             self._cluster.watch.fail("12-unused-is-idle", None, text)
         (stored,) = engine.multi_get(Family.META, (name,))

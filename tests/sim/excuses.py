@@ -39,6 +39,10 @@ class Excuse(StrEnum):
     LOST_DOT = "lost-dot"
     COUNTER_ROLLBACK = "counter-rollback"
     COUNTER_CLOCK_SKEW = "counter-clock-skew"
+    COUNT_RACES_DELETE = "count-races-delete"
+    TYPED_CLOCK_SKEW = "typed-clock-skew"
+    TYPED_ROLLBACK = "typed-rollback"
+    POP_IN_DOUBT = "pop-in-doubt"
 
 
 Granted = frozenset[Excuse]

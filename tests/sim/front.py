@@ -194,6 +194,9 @@ class Front:
 
     def on_page(self, session: SessionId, page: ListResult | Failure) -> None:
         """Check a page that the core has produced, and pass it to the waiting callback."""
+        if session not in self._pages:  # The executor has requested it.
+            self.service.answer_scan(session, page)
+            return
         request, began_us, then = self._pages.pop(session)
         if isinstance(page, Failure):
             then(None)

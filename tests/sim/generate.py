@@ -23,11 +23,14 @@ from tests.sim import knobs, mishaps
 from tests.sim.cleanup_plans import with_counter_cleanup
 from tests.sim.conditional_plans import with_conditional_calls
 from tests.sim.plan import ClientPlan, Fault, Operation, Plan
+from tests.sim.typed_plans import with_typed_keys
 
 CONDITIONAL_SEEDS = 10_000_000_000
 """The first seed whose plan consists mostly of conditional calls."""
 CLEANUP_SEEDS = 20_000_000_000
-"""The first seed whose plan deletes and cleans up counters instead. All higher seeds are such."""
+"""The first seed whose plan deletes and cleans up counters instead."""
+TYPED_SEEDS = 30_000_000_000
+"""The first seed whose plan consists of Redis commands on typed keys. All higher seeds are such."""
 _SECOND_US = 1_000_000
 _FIRST_US = 10_000
 _SAFETY_S = (2, 2, 3, 3, 5, 5, 8, 10, 15, 30)
@@ -147,6 +150,8 @@ def generate(
         drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
+    if seed >= TYPED_SEEDS:
+        return with_typed_keys(plan)
     if seed >= CLEANUP_SEEDS:
         return with_counter_cleanup(plan)
     return plan if seed < CONDITIONAL_SEEDS else with_conditional_calls(plan)
@@ -155,7 +160,8 @@ def generate(
 def seeds_from(first: int) -> Iterator[int]:
     """Yield the seeds from `first` on, with the seeds of the other kinds of plan in between.
 
-    A conditional plan follows every second seed, and a plan of counter cleanup every eighth.
+    A conditional plan follows every second seed. A plan of counter cleanup and a plan of typed keys
+    follow every eighth.
     """
     for number, seed in enumerate(itertools.count(first)):
         yield seed
@@ -163,6 +169,7 @@ def seeds_from(first: int) -> Iterator[int]:
             yield CONDITIONAL_SEEDS + seed
         if number % 8 == 7 and seed < CONDITIONAL_SEEDS:
             yield CLEANUP_SEEDS + seed
+            yield TYPED_SEEDS + seed
 
 
 def _setting(

@@ -33,6 +33,7 @@ from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, sca
 from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.disk import Disk, Image
 from tests.sim.network import Slot
+from tests.sim.redis_front import RedisFront
 from tests.sim.runtime import CheckedPump
 from tests.sim.story import Broken
 from tests.sim.transport import CheckedLinks, Transport
@@ -82,6 +83,8 @@ class Host:
         self.pump: CheckedPump | None = None
         self.links: CheckedLinks | None = None
         self.transport: Transport | None = None
+        self.redis: RedisFront | None = None
+        """The Redis front end of the current run, if the cluster serves that protocol."""
         self.restored: list[tuple[int, bool]] = []
         """The responses to restoring conflicts from a backup: (id, whether there was space)."""
         self._world = world
@@ -173,6 +176,8 @@ class Host:
         if self._frozen is not None:
             self._frozen.append((self.take, (transport, handler, *args)))
             return
+        if self.redis is not None:
+            self.redis.loop.enter()
         try:
             handler(*args)
         except StorageError as exc:
@@ -184,6 +189,8 @@ class Host:
         if self._frozen is not None:
             self._frozen.append((self._fire, (incarnation, act)))
             return
+        if self.redis is not None:
+            self.redis.loop.enter()
         try:
             act()
         except StorageError as exc:
@@ -236,6 +243,12 @@ class Host:
         for other in world.hosts.values():
             if other.transport is not None and self.is_member and other is not self:
                 other.transport.dial(self.number)
+        self.serve_redis()
+
+    def serve_redis(self) -> None:
+        """Start the Redis front end of a running member, if the cluster serves that protocol."""
+        if self._world.serves_redis and self.is_member and self.incarnation and not self.redis:
+            self.redis = RedisFront(self, self._world)
 
     def _on_followed(self) -> None:
         if self.identity is not None:
@@ -247,6 +260,7 @@ class Host:
         if self.links is not None and self.identity is not None:
             self.links.follow(self.identity.topology)
             self.transport.inbound.broadcast_topology()
+            self.serve_redis()  # The node may have joined the cluster.
         if self.identity is not None and self.identity.is_removed:
             self.later(0, lambda: self._end_removed(self._world.now_us))
 
@@ -363,6 +377,8 @@ class Host:
         assert self.transport is not None
         if world.now_us - self._paused_us > 1_000 * world.limits.silence_ms + _PULSE_US:
             self.transport.inbound.end_streams()
+            if self.redis is not None:
+                self.soon(self.redis.service.end_connections)
         for act, args in frozen:
             world.after(0, act, *args)
 
@@ -414,6 +430,9 @@ class Host:
         front = self._world.front(self.number) if self.is_member else None
         if front is not None:
             front.end_streams()
+        if self.redis is not None:
+            self.redis.service.end_connections()
+            front.service.turn_away()
 
     def _restart(self, incarnation: int) -> None:
         if self.incarnation is None and self._incarnations == incarnation:
@@ -426,6 +445,9 @@ class Host:
         self.disk.open_read_only()  # the checker reads the stores of stopped nodes
         if transport is not None:
             transport.close()
+        if self.redis is not None:
+            self.redis.end()
+            self.redis = None
 
     # ---- inspection ----------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 """The key syntax of plans and tests.
 
 "room/3" is key 3 in the collection "room". The first character of a key shows which rules apply to
-it: "#3" is a counter, "?3" is written only conditionally, and "~3" gets both conditional and plain
-writes.
+it: "#3" is a counter, "?3" is written only conditionally, "~3" gets both conditional and plain
+writes, and "&3" gets Redis commands.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 from functools import lru_cache
 
 from kvclient._base.key_names import Entry, Name
-from kvnode.core.keys import StorageKey, decode_key, encode_key
+from kvnode.core.keys import StorageKey, decode_key, encode_key, sort_part_at
+from kvproto.reserved import LEASE_KEY_MARK
 
 
 def name_of(key: bytes) -> Name:
@@ -40,6 +41,16 @@ def is_mixed(key: StorageKey) -> bool:
     return _marker_of(key) == b"~"
 
 
+def is_typed(key: StorageKey) -> bool:
+    """Return whether a key gets Redis commands, or is a member of such a key."""
+    return _marker_of(key) == b"&"
+
+
+def header_of(key: StorageKey) -> StorageKey:
+    """Return the storage key of the typed key to which a header or a member belongs."""
+    return StorageKey(key[: sort_part_at(key)])
+
+
 def has_own_rules(key: StorageKey) -> bool:
     """Return whether the rules for plain reads and writes do not apply to a key."""
     return bool(_marker_of(key))
@@ -48,4 +59,6 @@ def has_own_rules(key: StorageKey) -> bool:
 @lru_cache(maxsize=4_096)
 def _marker_of(key: StorageKey) -> bytes:
     _, *parts = decode_key(key)
-    return next((part[:1] for part in parts if part.startswith((b"#", b"?", b"~"))), b"")
+    if parts[0].startswith(LEASE_KEY_MARK):  # Only Redis commands take leases.
+        return b"&"
+    return next((part[:1] for part in parts if part.startswith((b"#", b"?", b"~", b"&"))), b"")

@@ -94,6 +94,9 @@ OTHERS: dict[str, Choices] = {
 - `world rivals`: clients write while conflicts are being resolved.
 """
 
+REDIS = "world redis"
+"""The knob that makes nodes run their Redis front ends."""
+
 LONG = frozenset(
     {
         "hint_age_ms", "settle_after_ms", "max_skew_ms", "core _LONG_REST_US", "world digests",
@@ -118,7 +121,7 @@ def check(knobs: Mapping[str, float]) -> None:
     A plan may also set other constants of the core, as conditional plans and saved plans do.
     """
     for name in knobs:
-        if name not in OTHERS and not _places(_constants(name.removeprefix("core "), 1)):
+        if name not in (*OTHERS, REDIS) and not _places(_constants(name.removeprefix("core "), 1)):
             raise ValueError(f"no knob {name!r}")
 
 

@@ -22,7 +22,8 @@ from itertools import repeat
 from tests.sim.bugs import MUTANTS
 from tests.sim.bugs.cleanup import CLEANUP_MUTANTS
 from tests.sim.bugs.conditional import CONDITIONAL_MUTANTS
-from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, generate
+from tests.sim.bugs.typed import TYPED_MUTANTS
+from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate
 from tests.sim.planted import Mutant, noted, planted
 from tests.sim.run import run
 
@@ -133,7 +134,7 @@ def _hunt_named(names: Sequence[str], seeds: Sequence[int]) -> list[Hunt]:
 
 
 def _named(name: str) -> Mutant:
-    return (MUTANTS | CONDITIONAL_MUTANTS | CLEANUP_MUTANTS)[name]
+    return (MUTANTS | CONDITIONAL_MUTANTS | CLEANUP_MUTANTS | TYPED_MUTANTS)[name]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -148,6 +149,7 @@ def _parser() -> argparse.ArgumentParser:
     for flag, family, subject in (
         ("--conditional", (CONDITIONAL_MUTANTS, CONDITIONAL_SEEDS), "conditional writes"),
         ("--cleanup", (CLEANUP_MUTANTS, CLEANUP_SEEDS), "counter cleanup"),
+        ("--typed", (TYPED_MUTANTS, TYPED_SEEDS), "the data types"),
     ):
         text = f"the mutants and plans of {subject}"
         parser.add_argument(flag, action="store_const", dest="family", const=family, help=text)

@@ -62,6 +62,8 @@ class Operation:
     timeout_ms: int = 5_000
     is_exclusive: bool = False
     """Whether a conditional call declares that its key gets no plain writes."""
+    commands: tuple[str, ...] = ()
+    """The Redis commands of a pipeline, each with spaces between its words."""
 
     @property
     def value(self) -> bytes:
@@ -180,8 +182,10 @@ def _compact(item: dict[str, Any], kind: type) -> dict[str, Any]:
     return {k: v for k, v in item.items() if v != usual[k] and v != {}}
 
 
-def _operation(*, beside: Iterable[str] = (), **data: Any) -> Operation:
-    return Operation(beside=tuple(beside), **data)
+def _operation(
+    *, beside: Iterable[str] = (), commands: Iterable[str] = (), **data: Any
+) -> Operation:
+    return Operation(beside=tuple(beside), commands=tuple(commands), **data)
 
 
 def _keyspace(data: dict[str, Any]) -> Keyspace:

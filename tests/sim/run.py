@@ -19,7 +19,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
 from kvnode.core.keys import Partition
@@ -30,6 +30,7 @@ from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.conditional_workloads import KINDS as CONDITIONAL_KINDS
+from tests.sim.event_loop import virtual_system
 from tests.sim.faults import Faults
 from tests.sim.handing_on import drain_a_voter
 from tests.sim.healing import describe_differences, end_well, let_end, wait_until
@@ -87,7 +88,8 @@ def run(plan: Plan) -> Verdict:
     """Run a plan."""
     verdict = Verdict(plan.seed)
     began = time.process_time()
-    with _quiet(), knobs.tuned(plan.knobs):
+    system = virtual_system() if knobs.REDIS in plan.knobs else nullcontext()
+    with _quiet(), knobs.tuned(plan.knobs), system:
         _run(plan, verdict)
     verdict.cpu_s = time.process_time() - began
     return verdict
@@ -147,6 +149,8 @@ class Running:
         self.world.turn_us = int(plan.knobs.get("world turn_us", 0))
         self.world.cold_us = int(plan.knobs.get("world cold_us", 0))
         self.world.supports_digests = "world digests" in plan.knobs
+        if knobs.REDIS in plan.knobs:
+            self.world.serve_redis()
         self._bounds = knobs.client_bounds(plan.knobs)
         self._set_up_links()
         self.clients = [
@@ -412,11 +416,15 @@ class Running:
             (item.keyspace, key.encode())
             for item in self.plan.operations
             for key in (item.key, *item.beside)
+            if not item.commands
         }
         keys = sorted(named)
         self.world.watch.conditional.check_histories()
         if self.workloads.cleanup.calls:  # Cleanup must end before two full reads can agree.
             self.workloads.cleanup.check_healed(end_well(self.world, ()))
+        if self.workloads.typed.histories:
+            end_well(self.world, ())
+            self.workloads.typed.check_healed()
         reader = end_well(self.world, keys)
         self.workloads.check_sets(reader)
         self.workloads.conditional.check_healed(reader)

@@ -39,6 +39,7 @@ from kvnode.core.versions.record import DamagedRecord, decode, is_metadata_only
 from kvnode.core.versions.types.counter import COUNTER, CounterState, WriterTotals
 from kvnode.core.writes.conditional import Conditional
 from kvnode.core.writes.put import Delete
+from kvproto.typed_keys import MEMBER_MARK
 
 KEPT = 800
 """The number of events kept per key. For a longer failure, shrink the plan instead."""
@@ -173,10 +174,27 @@ class Answer:
 _ANSWERS = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
 
 
+@dataclass(frozen=True, slots=True)
+class TypedRecord:
+    """The header or a member of a typed key, as a node stores it. None means that it is removed."""
+
+    key: StorageKey
+    data: bytes | None
+    is_hint: bool
+
+    def brief(self) -> str:
+        """Format the member's name and the record."""
+        name = decode_key(self.key).sort_part.removeprefix(MEMBER_MARK)
+        label = f"member {name[:1].decode()}{name[1:].hex()[-6:]}" if name else "key"
+        if self.data is None or self.is_hint:
+            return f"{label}: {'removed' if self.data is None else 'kept'}"
+        return f"{label}: {_held(self.key, self.data)}"
+
+
 def brief(fact: object) -> str:
     """Format one detail of an event. Messages are summarised without their raw bytes."""
     match fact:
-        case Stored() | Removed() | Answer():
+        case Stored() | Removed() | Answer() | TypedRecord():
             return fact.brief()
         case ClientWrite(operation=Conditional(request=request)):
             which = "first attempt" if request.is_first else "retry"
@@ -220,7 +238,9 @@ def brief_version(version: Version) -> str:
     """Format a version's dot, value, timestamp and expiry."""
     value = "deleted" if version.is_tombstone else brief_value(version.value)
     if version.type_tag == COUNTER.tag:
-        value = _brief_counter(COUNTER.decode(version.value)) + " closed" * version.is_tombstone
+        state = COUNTER.decode(version.value)
+        value = _brief_counter(state) + " closed" * version.is_tombstone
+        value += "" if state.header is None else f" with {state.header}"
     expires = f" until {version.expires_ms}" if version.expires_ms else ""
     how = " explicitly" if version.is_explicit else ""
     if is_proposal(version.extension):

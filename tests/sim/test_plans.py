@@ -11,13 +11,14 @@ from kvnode.core.ring.topology import Durability
 from tests.sim import knobs
 from tests.sim.cleanup_workloads import KINDS as CLEANUP_KINDS
 from tests.sim.conditional_workloads import KINDS
-from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, generate, seeds_from
+from tests.sim.generate import CLEANUP_SEEDS, CONDITIONAL_SEEDS, TYPED_SEEDS, generate, seeds_from
 from tests.sim.plan import Plan
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3), CLEANUP_SEEDS]
+    "seed",
+    [*range(20), *range(CONDITIONAL_SEEDS, CONDITIONAL_SEEDS + 3), CLEANUP_SEEDS, TYPED_SEEDS],
 )
 def test_plan_survives_a_json_round_trip(seed: int) -> None:
     plan = generate(seed)
@@ -96,8 +97,8 @@ def test_conditional_calls_and_counter_cleanup_have_their_own_seeds() -> None:
     assert (kinds(1) | kinds(CONDITIONAL_SEEDS)).isdisjoint(CLEANUP_KINDS)
 
 
-def test_long_run_includes_plans_of_conditional_calls_and_counter_cleanup() -> None:
+def test_long_run_includes_every_kind_of_plan() -> None:
     high = CONDITIONAL_SEEDS
     assert [*islice(seeds_from(7), 6)] == [7, 8, high + 8, 9, 10, high + 10]
-    assert [*islice(seeds_from(7), 13)][-3:] == [14, high + 14, CLEANUP_SEEDS + 14]
+    assert [*islice(seeds_from(7), 14)][-3:] == [high + 14, CLEANUP_SEEDS + 14, TYPED_SEEDS + 14]
     assert [*islice(seeds_from(high), 3)] == [high, high + 1, high + 2]

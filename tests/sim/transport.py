@@ -31,6 +31,7 @@ from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.core.writes.conditional import Conditional
+from kvnode.runtime.peers.calls import NO_RESPONSE
 from kvnode.runtime.peers.codec import BadFrame, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.inbound import Handshake, InboundLink, InboundLinks
@@ -122,7 +123,10 @@ class SendQueue:
 
     def force_frame(self) -> None:
         """Send a frame without messages."""
-        self._stream.dialled_by.send_frame(self._stream, 0, self._link.encode([]))
+        stream, link = self._stream, self._link
+        # Calls to a key's home use the bulk stream, and rely on TCP to arrive at most once.
+        has_calls = link.is_bulk and stream.dialled_by.host.redis is not None
+        stream.dialled_by.send_frame(stream, 2 * has_calls, link.encode([]), is_once=has_calls)
 
     def poll(self) -> None:
         """Do nothing, because nothing is ever queued."""
@@ -156,10 +160,23 @@ class CheckedInbound(InboundLinks):
 
     def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
         pump = _PumpView(host.pump, self._submit)
-        super().__init__(identity, wire.codec, pump, world.limits)
+        super().__init__(
+            identity,
+            wire.codec,
+            pump,
+            world.limits,
+            on_call=self._pass_call,
+            on_notice=lambda *notice: host.redis and host.redis.service.on_notice(*notice),
+        )
         self._host = host
         self._world = world
         self._frame_epoch = 0
+
+    def _pass_call(self, request: bytes, respond: Callable[[bytes], None]) -> None:
+        if self._host.redis is None:  # It runs from a copy of a member's data directory.
+            respond(NO_RESPONSE)
+        else:
+            self._host.redis.service.on_call(request, respond)
 
     def _take_requests(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         self._frame_epoch = frame.epoch
@@ -458,7 +475,9 @@ class Transport:
     ) -> None:
         """Encode an accepted link's replies or heartbeat, and send them on its stream."""
         stream = accepted.stream
-        if not messages:
+        if not messages and is_bulk and self.host.redis is not None:
+            self.send_frame(stream, 3, encode(()))
+        elif not messages:
             there = stream.dialled_by
             handler = there.on_echo_frame if accepted.links[0].echo else there.on_reply_frame
             self._transmit(stream, 1, handler, stream, encode(()))

@@ -11,7 +11,8 @@
 - put_many, get_many: several keys in one call.
 
 The conditional kinds are in tests/sim/conditional_workloads.py, and those for counters that are
-cleaned up are in tests/sim/cleanup_workloads.py.
+cleaned up are in tests/sim/cleanup_workloads.py. Redis commands are in
+tests/sim/typed_workloads.py.
 
 No two operations write the same value. An operation that begins with a read ends if that read
 fails. tests/sim/generate.py chooses the operations and their times.
@@ -39,6 +40,8 @@ from tests.sim.keys import storage_key
 from tests.sim.listing import Listing
 from tests.sim.plan import Operation
 from tests.sim.touching import touch
+from tests.sim.typed_workloads import KINDS as TYPED_KINDS
+from tests.sim.typed_workloads import TypedWorkloads
 
 _BETWEEN = b","
 
@@ -57,6 +60,7 @@ class Workloads:
         self.counters = Counters(world)
         self.conditional = ConditionalWorkloads(world, clients)
         self.cleanup = CleanupWorkloads(world, clients)
+        self.typed = TypedWorkloads(world)
         self._last_read: dict[tuple[int, str, str], Read] = {}
 
     def begin(self, item: Operation) -> None:
@@ -65,19 +69,21 @@ class Workloads:
             self.conditional.begin(item)
         elif item.kind in CLEANUP_KINDS:
             self.cleanup.begin(item)
+        elif item.kind in TYPED_KINDS:
+            self.typed.begin(item)
         else:
             KINDS[item.kind](self, item)
 
     def are_over(self) -> bool:
         """Return whether every call has completed."""
-        if self.conditional.running or not self.cleanup.are_over():
+        if self.conditional.running or not (self.cleanup.are_over() and self.typed.are_over()):
             return False
         return all(call.outcome is not None for _, call in self.calls)
 
     def outcomes(self) -> Counter[str]:
         """Return the number of calls by kind and outcome."""
         plain = Counter(f"{item.kind} {call.outcome or 'unfinished'}" for item, call in self.calls)
-        return plain + self.conditional.outcomes + self.cleanup.outcomes()
+        return plain + self.conditional.outcomes + self.cleanup.outcomes() + self.typed.outcomes()
 
     def check_sets(self, reader: Client) -> None:
         """Assert that a healed cluster has every acknowledged set element and increment.
