@@ -208,7 +208,7 @@ class TypedWorkloads:
     def _contents(self, history: TypedHistory) -> dict[str, Any]:
         """Read a key as each type that it may have, and return the replies that are not empty."""
         replies = {label: self.ask(whole_read(label, history.key)) for label in _types(history)}
-        if history.named("SET", "INCR"):
+        if history.named("SET", "INCR") and not replies.get("hll"):  # GET reads that type too.
             replies["string"] = self.ask(f"GET {history.key}")
         return {label: reply for label, reply in replies.items() if reply}
 
