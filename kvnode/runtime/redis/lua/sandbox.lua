@@ -195,6 +195,7 @@ local function new_environment(keys, arguments)
   read_only = {}
   local globals = setmetatable({ KEYS = keys, ARGV = arguments }, { __index = functions })
   for name, library in pairs(libraries) do globals[name] = view_of(library) end
+  globals.server = globals.redis -- Valkey's name for it.
   globals._G = view_of(globals)
   return globals._G
 end

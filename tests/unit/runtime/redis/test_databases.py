@@ -45,6 +45,7 @@ def test_failed_select_keeps_the_database():
         await db("SET", "a", "0")
         for number in (16, -1):
             assert (await db("SELECT", number)).text == "ERR DB index is out of range"
+        assert (await db("SELECT", 1 << 31)).text.startswith("ERR value is out of range")
         assert "no keyspace is named" in (await db("SELECT", b"nope\xff")).text
         user = as_user(site, Right(Role.WRITE), Right(Role.READ))
         assert (await user("SELECT", 1)).text.startswith("NOPERM ada may not create keyspace db1")
