@@ -28,6 +28,7 @@ SCRIPT_PAGES = [
     "from-redis-or-cassandra.md",
     "client.md",
     "redis.md",
+    "redis-scripts.md",
     "other-languages.md",
     "chaos.md",
 ]

@@ -88,7 +88,7 @@ def counted_keys(at: int, *, with_first: bool = False) -> Keys:
     """Return the keys that follow their number at position `at`, and perhaps the first argument."""
 
     def find(arguments: list[bytes]) -> list[bytes]:
-        count = max(0, integer_or_none(arguments[at]) or 0)
+        count = max(0, integer_or_none(arguments[at]) or 0) if at < len(arguments) else 0
         return arguments[1 : 1 + with_first] + arguments[at + 1 : at + 1 + count]
 
     return Keys(1, 1, 1, find) if with_first else Keys(find=find)

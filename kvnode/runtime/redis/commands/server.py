@@ -129,12 +129,13 @@ def _clients(session: Session) -> Mapping[str, object]:
     }
 
 
-def _memory(_: Session) -> Mapping[str, object]:
+def _memory(session: Session) -> Mapping[str, object]:
     used = memory_bytes()
     return {
         "used_memory": used,
         "used_memory_human": f"{used / (1 << 20):.2f}M",
         "used_memory_rss": used,
+        "number_of_cached_scripts": len(session.host.scripts),
         "maxmemory": 0,
         "maxmemory_policy": "noeviction",
     }

@@ -156,6 +156,7 @@ function functions.unpack(list, first, last)
   if type(list) ~= "table" then
     error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2)
   end
+  if first == nil and last == nil then return unpack(list) end
   first, last = (first or 1) + 0, (last or #list) + 0
   if first > last then return end
   if not (last - first < UNPACK_MAX and first > -2 ^ 31 and last < 2 ^ 31) then

@@ -9,24 +9,32 @@ from __future__ import annotations
 import _thread
 import os
 import resource
+import signal
 import sys
 import time
 
 _LIBRARIES = ("bit", "cjson", "resp")
+_NICENESS = 10
+"""Busy scripts must leave the processor to the node."""
 _OUT_OF_MEMORY = 3
 """The exit status after an allocation has failed. sandbox.lua uses it too."""
 
 
 def main() -> None:
     """Serve the node on standard input and output, until it closes them."""
+    for number in (signal.SIGINT, signal.SIGTERM):  # A node that is stopping finishes its scripts.
+        signal.signal(number, signal.SIG_IGN)
     sys.path.append(sys.argv[1])
     from lupa import lua51  # noqa: PLC0415 (only now can it be found)
 
     runtime = lua51.LuaRuntime(
         encoding=None, register_eval=False, register_builtins=False, max_memory=int(sys.argv[2])
     )
-    serve, *libraries = (runtime.compile(_source(name)) for name in ("sandbox", *_LIBRARIES))
+    serve, *libraries = (
+        runtime.compile(_source(name), name=f"={name}") for name in ("sandbox", *_LIBRARIES)
+    )
     _thread.start_new_thread(_exit_with, (int(sys.argv[3]),))
+    os.nice(_NICENESS)
     # Even code that has escaped from Lua can then open no file or socket, and start no process.
     for name in ("RLIMIT_CORE", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC"):
         resource.setrlimit(getattr(resource, name), (0, 0))

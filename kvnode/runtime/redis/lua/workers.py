@@ -81,7 +81,7 @@ class Worker:
                 self._process = subprocess.Popen(
                     [sys.executable, "-I", "-S", *map(str, arguments)],
                     stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.DEVNULL,
-                    cwd="/", env=_loader_environment(), start_new_session=True,
+                    cwd="/", env=_loader_environment(),
                 )  # fmt: skip
             except OSError:
                 self._socket.close()

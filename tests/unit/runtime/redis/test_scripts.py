@@ -27,7 +27,8 @@ def test_values_are_converted_as_redis_converts_them():
         "return {redis.call('echo', 1e15), redis.call('echo', 0.1)}": [b"1" + 15 * b"0", b"0.1"],
         "redis.setresp(3) return type(redis.call('get', 'none'))": b"nil",
         "redis.setresp(3) redis.call('sadd', 's', 'm') return redis.call('smembers', 's').set.m": 1,
-        "return redis.sha1hex('abc')": hashlib.sha1(b"abc").hexdigest().encode(),
+        "local t = {} for i = 1, 7999 do t[i] = 'k' end return redis.call('exists', unpack(t))": 0,
+        "return server.sha1hex('abc')": hashlib.sha1(b"abc").hexdigest().encode(),
         "redis.log(redis.LOG_NOTICE, 'x', 1) return redis.replicate_commands()": 1,
         "return {bit.band(12, 10), bit.bor(1, 2, 4), bit.bxor(-1, 1), bit.rol(1, 31)}": [
             8, 7, -2, -(2**31),
