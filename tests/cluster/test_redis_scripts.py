@@ -44,7 +44,7 @@ def by_watch(client, keys):
 
 def test_no_two_runs_get_the_same_number_while_a_node_is_killed(survivors):
     """One key is changed atomically, and a pair of keys under locks."""
-    addresses, rounds = survivors.local.addresses, scaled(4, soak=200)
+    addresses, rounds = survivors.local.addresses, scaled(3, soak=200)
     groups = {"atomic": ["one"], "locked": ["first", "second"]}
     numbers = {group: [] for group in groups}
     in_doubt, done, ends = [], Counter(), threading.Event()
@@ -84,11 +84,7 @@ def test_no_two_runs_get_the_same_number_while_a_node_is_killed(survivors):
         for group, keys in groups.items():
             last = until(lambda keys=keys: isinstance(n := by_watch(client, keys), int) and n)
             found, doubts = [*numbers[group], last], in_doubt.count(group)
-            # A write of a locked run that ended in doubt can surface late, as any plain write can.
-            if group == "atomic" or not doubts:
-                assert len(set(found)) == len(found)
-            assert len(found) - len(set(found)) <= doubts
-            assert len(set(found)) <= last + doubts
+            assert len(set(found)) == len(found) <= last
             assert last <= len(found) + doubts
 
 

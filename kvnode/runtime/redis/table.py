@@ -128,8 +128,8 @@ class Command:
 
     @property
     def group(self) -> str:
-        """The name of the module that defines the command, such as "strings"."""
-        return self.handler.__module__.rpartition(".")[2]
+        """The name of the module or package that defines the command, such as "strings"."""
+        return self.handler.__module__.rpartition(".commands.")[2].partition(".")[0]
 
 
 COMMANDS: Final[dict[bytes, Command]] = {}

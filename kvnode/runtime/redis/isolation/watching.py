@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -75,10 +76,8 @@ def run_watched(
 
     watched = [Name(*each) for each in watch.states]
     if _is_on_one_key(session, watched, [*commands, *(list(each) for _, each in watch.reads)]):
-        try:
+        with suppress(NeedsLocks):  # The attempt has had no effect, and locks follow.
             return (yield from run_atomically(session, watched[0].key, run))
-        except NeedsLocks:
-            pass
     names = watched + written_keys(session, commands)
     return (yield from run_locked(session, names, partial(run, session)))
 

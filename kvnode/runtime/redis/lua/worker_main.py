@@ -25,7 +25,7 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # A node that is stopping finishes its scripts.
         signal.signal(number, signal.SIG_IGN)
     sys.path.append(sys.argv[1])
-    from lupa import lua51  # noqa: PLC0415 (only now can it be found)
+    from lupa import lua51  # type: ignore[import-untyped]  # noqa: PLC0415 (needs the path)
 
     runtime = lua51.LuaRuntime(
         encoding=None, register_eval=False, register_builtins=False, max_memory=int(sys.argv[2])

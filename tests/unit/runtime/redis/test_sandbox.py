@@ -142,6 +142,17 @@ def test_memory_and_depth_are_limited():
     on_a_node(test, script_bytes=4 << 20, **PATIENT)
 
 
+def test_a_pattern_that_can_crash_the_interpreter_fails_only_its_script():
+    async def test(site):
+        redis = site.connect()
+        deep = "return string.find(string.rep('a', 1e6), string.rep('a?', 1e6))"
+        reply = await redis("EVAL", deep, 0)
+        assert fails(reply, "interpreter ended") or reply == 1  # It depends on the stack's size.
+        assert await redis("EVAL", "return 1", 0) == 1
+
+    on_a_node(test, **PATIENT)
+
+
 def test_scripts_wait_for_a_worker_and_one_user_cannot_take_them_all(monkeypatch):
     monkeypatch.setattr(workers, "IDLE_S", 0.01)
 

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 
+from kvnode.runtime.redis.commands import scripts
 from kvnode.runtime.redis.lua import cache
 from tests.support.resp import Error
 from tests.unit.runtime.redis.builders import on_a_node
@@ -163,6 +164,19 @@ def test_a_locked_script_can_rewrite_a_counter_and_its_select_is_its_own():
         script += "return redis.call('set', KEYS[2], old)"
         assert await redis("EVAL", script, 2, "a", "b") == b"OK"
         assert await redis.pipeline("GET b", "SELECT 1", "GET b") == [None, b"OK", b"1"]
+
+    on_a_node(test, **PATIENT)
+
+
+def test_a_script_neither_blocks_nor_costs_a_worker_when_it_turns_out_to_need_locks(monkeypatch):
+    monkeypatch.setattr(scripts, "_UNWIND_S", 120)
+
+    async def test(site):
+        redis, workers = site.connect(), site.redis.host.workers
+        await redis("EVAL", "return 1", 0)
+        before = list(workers._idle)
+        assert await redis("EVAL", "return redis.call('blpop', KEYS[1], 0)", 1, "k") is None
+        assert workers._idle == before
 
     on_a_node(test, **PATIENT)
 

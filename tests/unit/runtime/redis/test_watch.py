@@ -29,6 +29,16 @@ CHANGES = [
     (["SADD k a"], ["SCARD k"], ["SADD k b", "SREM k a"], True),
     (["SADD k a"], ["SCARD k", "SADD k b", "SREM k a"], [], False),
     (["SADD k a", "SREM k a"], ["SCARD k"], [], True),
+    (["HSET k a 1 b 1"], ["HGET k a"], ["HSET k a 2"], False),
+    (["HSET k a 1 b 1"], ["HGET k a"], ["HSET k b 2"], True),
+    (["HSET k a 1 b 1"], [], ["HINCRBY k b 1"], False),
+    (["HSET k a 1 b 1"], ["HRANDFIELD k"], [], True),
+    (["RPUSH k a b"], ["LLEN k", "LRANGE k 0 -1"], [], True),
+    (["RPUSH k a b"], [], ["LPOP k"], False),
+    (["RPUSH k a b"], [], ["RPUSH k c"], False),
+    (["ZADD k 1 a"], [], ["ZADD k 2 a"], False),
+    (["XADD k * a 1"], [], ["XADD k * a 1"], False),
+    (["PFADD k a"], [], ["PFADD k b"], False),
 ]
 
 
