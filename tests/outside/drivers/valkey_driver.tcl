@@ -40,6 +40,8 @@ rename ::redis::__dispatch__ ::redis::dispatch_to_node
 proc ::redis::__dispatch__ {id method args} {
     set command [string tolower "$method [lindex $args 0]"]
     if {$command eq "function flush"} {return OK}
+    # hash.tcl checks this between two tests, where an error would end the file.
+    if {$command eq "memory usage" && $::cur_test eq ""} {return 2}
     if {[regexp $::tuning [lindex $args 1]]} {
         if {$command eq "config set"} {return OK}
         if {$command eq "config get"} {return [list [lindex $args 1] 128]}

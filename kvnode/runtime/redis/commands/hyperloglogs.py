@@ -4,7 +4,7 @@ A HyperLogLog moves between Redis and kvnode, and into an export, as a string in
 
 - GET of a HyperLogLog returns that string.
 - SET of that string is enough to load it. As in Redis, the PF commands accept it as a HyperLogLog.
-  The first PFADD or PFMERGE that raises a register turns it into a typed key, with the same TTL.
+  A PFMERGE, or a PFADD that raises a register, turns it into a typed key with the same TTL.
 """
 
 from __future__ import annotations
