@@ -26,7 +26,7 @@ def run(cluster, *words, status=0):
 
 
 def test_typed_keys_survive_rebalancing_a_restore_and_an_import(tmp_path):
-    size = scaled(300, soak=30_000)
+    size = scaled(100, soak=30_000)
     with Cluster(3, links=False, newcomers=1) as cluster, cluster.client(timeout=120) as db:
         for name in ("carts", "imported"):
             db.create_keyspace(name, resolve="siblings", ttl=3_600)

@@ -1,5 +1,6 @@
 """Backs typed keys up from a node in the test's process, and restores them into another."""
 
+import itertools
 import random
 
 import pytest
@@ -22,6 +23,7 @@ from kvnode.runtime.clients.requests import ScanRequest
 from kvnode.runtime.clients.restores import check_typed_writes, restored_writes
 from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.clock import wall_ms
+from kvnode.runtime.redis.list_entries import Claim, Destination
 from kvnode.runtime.redis.steps import sleep
 from kvnode.runtime.redis.typed.sweeps import check, sweep
 from kvproto import kv_pb2
@@ -251,3 +253,36 @@ def test_a_sorted_set_is_restored_with_an_index_that_matches_its_members(tmp_pat
     records = []
     on_a_node(test)
     on_a_node(check_restored)
+
+
+def test_forged_members_can_break_only_their_own_key():
+    last = (1 << 64) - 1
+    moves = [Destination(b"to", b"l1", last), Destination(b"\0kvnode.part\0", b"", 0)]
+    values = [b"", b"\xff" * 9, *(Claim(bytes(12), b"item", last, to).encoded() for to in moves)]
+    commands = {
+        KeyType.HASH: ["HGETALL k", "HINCRBY k f 1"],
+        KeyType.SORTED_SET: ["ZRANGE k 0 -1", "ZPOPMIN k", "ZADD k 1 a"],
+        KeyType.LIST: ["LRANGE k 0 -1", "RPUSH k a", "LPOP k 9"],
+        KeyType.STREAM: ["XRANGE k - +", "XADD k * a b"],
+        KeyType.HYPERLOGLOG: ["PFCOUNT k", "PFADD k a"],
+    }
+
+    async def test(site):
+        redis = site.connect()
+        for (key_type, lines), value in itertools.product(commands.items(), values):
+            key, letter = b"k%d" % len(used), key_type.letter
+            used.append(key)
+            member = saved.packed([saved.SavedVersion(HOUR_AGO, bytes(16), 0, False, value)])
+            names = [letter, letter + b"\0", letter + b"\xff" * 30, b"i", b"j"]
+            records = [SavedRecord(key, MEMBER_MARK + name, member) for name in names]
+            header = saved.packed_header(Header(created=HOUR_AGO, key_type=key_type))
+            await Store(site).restore([*records, SavedRecord(b"", key, header)])
+            for line in lines:
+                await redis(*(key if word == "k" else word for word in line.split()))
+            await redis("DEL", key)
+            assert await redis.pipeline(("SADD", key, "a"), ("SMEMBERS", key)) == [1, [b"a"]]
+        assert site.redis.host.clock.last < timestamp(wall_ms() + 1_000)
+        site.alarms.clear()  # A command that cannot parse a member fails with an alarm.
+
+    used = []
+    on_a_node(test)
