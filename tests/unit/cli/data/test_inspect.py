@@ -12,10 +12,13 @@ from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, make_version
+from kvnode.core.versions.types.counter import COUNTER, CounterBase, CounterState
+from kvnode.core.versions.types.header import Header
 from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
+from kvproto.typed_keys import KeyType
 from tests.unit.cli.conftest import Run
 from tests.unit.core.builders import cart, generations_of_carts
 from tests.unit.core.builders import record as core_record
@@ -39,6 +42,13 @@ def disk(cluster: LocalCluster) -> Path:
     batch = WriteBatch()
     batch.put(Family.RECORDS, KEY, record())
     batch.put(Family.RECORDS, encode_key("default", b"damaged"), record())
+    for name, base in ((b"tags", None), (b"deleted", CounterBase(STAMP + 1, bytes(16), None))):
+        state = CounterState(base, header=Header(created=STAMP, key_type=KeyType.SORTED_SET))
+        key, value = encode_key("default", name), COUNTER.encode(state)
+        version = make_version(
+            key, dot=DOT, timestamp=STAMP, write_id=bytes(16), value=value, type_tag=COUNTER.tag
+        )
+        batch.put(Family.RECORDS, key, encode(key, Record(Context({0xA: 3}), (version,), ())))
     engine.write(batch)
     engine.flush()
     engine.close()
@@ -58,6 +68,12 @@ def test_inspect_prints_the_stored_record(run: Run, disk: Path) -> None:
         "version\twritten\texpires\tkind\tvotes of\tvalue",
         "000000000000000a:3\t2023-11-14 22:13:20.000Z\tnever\tvalue, 4 B\tn2\tada\\x1b",
     ]
+
+
+def test_inspect_shows_the_type_of_a_typed_key_instead_of_its_bytes(run: Run, disk: Path) -> None:
+    for key, kind in (("tags", "  sorted set  "), ("deleted", "deleted or emptied sorted set")):
+        status, out, _ = run("inspect", "n1", key, "--data", disk)
+        assert status == 0 and kind in out and "\\x" not in out, out
 
 
 def test_inspect_fails_for_a_missing_key(run: Run, disk: Path) -> None:

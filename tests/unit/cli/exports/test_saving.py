@@ -24,6 +24,8 @@ class Values(dict[bytes, bytes]):
     async def get_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
         if key == b"p/bad":
             raise kvclient.CorruptData("damaged")
+        if key.startswith(b"p/typed"):
+            raise kvclient.WrongType("the key holds a set")
         return None if key == b"p/gone" else self._pieces(self[key])
 
     async def _pieces(self, value: bytes) -> AsyncIterator[bytes]:
@@ -80,3 +82,11 @@ def test_a_link_is_followed_only_within_the_folder_and_a_mode_is_kept(tmp_path):
     assert (folder / "secret").stat().st_mode & 0o777 == 0o600
     assert list(tmp_path.iterdir()) == [folder]
     assert tally.count("failed") == 2
+
+
+def test_typed_keys_are_skipped_and_are_not_failures(tmp_path: Path) -> None:
+    values = {b"p/typed/%d" % at: b"" for at in range(200)} | {b"p/a": b"1"}
+
+    tally = saved(values, tmp_path)
+
+    assert (tally.problems, [path.name for path in tmp_path.iterdir()]) == ({}, ["a"])
