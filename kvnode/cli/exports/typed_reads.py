@@ -27,26 +27,27 @@ class _Page(NamedTuple):
 
     key: bytes
     key_type: KeyType
-    count: int
+    size: int
     start: Any = None
     """The cursor, index or id at which the page begins. None is the start of the key."""
 
     @property
     def command(self) -> tuple[Any, ...]:
         """The Redis command that returns the page."""
-        key, key_type, count, start = self
+        key, key_type, size, start = self
         if key_type in _SCANS:
-            return _SCANS[key_type], key, start or 0, "COUNT", count
+            return _SCANS[key_type], key, start or 0, "COUNT", size
         if key_type is KeyType.LIST:
-            return "LRANGE", key, start or 0, (start or 0) + count - 1
+            return "LRANGE", key, start or 0, (start or 0) + size - 1
         if key_type is KeyType.STREAM:
-            return "XRANGE", key, start or "-", "+", "COUNT", count
+            return "XRANGE", key, start or "-", "+", "COUNT", size
         return "GET", key  # A HyperLogLog is returned in the format of Redis.
 
     def parse(self, reply: Any, expires_ms: int) -> tuple[list[Row], _Page | None]:
         """Return the rows in the command's reply, and the next page if there is one."""
-        key, key_type, count, start = self
+        key, key_type, size, start = self
         members: Iterable[tuple[bytes, bytes, bytes]]
+        following: int | bytes | None
         if key_type in _SCANS:
             cursor, words = reply
             is_set, following = key_type is KeyType.SET, int(cursor)
@@ -54,10 +55,10 @@ class _Page(NamedTuple):
             members = ((member, value, b"") for member, value in pairs)
         elif key_type is KeyType.LIST:
             members = ((item, b"", b"") for item in reply)
-            following = (start or 0) + count if len(reply) == count else None
+            following = (start or 0) + size if len(reply) == size else None
         elif key_type is KeyType.STREAM:
             members = ((*pair, entry) for entry, words in reply for pair in _pairs(words))
-            following = b"(" + reply[-1][0] if len(reply) == count else None
+            following = b"(" + reply[-1][0] if len(reply) == size else None
         else:
             members, following = [(b"", reply, b"")] if reply else [], None
         rows = [
@@ -106,13 +107,12 @@ def _rows_of_key(
         (expiry,) = keyspace.run_commands([("PEXPIRETIME", first.key)], timeout=timeout_s)
     if expiry == -2:
         return  # The key has no members, or was deleted after the scan.
-    page: _Page | None = first
     if isinstance(reply, kvclient.KVError):
         first, reply = _fetch(keyspace, first, timeout_s)
     rows, page = first.parse(reply, max(0, expiry))
     yield from rows
-    if page is not None and page.key_type is KeyType.LIST and page.count == _PAGE_MEMBERS:
-        page = page._replace(count=_LIST_PAGE_ITEMS)
+    if page is not None and page.key_type is KeyType.LIST and page.size == _PAGE_MEMBERS:
+        page = page._replace(size=_LIST_PAGE_ITEMS)
     while page is not None:
         page, reply = _fetch(keyspace, page, timeout_s)
         rows, page = page.parse(reply, max(0, expiry))
@@ -125,9 +125,9 @@ def _fetch(keyspace: kvclient.Keyspace, page: _Page, timeout_s: float) -> tuple[
         try:
             return page, keyspace.run_commands([page.command], timeout=timeout_s)[0]
         except kvclient.InvalidRequest as error:
-            if page.count == 1 or isinstance(error, kvclient.WrongType):
+            if page.size == 1 or isinstance(error, kvclient.WrongType):
                 raise
-            page = page._replace(count=max(1, page.count // 8))
+            page = page._replace(size=max(1, page.size // 8))
 
 
 def _pairs(words: list[Any]) -> Iterator[tuple[Any, Any]]:

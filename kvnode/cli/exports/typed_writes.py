@@ -39,7 +39,8 @@ class Commands(Protocol):
 def commands_for(rows: Sequence[Row], *, replaces: bool) -> list[Command]:
     """Return the commands that store rows which have the same key, type and expiry."""
     row = rows[0]
-    commands = [("DEL", row.key)] * replaces + _additions(rows)
+    commands: list[Command] = [("DEL", row.key)] if replaces else []
+    commands += _additions(rows)
     if row.expires_ms:
         commands.append(("PEXPIREAT", row.key, min(row.expires_ms, (1 << 63) - 1)))
     elif row.ttl_s == math.inf:

@@ -71,7 +71,7 @@ def test_inspect_prints_the_stored_record(run: Run, disk: Path) -> None:
 
 
 def test_inspect_shows_the_type_of_a_typed_key_instead_of_its_bytes(run: Run, disk: Path) -> None:
-    for key, kind in (("tags", "  sorted set  "), ("deleted", "deleted or emptied sorted set")):
+    for key, kind in (("tags", "\tsorted set\t"), ("deleted", "deleted or emptied sorted set")):
         status, out, _ = run("inspect", "n1", key, "--data", disk)
         assert status == 0 and kind in out and "\\x" not in out, out
 
