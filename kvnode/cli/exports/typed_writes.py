@@ -39,15 +39,23 @@ class Commands(Protocol):
 def commands_for(rows: Sequence[Row], *, replaces: bool) -> list[Command]:
     """Return the commands that store rows which have the same key, type and expiry."""
     row = rows[0]
-    commands: list[Command] = [("DEL", row.key)] if replaces else []
-    commands += _additions(rows)
-    if row.expires_ms:
-        commands.append(("PEXPIREAT", row.key, min(row.expires_ms, (1 << 63) - 1)))
-    elif row.ttl_s == math.inf:
-        commands.append(("PERSIST", row.key))
-    elif row.ttl_s:
-        commands.append(("PEXPIRE", row.key, math.ceil(1_000 * row.ttl_s)))
-    return commands
+    deletion: list[Command] = [("DEL", row.key)] if replaces else []
+    expiry = expiry_commands(row.expires_ms, row.ttl_s)
+    return [*deletion, *_additions(rows), *((name, row.key, *rest) for name, *rest in expiry)]
+
+
+def expiry_commands(expires_ms: int, ttl_s: float | None) -> list[Command]:
+    """Return the commands that give a typed key its expiry, each without the key.
+
+    Args:
+        expires_ms: The expiry time, or 0 to use `ttl_s`.
+        ttl_s: The TTL, or infinity for none. With 0 or None, the key keeps the keyspace's default.
+    """
+    if expires_ms:
+        return [("PEXPIREAT", min(expires_ms, (1 << 63) - 1))]
+    if not ttl_s:
+        return []
+    return [("PERSIST",) if ttl_s == math.inf else ("PEXPIRE", math.ceil(1_000 * ttl_s))]
 
 
 def _additions(rows: Sequence[Row]) -> list[Command]:

@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import math
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -26,6 +25,7 @@ from kvnode.cli.exports.from_redis.connection import Command, Connection, Refuse
 from kvnode.cli.exports.from_redis.reading import PIECE_BYTES, TYPES, Changed, Reader, SpooledString
 from kvnode.cli.exports.from_redis.urls import Server
 from kvnode.cli.exports.seen_keys import SeenKeys
+from kvnode.cli.exports.typed_writes import expiry_commands
 from kvnode.cli.progress import Progress
 
 KEYS_AT_ONCE = 512
@@ -221,7 +221,7 @@ class Copier:
             commands = page if commands else [("DEL",), *page]
         if not commands:
             raise Changed
-        await self._write(found.key, commands + self._expiry(found))
+        await self._write(found.key, commands + expiry_commands(found.expires_ms, self._to.ttl_s))
         return reader.omissions
 
     async def _write(self, key: bytes, commands: list[Command]) -> None:
@@ -247,13 +247,6 @@ class Copier:
 
     def _ttl(self, found: _Found) -> float | kvclient.ExpiresAt | None:
         return kvclient.ExpiresAt(found.expires_ms) if found.expires_ms else self._to.ttl_s
-
-    def _expiry(self, found: _Found) -> list[Command]:
-        if found.expires_ms:
-            return [("PEXPIREAT", found.expires_ms)]
-        if (ttl_s := self._to.ttl_s) is None:
-            return []
-        return [("PERSIST",) if ttl_s == math.inf else ("PEXPIRE", math.ceil(1_000 * ttl_s))]
 
 
 async def _inspect(source: Connection, keys: list[bytes]) -> list[_Found | Refused | None]:
