@@ -9,6 +9,7 @@ next round of the cleanup job if it needs a sweep, and by the scrub otherwise.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from itertools import islice, takewhile
 
 from kvnode.core.keys import StorageKey
@@ -23,8 +24,8 @@ class TypedWork:
     __slots__ = ("_checks", "_sweeps")
 
     def __init__(self) -> None:
-        self._sweeps: dict[StorageKey, int] = {}
-        self._checks: dict[StorageKey, int] = {}
+        self._sweeps: OrderedDict[StorageKey, int] = OrderedDict()
+        self._checks: OrderedDict[StorageKey, int] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._sweeps) + len(self._checks)
