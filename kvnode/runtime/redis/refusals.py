@@ -26,7 +26,7 @@ REFUSED: Final[dict[str, str]] = {
     "kvnode has no operations on bits": (
         "BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS GETBIT SETBIT"
     ),
-    "kvnode has no lists or sets to sort": "SORT SORT_RO",
+    "kvnode does not sort on the server; read the items and sort them": "SORT SORT_RO",
     "kvnode does not compare strings; read both with MGET": "LCS",
     "kvnode has no functions or modules; use EVAL": "FCALL FCALL_RO FUNCTION MODULE",
     "kvnode has no debugger for scripts": "SCRIPT|DEBUG",

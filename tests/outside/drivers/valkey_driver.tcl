@@ -15,9 +15,19 @@ set ::test_server_fd stdout
 # Each of these sends tens of thousands of commands, one after the other.
 set ::skiptests {
     {/^Fuzzing dense/sparse} {/^PFCOUNT multiple-keys merge} {/^SDIFF fuzzing} {/^Hash fuzzing.*512}
+    {/^Stress tester for #3343} {/^LINDEX (consistency test|random access)} {/^Mass RPOP/LPOP}
+}
+
+# A failed test does not close its clients. If one is blocked, it would take a later test's items.
+set ::clients_of_test {}
+rename redis_deferring_client any_deferring_client
+proc redis_deferring_client {args} {
+    lindex [lappend ::clients_of_test [any_deferring_client {*}$args]] end
 }
 
 proc send_data_packet {fd status data {elapsed 0}} {
+    if {$status eq "err"} {foreach client $::clients_of_test {catch {$client close}}}
+    set ::clients_of_test {}
     puts "event $status [binary encode hex [encoding convertto utf-8 $data]]"
     flush stdout
 }

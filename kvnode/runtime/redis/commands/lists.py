@@ -47,7 +47,10 @@ _IN_DOUBT = (
     "(see `pop_in_doubt`)."
 )
 _POP = f"It takes at most {POP_ITEMS_MAX:,} items, and stops at about 8 MiB. {_IN_DOUBT}"
-_FAIRNESS = "Clients that wait on different nodes are served in no particular order."
+_FAIRNESS = (
+    "A waiting client is served shortly after the push, so another command can see or take the "
+    "item first. Clients that wait on different nodes are served in no particular order."
+)
 _MOVE = (
     "The item leaves one list shortly before it appears in the other. A move that a failure has "
     "interrupted is completed later."

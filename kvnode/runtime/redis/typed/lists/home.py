@@ -59,8 +59,8 @@ class HomeList:
         """
         key, memory = self.key, self.memory
         results = yield from key.open_with(reads)
+        self._check_watermark()
         is_foreign = key.header.created > memory.created
-        self._check_watermark(is_foreign)
         if is_foreign and not passes.has_just_had_long_pass(memory, key.now_ms):
             yield from self._take_over(is_probe)
         if not memory.is_counted:
@@ -78,14 +78,16 @@ class HomeList:
         if not self.memory.is_counted:
             raise CommandError(STILL_COUNTING, "TRYAGAIN")
 
-    def _check_watermark(self, is_foreign: bool) -> None:
+    def _check_watermark(self) -> None:
         memory, watermark, generation = self.memory, self.key.watermark, generation_of(self.session)
         if (generation, watermark) == (memory.generation, memory.watermark):
             return
+        is_foreign = self.key.header.created > memory.created
         is_quiet = not (is_foreign or memory.in_flight or memory.passing)
         if generation != memory.generation:
             memory.invalidate()
             memory.clear()
+            memory.created = memory.retired = 0  # A restore can bring back an older header.
         elif is_quiet and watermark > max(memory.watermark, memory.newest):
             memory.clear()  # A delete or an expiry has removed every item.
         else:
@@ -259,6 +261,11 @@ class Walk:
         """Note that every item from the walk's beginning up to this one is being removed."""
         bounds = (name, LAST) if self._is_reverse else (FIRST, after(name))
         self._home.memory.cut(*bounds, self._watch)
+
+    def forget(self, names: Sequence[bytes]) -> None:
+        """Stop skipping items that the walk's own command has deleted, which bounds its memory."""
+        for name in names:
+            self._watch.changed.pop(name, None)
 
     def _edges(self, name: bytes) -> tuple[bytes, bytes]:
         """Return the bounds before and behind an item, in the direction of the walk."""

@@ -20,7 +20,7 @@ from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, error_of, execu
 from kvnode.runtime.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.runtime.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.runtime.redis.typed.lists import claims
-from kvnode.runtime.redis.typed.lists.home import HomeList, await_turn
+from kvnode.runtime.redis.typed.lists.home import HomeList, Walk, await_turn
 from kvnode.runtime.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.runtime.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvproto.conditional import Verdict
@@ -304,7 +304,7 @@ def list_remove(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
                 while removed < most and (page := (yield from walk.next(wanted))):
                     matches, wanted = [each for each in page if each.value == value], 4 * wanted
                     while matches and (room := int(min(most - removed, REQUESTS_PER_STEP))):
-                        removed += yield from _delete_if_unchanged(home, matches[:room])
+                        removed += yield from _delete_if_unchanged(home, walk, matches[:room])
                         del matches[:room]
     except CommandError as error:
         raise _partial(error, removed) from None
@@ -313,7 +313,7 @@ def list_remove(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     return removed
 
 
-def _delete_if_unchanged(home: HomeList, items: list[Member]) -> Steps[int]:
+def _delete_if_unchanged(home: HomeList, walk: Walk, items: list[Member]) -> Steps[int]:
     memory, key, removed, errors = home.memory, home.key.key, 0, []
     for item in items:
         memory.begin_removal(item.name)
@@ -327,6 +327,7 @@ def _delete_if_unchanged(home: HomeList, items: list[Member]) -> Steps[int]:
             memory.end_as_unknown(item.name)
         else:
             memory.end_as_gone(item.name)
+            walk.forget([item.name])
             removed += 1
     if errors:
         raise _partial(max(errors, key=lambda error: error.code == "UNCERTAIN"), removed)
@@ -349,6 +350,8 @@ def list_trim(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
                     ):
                         yield from _delete(home, names)
                         walk.cut_through(names[-1])
+                        from_left.forget(names)
+                        from_right.forget(names)
                         removed += len(names)
     except CommandError as error:
         raise _partial(error, removed) from None

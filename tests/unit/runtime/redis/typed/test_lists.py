@@ -355,6 +355,18 @@ def test_the_length_stays_exact_while_passes_overlap_with_commands(monkeypatch, 
     on_a_node(test)
 
 
+def test_trimming_and_removing_work_across_pages():
+    async def test(site):
+        redis, items = site.connect(), [b"%d" % (number % 3) for number in range(900)]
+        await redis("RPUSH", "k", *items)
+        assert await redis.pipeline("LTRIM k 300 -271", "LREM k -100 1") == [b"OK", 100]
+        kept = items[300:330] + [each for each in items[330:630] if each != b"1"]
+        assert await redis.pipeline("LLEN k", "LRANGE k 0 -1") == [len(kept), kept]
+        assert await redis("LRANGE", "k", 140, 150) == kept[140:151]
+
+    on_a_node(test)
+
+
 def test_a_node_remembers_a_limited_number_of_lists(monkeypatch):
     monkeypatch.setattr(list_memory, "LISTS_REMEMBERED_MAX", 3)
 
