@@ -14,8 +14,6 @@ import sys
 import time
 
 _LIBRARIES = ("bit", "cjson", "resp")
-_NICENESS = 10
-"""Busy scripts must leave the processor to the node."""
 _OUT_OF_MEMORY = 3
 """The exit status after an allocation has failed. sandbox.lua uses it too."""
 
@@ -34,7 +32,6 @@ def main() -> None:
         runtime.compile(_source(name), name=f"={name}") for name in ("sandbox", *_LIBRARIES)
     )
     _thread.start_new_thread(_exit_with, (int(sys.argv[3]),))
-    os.nice(_NICENESS)
     # Even code that has escaped from Lua can then open no file or socket, and start no process.
     for name in ("RLIMIT_CORE", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC"):
         resource.setrlimit(getattr(resource, name), (0, 0))

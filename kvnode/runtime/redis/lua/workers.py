@@ -18,7 +18,7 @@ from collections import Counter
 from contextlib import suppress
 from enum import Enum
 from importlib.util import find_spec
-from os import environ, getpid
+from os import PRIO_PROCESS, environ, getpid, getpriority, setpriority
 from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
@@ -28,6 +28,9 @@ from kvnode.runtime.redis.replies import CommandError, Reply, encode
 
 IDLE_S = 60.0
 """A worker ends when it has had no script for this long."""
+SLOW_S = 0.25
+"""A script that computes for this long without a message leaves the processor to the node."""
+_NICENESS = 10
 _START_S = 30.0
 _LOADER_VARIABLES = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 _HEAD_BYTES = 16
@@ -91,6 +94,8 @@ class Worker:
         self.timer: asyncio.TimerHandle | None = None
         self.is_ready = False
         """Whether the process waits for a script."""
+        self.is_demoted = False
+        """Whether the process has a lower priority, which only root could raise again."""
         self.user = ""
         self.began_at = 0.0
         self.has_written = False
@@ -112,7 +117,11 @@ class Worker:
         parts[0], self.is_ready = b"%015d" % sum(map(len, parts)), False
         with suppress(ConnectionError):  # Receiving finds the reason.
             await self._loop.sock_sendall(self._socket, b"".join(parts))
-        return await self.receive()
+        slow = self._loop.call_later(SLOW_S, self._demote)
+        try:
+            return await self.receive()
+        finally:
+            slow.cancel()
 
     async def receive(self) -> Message:
         """Return the worker's next message, or raise `Stopped`."""
@@ -160,6 +169,14 @@ class Worker:
             self._process.wait()
         else:
             self._loop.run_in_executor(None, self._process.wait)
+
+    def _demote(self) -> None:
+        if not self.is_demoted and self.is_alive:
+            self.is_demoted = True
+            with suppress(OSError):  # The process has just ended.
+                setpriority(
+                    PRIO_PROCESS, self._process.pid, getpriority(PRIO_PROCESS, 0) + _NICENESS
+                )
 
     async def _why_ended(self) -> str:
         status = await asyncio.to_thread(self._process.wait)
@@ -214,9 +231,9 @@ class Workers:
         return worker
 
     def give_back(self, worker: Worker) -> None:
-        """Keep a worker for the next script, or end it if its script has not ended."""
+        """Keep a worker for the next script, unless its script was slow or has not ended."""
         self.busy.remove(worker)
-        if worker.is_ready and worker.is_alive:
+        if worker.is_ready and worker.is_alive and not worker.is_demoted:
             worker.cancel_timer()
             worker.timer = asyncio.get_running_loop().call_later(IDLE_S, self._retire, worker)
             self._idle.append(worker)

@@ -170,6 +170,7 @@ def test_a_locked_script_can_rewrite_a_counter_and_its_select_is_its_own():
 
 def test_a_script_neither_blocks_nor_costs_a_worker_when_it_turns_out_to_need_locks(monkeypatch):
     monkeypatch.setattr(scripts, "_UNWIND_S", 120)
+    monkeypatch.setattr("kvnode.runtime.redis.lua.workers.SLOW_S", 120)
 
     async def test(site):
         redis, workers = site.connect(), site.redis.host.workers
