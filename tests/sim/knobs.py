@@ -168,8 +168,13 @@ def _places(constants: Mapping[str, Any]) -> list[tuple[ModuleType, str, Any]]:
         (module, name, vars(module)[name])
         for module in modules
         for name in constants
-        if name in vars(module)
+        if name in vars(module) and _is_like(vars(module)[name], constants[name])
     ]
+
+
+def _is_like(old: object, new: object) -> bool:
+    """Return whether a constant is the one that a knob means, and not another of the same name."""
+    return isinstance(new, int) or type(old) is type(new)
 
 
 def _constants(name: str, value: int) -> dict[str, Any]:
