@@ -29,6 +29,7 @@ SCRIPT_PAGES = [
     "client.md",
     "redis.md",
     "redis-scripts.md",
+    "redis-recipes.md",
     "other-languages.md",
     "chaos.md",
 ]

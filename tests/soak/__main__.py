@@ -41,6 +41,8 @@ class Job:
     """CPU seconds for each target of tests/soak/fuzz, instead of tests."""
     outside: tuple[str, ...] = ()
     """The arguments of `python -m tests.outside`, instead of tests."""
+    module: str = ""
+    """A module to run, instead of tests."""
     runs: int = 1
     """The number of runs, each with its own seed."""
     settings: dict[str, str] = field(default_factory=dict)
@@ -102,6 +104,7 @@ JOBS = (
     Job("Django's cache tests with a node killed", outside=("django", "--kill")),
     Job("redis-py's tests with RESP 2", outside=("redis-py-resp2",)),
     Job("redis-py's tests with RESP 3", outside=("redis-py-resp3",)),
+    Job("Celery while nodes are killed", module="tests.soak.celery_kills"),
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
@@ -185,6 +188,8 @@ def run(job: Job, seed: int) -> Result:
 def _command(job: Job, data: Path, seed: int) -> list[str]:
     if job.outside:
         return [sys.executable, "-m", "tests.outside", *job.outside]
+    if job.module:
+        return [sys.executable, "-m", job.module]
     if job.fuzz_s:
         seconds = job.fuzz_s * float(os.environ.get(SHARE, "1"))
         return [sys.executable, "-m", "tests.soak.fuzz", f"--seconds={seconds}", f"--seed={seed}"]
