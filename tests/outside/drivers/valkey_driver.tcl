@@ -15,6 +15,7 @@ set ::test_server_fd stdout
 # Each of these sends tens of thousands of commands, one after the other.
 set ::skiptests {
     {/^Fuzzing dense/sparse} {/^PFCOUNT multiple-keys merge} {/^SDIFF fuzzing} {/^Hash fuzzing.*512}
+    {/^Stress test the hash ziplist}
     {/^Stress tester for #3343} {/^LINDEX (consistency test|random access)} {/^Mass RPOP/LPOP}
 }
 
