@@ -162,7 +162,8 @@ def _run_joined(
     if not isinstance(reply, int):
         return [reply] * len(calls)
     sizes = [len(call.arguments) - 2 for call in calls]
-    return [*accumulate(sizes, initial=max(0, reply - len(items)))][1:]
+    replies += accumulate(sizes, initial=max(0, reply - len(items)))
+    return replies[1:]
 
 
 def _members_of(call: Call) -> list[bytes]:
