@@ -57,7 +57,7 @@ def test_commands_have_the_rights_of_their_caller(secured):
         for command in (("SADD", "bob:s", "a"), ("SCARD", "bob:s"), ("DEL", "ann:s", "bob:s")):
             with pytest.raises(kvclient.PermissionDenied, match="ann may not"):
                 ann.run_commands([command])
-        assert ann.run_commands([("KEYS", "ann:*")]) == [[b"ann:s"]]
+        assert ann.run_commands([("KEYS", "ann:?")]) == [[b"ann:s"]]
 
 
 def test_any_grpc_client_can_make_the_call(secured):
@@ -273,3 +273,4 @@ def test_no_write_is_lost_or_doubled_when_a_node_is_killed(secured, db):
             assert [len(db.hash(f"{key}:h")) for key in keys] == [20] * len(keys)
         finally:
             secured.start("n1")
+            secured.wait_linked(60)

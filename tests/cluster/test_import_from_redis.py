@@ -233,8 +233,10 @@ def test_keys_that_change_during_the_import_are_read_again_or_reported(
         if command[0] == "LRANGE" and command[2] > FIRST_PAGE_MEMBERS:
             if command[1] == b"vanishing":
                 redis("DEL", "vanishing")
-            elif command[1] == b"always" or redis("LLEN", "once") == len(items):
-                redis("LPOP", command[1])
+            elif command[1] == b"always":
+                redis("LPOP", "always")
+            elif redis("LLEN", "once") == len(items):
+                redis("LPOP", "once")
                 redis("CLIENT", "KILL", "TYPE", "normal")
         return [5_000] if command[0] == "HPTTL" else None
 
@@ -265,3 +267,4 @@ def test_lists_are_copied_exactly_although_a_node_is_killed(
         assert [list(db.list(key)) for key in keys] == [items] * len(keys)
     finally:
         secured.start("n1")
+        secured.wait_linked(60)

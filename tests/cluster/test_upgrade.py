@@ -287,6 +287,8 @@ def test_typed_keys_wait_for_all_nodes_and_are_never_values_for_0_2_0(
         assert done.returncode == 1, done.stdout + done.stderr
         return done.stderr
 
+    with nodes.client(timeout=60) as db, pytest.raises(kvclient.Unavailable, match="upgrade all"):
+        db.set("tags").add("a")
     upgrade(nodes, "n1")
     with RespClient(nodes.local.nodes["n1"].address) as redis:
         assert "n2 runs a version that does not support" in redis("SADD", "tags", "a").text

@@ -163,7 +163,7 @@ class Pipeline:
                 return self._results(cluster)
             await asyncio.sleep(uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _PAUSES_S[1])
-            if not self._is_answered:
+            if not (self._is_answered or cluster.is_closed):
                 await cluster.rediscover(deadline - loop.time())
 
     def is_repeatable(self, results: list[Any]) -> bool:

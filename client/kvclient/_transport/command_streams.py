@@ -37,6 +37,7 @@ class CommandStreams:
         self._tls = tls
         self._latest: dict[str, CommandStream] = {}
         self._open: set[CommandStream] = set()
+        self._is_stopped = False
         self.cluster_id = b""
 
     def stream_to(self, address: str) -> CommandStream:
@@ -54,12 +55,14 @@ class CommandStreams:
         """Return whether other nodes should be preferred, and if so reconnect now and then."""
         if (stream := self._latest.get(address)) is None:
             return False
-        if stream.is_over and asyncio.get_running_loop().time() > stream.opened_at + _PROBE_S:
+        is_due = asyncio.get_running_loop().time() > stream.opened_at + _PROBE_S
+        if stream.is_over and is_due and not self._is_stopped:
             stream = self.stream_to(address)
         return stream.is_over or (stream.is_retry and not stream.is_ready)
 
     def stop(self) -> None:
         """Cancel all streams without waiting."""
+        self._is_stopped = True
         for stream in self._open:
             stream.task.cancel()
 

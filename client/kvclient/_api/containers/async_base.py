@@ -76,7 +76,7 @@ class AsyncContainer(Generic[K, V]):
             KVError: Any other failure. Nothing was written.
         """
         if not (lifetime := validation.ttl_milliseconds(ttl)):
-            raise TypeError("ttl must not be None; pass math.inf to remove the expiry")
+            raise TypeError("ttl must not be None; pass math.inf for no expiry")
         if not isinstance(lifetime, ExpiresAt):
             return bool(await self._run("PEXPIRE", lifetime, timeout=timeout))
         if lifetime.expires_ms:
