@@ -133,9 +133,11 @@ def _sizes(target: Target, plan: Plan) -> Iterator[Row]:
     """Compare commands on a large sorted set with the same ones on a small one."""
     rng, sizes = random.Random(1), {"large": plan.members, "small": _SMALL_MEMBERS}
     for key, size in sizes.items():
-        began = time.monotonic()
+        began, before = time.monotonic(), usage.read(target.pids)
         _fill(target, key, size, lambda number: number * 7_919 % 1_000_003)
-        plan.report(f"loaded {size:,} members in {time.monotonic() - began:.0f} s")
+        cpu_s = sum(usage.read(target.pids).since(before).processes.values())
+        took = f"{time.monotonic() - began:.0f} s, with {cpu_s:.0f} s of the nodes' CPU time"
+        plan.report(f"loaded {size:,} members in {took}")
     shapes: dict[str, Callable[[str, str], Command]] = {
         "ZSCORE": lambda key, member: ("ZSCORE", key, member),
         "top ten": lambda key, _: ("ZREVRANGE", key, 0, 9, "WITHSCORES"),

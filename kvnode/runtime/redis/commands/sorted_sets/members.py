@@ -11,7 +11,7 @@ from typing import Final
 from kvnode.runtime.redis.arguments import real, syntax_error
 from kvnode.runtime.redis.replies import CommandError, Pairs, Reply, float_text
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import (
     ONE_KEY,
     READS,
@@ -36,6 +36,8 @@ from kvnode.runtime.redis.typed.zsets.layout import Scored, member_name, score_i
 from kvnode.runtime.redis.typed.zsets.reads import IndexReader
 from kvproto.typed_keys import KeyType
 
+_PARSED_AT_ONCE: Final = 8_192
+"""ZADD lets other connections run after parsing this many arguments. It must be even."""
 _CONDITIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"INCR"))
 _OPTIONS: Final = _CONDITIONS | {b"CH"}
 
@@ -66,11 +68,16 @@ def zadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         raise syntax_error()
     if options:
         _require_compatible(options, len(rest) // 2)
-    pairs = [Scored(real(score), each) for score, each in zip(rest[::2], rest[1::2], strict=True)]
+    pairs: list[Scored] = []
+    for start in range(0, len(rest), _PARSED_AT_ONCE):
+        if start:
+            yield from sleep(0)
+        some = rest[start : start + _PARSED_AT_ONCE]
+        pairs += map(Scored, map(real, some[::2]), some[1::2])
     writes.require_storable(session, arguments[1], rest[1::2])
     if _CONDITIONS.isdisjoint(options):
-        return _add(session, arguments[1], pairs, counts_changes=bool(options))
-    return _add_if(session, arguments[1], pairs, frozenset(options))
+        return (yield from _add(session, arguments[1], pairs, counts_changes=bool(options)))
+    return (yield from _add_if(session, arguments[1], pairs, frozenset(options)))
 
 
 @command(

@@ -25,7 +25,8 @@ from kvnode.runtime.redis.typed.zsets.pops import pop
 
 _AT_MOST_ONCE: Final = (
     "A member goes to at most one taker, and can be lost if a node fails during the command. Each "
-    "member takes one conditional write, and after a failure the reply can have fewer than asked."
+    "member takes one conditional write, and after a failure the reply can have fewer than asked. "
+    "If new members land among those popped in the last minute or two, its time grows with these."
 )
 _BLOCKS: Final = f"{_AT_MOST_ONCE} Waiting clients are not served in the order of their arrival."
 _ALL_BUT_LAST: Final = Keys(1, -2, 1)

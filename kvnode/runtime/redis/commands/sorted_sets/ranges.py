@@ -33,8 +33,9 @@ from kvnode.runtime.redis.typed.member_writes import (
     replace_key,
 )
 from kvnode.runtime.redis.typed.zsets import writes
+from kvnode.runtime.redis.typed.zsets.bounds import BOUNDS_MS
 from kvnode.runtime.redis.typed.zsets.layout import Interval, Scored, member_name, scored
-from kvnode.runtime.redis.typed.zsets.reads import IndexReader
+from kvnode.runtime.redis.typed.zsets.reads import CHECKED_ENTRIES, IndexReader
 from kvproto.typed_keys import KeyType
 
 _BY_RANK: Final = (
@@ -46,8 +47,14 @@ _BY_MEMBER: Final = (
     "If the scores differ, for which Redis defines no result, the bounds apply to the members with "
     "the lowest score."
 )
-_COUNTS: Final = "It counts the members in the range, so its time grows with their number."
-_RANK: Final = "It counts the members that precede this one, so its time grows with the rank."
+_TRUSTS: Final = (
+    f"A result above {CHECKED_ENTRIES} can count a member twice during, or after, a failed or "
+    "concurrent change of its score."
+)
+_COUNTS: Final = (
+    f"It counts the members in the range, so its time grows with their number. {_TRUSTS}"
+)
+_RANK: Final = f"It counts the members before this one, so its time grows with the rank. {_TRUSTS}"
 _REMOVES: Final = (
     "It reads the members and then removes them, which is not atomic: two concurrent commands can "
     "both count the same member. It needs both rights."
@@ -69,7 +76,12 @@ class _Query(NamedTuple):
     with_scores: bool
 
 
-@_reading("ZRANGE", -4, differences=f"{_BY_RANK} See also ZRANGEBYSCORE and ZRANGEBYLEX.")
+@_reading(
+    "ZRANGE",
+    -4,
+    differences=f"{_BY_RANK} See also ZRANGEBYSCORE and ZRANGEBYLEX. After a partition, ranges and "
+    f"pops can miss a member that the other side has added for up to {BOUNDS_MS // 1_000} s.",
+)
 def zrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a range of members, by rank, by score or in the order of their bytes."""
     return _reply(session, arguments)

@@ -136,11 +136,18 @@ class IndexCheck:
             yield from write_all(writes)
 
         def add_missing(members: list[Member]) -> Steps[None]:
-            names = [
-                entry_of(*each[:2]) for each in members if each.name[-_BUCKET_BYTES:] in buckets
+            members = [each for each in members if each.name[-_BUCKET_BYTES:] in buckets]
+            entries = yield from self._get([entry_of(each.name, each.value) for each in members])
+            pairs = zip(members, entries, strict=True)
+            lacking = [each for each, entry in pairs if not self._counts(entry)]
+            # A member that has changed since the scan has rightly lost that index entry.
+            pairs = zip(
+                lacking, (yield from self._get([each.name for each in lacking])), strict=True
+            )
+            missing = [
+                entry_of(each.name, each.value) for each, now in pairs if now.value == each.value
             ]
-            found = zip(names, (yield from self._get(names)), strict=True)
-            if missing := [name for name, result in found if not self._counts(result)]:
+            if missing:
                 yield from write_all([self._writing(name, Put(b"", NEVER)) for name in missing])
                 yield from execute(self._writing(BOUNDS, Delete()))
 
