@@ -48,6 +48,11 @@ Each key may have a value of the largest size, and all values are held until the
 """
 WAVE_STAGES_MAX = 4
 """The most stages of a wave. Its first reply is sent only when its last stage has ended."""
+WAVE_ARGUMENTS_PER_KEY = 16
+"""So many arguments of a command such as HSET count as one further key of its wave.
+
+A pipeline of such commands would otherwise have more requests in flight than a node queues.
+"""
 _NAME_BYTES_MAX = 32
 _DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
 _QUEUED = Status("QUEUED")
@@ -83,6 +88,8 @@ class Wave:
         """Add a call, unless it must wait for the next wave. Return whether it was added."""
         order, last_uses, stage = call.order, self._last_uses, 0
         key_count = self._key_count + len(call.keys)
+        if order is Order.MEMBERS:
+            key_count += len(call.arguments) // WAVE_ARGUMENTS_PER_KEY
         if self.calls:
             most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
             if order is Order.ALONE or key_count > most:

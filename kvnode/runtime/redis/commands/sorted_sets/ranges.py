@@ -51,9 +51,7 @@ _TRUSTS: Final = (
     f"A result above {CHECKED_ENTRIES} can count a member twice during, or after, a failed or "
     "concurrent change of its score."
 )
-_COUNTS: Final = (
-    f"It counts the members in the range, so its time grows with their number. {_TRUSTS}"
-)
+_COUNTS: Final = f"It counts the members in the range, so its time grows with them. {_TRUSTS}"
 _RANK: Final = f"It counts the members before this one, so its time grows with the rank. {_TRUSTS}"
 _REMOVES: Final = (
     "It reads the members and then removes them, which is not atomic: two concurrent commands can "

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from kvnode.runtime.redis.dispatch import waves_of
 from kvnode.runtime.redis.replies import float_text
+from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.typed.zsets.layout import Scored, score_in, tie_of
 from kvnode.runtime.redis.typed.zsets.reads import CHECKED_ENTRIES
 from tests.support.resp import Error
@@ -154,5 +156,18 @@ def test_a_member_that_is_too_large_is_refused_before_any_write():
         reply = await redis("ZADD", "k", *arguments_of(members), 1, b"x" * site.limits.value_bytes)
         assert isinstance(reply, Error) and "at most" in reply.text
         assert await redis("EXISTS", "k") == 0
+
+    on_a_node(test)
+
+
+def test_a_pipeline_of_large_adds_is_divided_so_that_it_cannot_overload_the_node():
+    async def test(site):
+        session = node_session(site.redis.host, "default")
+        adds = [
+            [b"ZADD", b"k", *(word for n in range(100) for word in (b"1", b"%d:%d" % (each, n)))]
+            for each in range(256)
+        ]
+        widest = max(len(wave.calls) for wave in waves_of(session, adds))
+        assert 1 < widest < site.limits.operations_waiting // 8 // 100
 
     on_a_node(test)
