@@ -27,7 +27,8 @@ from bench.target import BenchError, Target, Wanted
 FORMAT = 2
 PARTS = ("sizes", "writes", "tombstones", "hyperloglog")
 
-Command: TypeAlias = tuple[bytes | str | int | float, ...]
+Command: TypeAlias = Any
+"""A tuple of strings and numbers."""
 Row: TypeAlias = dict[str, Any]
 
 _SMALL_MEMBERS = 1_000

@@ -123,8 +123,8 @@ def _reply(query: _Query, scores: _Scores) -> Reply:
 def _parse(session: Session, arguments: list[bytes], at: int, *options: bytes) -> Steps[_Query]:
     """Open the sources whose number is at position `at`, and parse the options that follow them."""
     if (count := integer(arguments[at])) < 1:
-        name = arguments[0].decode().lower()
-        raise CommandError(f"at least 1 input key is needed for '{name}' command")
+        called = arguments[0].decode().lower()
+        raise CommandError(f"at least 1 input key is needed for '{called}' command")
     names, rest = arguments[at + 1 : at + 1 + count], arguments[at + 1 + count :]
     if len(names) < count:
         raise syntax_error()

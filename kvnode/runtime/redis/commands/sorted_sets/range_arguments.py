@@ -45,10 +45,14 @@ def by_score(first: bytes, last: bytes, is_reverse: bool) -> Range:
 
 
 def by_member(first: bytes, last: bytes, is_reverse: bool) -> Range:
-    """Parse a range of members, which assumes that all members have the same score."""
+    """Parse a range of members, for which the index helps only if all scores are equal."""
     low, high = (last, first) if is_reverse else (first, last)
     if not all(each in (b"-", b"+") or each.startswith((b"(", b"[")) for each in (low, high)):
         raise CommandError("min or max not valid string range item")
+
+    def is_between(each: Scored) -> bool:
+        is_above = low == b"-" or each.member > low[1:] or low == b"[" + each.member
+        return is_above and (high == b"+" or each.member < high[1:] or high == b"[" + each.member)
 
     def find(reader: IndexReader) -> Steps[Selection]:
         interval = Interval(is_reverse=is_reverse)
@@ -56,6 +60,9 @@ def by_member(first: bytes, last: bytes, is_reverse: bool) -> Range:
             return Selection(interval)
         if low == b"+" or high == b"-" or (lowest := (yield from reader.at(Interval(), 0))) is None:
             return NOTHING
+        highest = yield from reader.at(Interval(is_reverse=True), 0)
+        if highest is not None and highest.score != lowest.score:
+            return Selection(interval._replace(tests=(is_between,), is_filtered=True))
         if low != b"-":
             bound = Scored(lowest.score, low[1:])
             interval = interval.above(bound, is_included=low.startswith(b"["))

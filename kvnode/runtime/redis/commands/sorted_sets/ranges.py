@@ -44,8 +44,8 @@ _BY_RANK: Final = (
 )
 _WITH_LIMIT: Final = "Its time grows with the offset of LIMIT."
 _BY_MEMBER: Final = (
-    "If the scores differ, for which Redis defines no result, the bounds apply to the members with "
-    "the lowest score."
+    "If the scores differ, for which Redis defines no result, it reads all members and "
+    "selects those between the bounds."
 )
 _TRUSTS: Final = (
     f"A result above {CHECKED_ENTRIES} can count a member twice during, or after, a failed or "

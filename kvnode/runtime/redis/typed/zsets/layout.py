@@ -59,7 +59,9 @@ class Interval(NamedTuple):
     end: bytes = INDEX_END
     is_reverse: bool = False
     tests: tuple[Callable[[Scored], bool], ...] = ()
-    """They are needed only if a bound lies within a tie."""
+    """They are needed if a bound lies within a tie."""
+    is_filtered: bool = False
+    """Whether the tests can fail for any member, and not only for those at the two ends."""
 
     @property
     def span(self) -> Span:
@@ -68,7 +70,7 @@ class Interval(NamedTuple):
 
     def within(self, start: bytes = INDEX.prefix, end: bytes = INDEX_END) -> Interval:
         """Return the part of the interval that lies in [start, end)."""
-        return Interval(max(self.start, start), min(self.end, end), self.is_reverse, self.tests)
+        return Interval(max(self.start, start), min(self.end, end), *self[2:])
 
     def reversed(self) -> Interval:
         """Return the same members in the opposite order."""

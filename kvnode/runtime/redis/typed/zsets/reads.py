@@ -119,6 +119,8 @@ class IndexReader:
             found: dict[bytes, Scored] = {}
             yield from self._check(entries, interval, found)
             return len(found)
+        if interval.is_filtered:
+            return len((yield from self._collect(interval, None)))
         if interval.tests:
             return (yield from self._count_with_ties(interval))
         rest = _past(interval, entries[-1].name)

@@ -97,6 +97,16 @@ def test_ranges_of_members_may_begin_and_end_among_long_members(rng):
     on_a_node(test)
 
 
+def test_a_range_of_members_also_works_if_the_scores_differ():
+    async def test(site):
+        redis = site.connect()
+        await redis("ZADD", "k", *arguments_of((n, f"{n:03}") for n in range(2 * CHECKED_ENTRIES)))
+        lines = ["ZRANGEBYLEX k (009 [011", "ZLEXCOUNT k [005 (100", "ZREMRANGEBYLEX k (125 +"]
+        assert await redis.pipeline(*lines) == [[b"010", b"011"], 95, 2]
+
+    on_a_node(test)
+
+
 def test_conditions_decide_which_scores_change():
     async def test(site):
         lines = {
