@@ -9,6 +9,7 @@ from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Settings
 from tests.model.reference.model import Place
 from tests.model.reference.versions import MISSING
+from tests.model.typed_keys import compare_typed_keys
 from tests.model.world import World
 
 
@@ -23,6 +24,7 @@ def compare_keyspace(world: World, keyspace: str, r: int | None = None) -> Conte
 
     contents, attempt = world.caller.read(NEW, Place(keyspace), read)
     check_contents(world.model, keyspace, b"", contents, attempt)
+    compare_typed_keys(world, keyspace)
     return contents
 
 

@@ -22,6 +22,7 @@ from tests.model.reference.copies import Contents, Snapshot
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import FOUNDERS, NODES, Layout
 from tests.model.reference.model import Model
+from tests.model.reference.typed import TypedKey
 from tests.model.values import VALUE_BYTES_MAX
 
 WAIT_S = 300.0
@@ -45,6 +46,7 @@ class World:
         change: the membership change that runs in the background.
         exports: the checked contents of each export file.
         backup: the expected contents of the latest backup.
+        typed_backup: its expected typed keys.
         redis: makes the calls of the Redis steps. Its clients are named after their nodes.
         may_be_behind: the nodes that may have missed a change of the topology.
         uncertain_writers: the node, keyspace and key of each uncertain Redis increment.
@@ -99,6 +101,7 @@ class World:
         self.change: Future | None = None
         self.exports: dict[str, Contents] = {}
         self.backup: dict[str, Snapshot] = {}
+        self.typed_backup: dict[str, dict[bytes, TypedKey]] = {}
         self.is_this_version = kvnode is None
         self.has_conditional_writes = False
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from tests.model.reference.listings import Rows, Selection, check_rows
 from tests.model.reference.model import Attempt, Model, Place
+from tests.model.reference.typed import TypedKey
 from tests.model.reference.versions import (
     ABSENT,
     KeyState,
@@ -75,6 +76,20 @@ def snapshot(model: Model, keyspace: str, attempt: Attempt) -> Snapshot:
             for key, state in model.places[place].items()
         }
     return saved
+
+
+def typed_snapshot(model: Model, keyspace: str, attempt: Attempt) -> dict[bytes, TypedKey]:
+    """Return the typed keys that a copy holds. One that changed meanwhile is unknown."""
+    since = model.sure_until(keyspace, attempt)
+    return {key: TypedKey(each.as_of(since)) for key, each in model.typed[keyspace].items()}
+
+
+def restore_typed(
+    model: Model, keyspace: str, saved: Mapping[bytes, TypedKey], attempt: Attempt
+) -> None:
+    """Fill a new keyspace with the typed keys of a backup."""
+    at = attempt.during.end
+    model.typed[keyspace] = {key: TypedKey(each.contents, at) for key, each in saved.items()}
 
 
 def _contenders(state: KeyState) -> tuple[Version, ...]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.model.reference.failure import Failure, brief
 from tests.model.reference.model import Attempt, Model, Place
+from tests.model.reference.typed import listing_bounds
 from tests.model.reference.versions import ABSENT, MISSING, Observation
 
 Rows = Sequence[tuple[bytes, Observation]]
@@ -21,6 +22,7 @@ class Selection(NamedTuple):
     end: bytes | None = None
     reverse: bool = False
     limit: int | None = None
+    with_typed_keys: bool = False
 
     def matches(self, key: bytes) -> bool:
         return (
@@ -37,6 +39,11 @@ def check_rows(
     attempt = attempt._replace(session=None)
     keys = [key for key, _ in rows]
     _check_distinct(keys)
+    typed = _typed_bounds(model, place, selection, attempt)
+    for key, (least, _) in typed.items():
+        if least and key not in keys:
+            raise Failure("wrong listing", f"{place.name_of(key)} has members, and is not listed")
+    rows = [row for row in rows if row[0] not in typed]
     if place.collection and keys != sorted(keys, reverse=selection.reverse):
         raise Failure("wrong listing", f"the entries of {place} are not in order")
     if selection.limit is not None and len(keys) > selection.limit:
@@ -57,7 +64,8 @@ def count_bounds(
 ) -> tuple[int, int]:
     """Return the least and the greatest number of selected keys that a listing can find."""
     attempt = attempt._replace(session=None)
-    least = most = 0
+    typed = _typed_bounds(model, place, selection, attempt).values()
+    least, most = sum(low for low, _ in typed), sum(high for _, high in typed)
     for key in filter(selection.matches, model.places[place]):
         versions = model.readable(place, key, attempt)
         least += not any(each.may_be_absent(attempt.during) for each in versions)
@@ -101,6 +109,15 @@ def delete_range(
         state = model.state(place, key)
         is_found = state.is_certain and model.is_fresh(place.keyspace)
         model.store(place, key, (ABSENT,) if is_found else (ABSENT, *state.current), attempt)
+
+
+def _typed_bounds(
+    model: Model, place: Place, selection: Selection, attempt: Attempt
+) -> dict[bytes, tuple[int, int]]:
+    """Return how often a listing may show each of the selected typed keys."""
+    keys = model.typed[place.keyspace] if selection.with_typed_keys else {}
+    since = model.sure_until(place.keyspace, attempt)
+    return {key: listing_bounds(keys[key], since) for key in filter(selection.matches, keys)}
 
 
 def _check_distinct(keys: Sequence[bytes]) -> None:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from tests.model.reference.failure import Failure, brief
 from tests.model.reference.layout import Layout
+from tests.model.reference.typed import UNWRITTEN, TypedKey
 from tests.model.reference.versions import (
     ABSENT,
     ANY_NUMBER,
@@ -33,6 +34,8 @@ from tests.model.reference.versions import (
 )
 
 _UNWRITTEN = KeyState()
+_LONG_TTL_S = 3_600
+"""No run lasts this long."""
 
 
 class Place(NamedTuple):
@@ -67,6 +70,7 @@ class Model:
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
         self.places: defaultdict[Place, dict[bytes, KeyState]] = defaultdict(dict)
+        self.typed: defaultdict[str, dict[bytes, TypedKey]] = defaultdict(dict)
         self.is_calm = True
         self.calm_at = 0.0
         self.converged_at = 0.0
@@ -87,6 +91,10 @@ class Model:
         self.is_calm, self.calm_at, self.converged_at = True, at, at
 
     def drop(self, keyspace: str) -> None:
+        self.typed.pop(keyspace, None)
+        self._drop_places(keyspace)
+
+    def _drop_places(self, keyspace: str) -> None:
         for place in self.places_of(keyspace):
             del self.places[place]
 
@@ -104,6 +112,20 @@ class Model:
     def is_fresh(self, keyspace: str) -> bool:
         """Return whether reads see every acknowledged write."""
         return self.stale_since(keyspace) == math.inf
+
+    # ---- typed keys ------------------------------------------------------------------------------
+
+    def typed_key(self, keyspace: str, key: bytes) -> TypedKey:
+        return self.typed[keyspace].get(key, UNWRITTEN)
+
+    def sure_until(self, keyspace: str, attempt: Attempt) -> float:
+        """Return the time before which a read sees every acknowledged write."""
+        return min(attempt.during.start, self.stale_since(keyspace))
+
+    def is_typed_write_exact(self, keyspace: str) -> bool:
+        """Return whether a command reads a key's current state, and a new key will not expire."""
+        ttls = [each.ttl or _LONG_TTL_S for each in self.layout.recent_settings(keyspace)]
+        return self.is_fresh(keyspace) and min(ttls) >= _LONG_TTL_S
 
     # ---- reads -----------------------------------------------------------------------------------
 
@@ -246,7 +268,7 @@ class Model:
         """Remove the uncertain writes of a command from the model, so that they can be applied with
         their real outcome.
         """
-        self.drop(keyspace)
+        self._drop_places(keyspace)
         self.places.update(self._before_bulk_write)
 
     def add_rivals(self, place: Place, key: bytes, rivals: tuple[Version, ...]) -> None:

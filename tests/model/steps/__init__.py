@@ -12,6 +12,7 @@ from tests.model.steps import (
     listings,
     nodes,
     redis,
+    typed,
     users,
 )
 
@@ -27,5 +28,6 @@ __all__ = [
     "listings",
     "nodes",
     "redis",
+    "typed",
     "users",
 ]

@@ -87,6 +87,9 @@ class Backup(CommandStep):
         if attempt.is_acknowledged:
             saved = world.layout.backup
             world.backup = {name: copies.snapshot(world.model, name, attempt) for name in saved}
+            world.typed_backup = {
+                name: copies.typed_snapshot(world.model, name, attempt) for name in saved
+            }
             if self.over_damage:
                 _remove_earlier_backups(world)
         if world.backup:
@@ -142,6 +145,7 @@ class Restore(CommandStep):
         if attempt.is_acknowledged:
             world.layout.keyspaces[self.into] = world.layout.backup[self.keyspace]
             copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
+            copies.restore_typed(world.model, self.into, world.typed_backup[self.keyspace], attempt)
             world.check_for_hints()
             self._check_settings(world)
             compare_keyspace(world, self.into)

@@ -64,7 +64,8 @@ class List(DataStep):
             return getattr(db, self.method)(prefix, **options)
 
         rows, attempt = read_in_two_parts(world, self, open_listing, self.break_after)
-        check_rows(world.model, self.place, Selection(prefix), rows, attempt)
+        selection = Selection(prefix, with_typed_keys=self.method == "keys")
+        check_rows(world.model, self.place, selection, rows, attempt)
 
 
 @step(per_round=3)
@@ -81,7 +82,7 @@ class Count(DataStep):
         count, attempt = world.caller.read(
             self.client, self.place, lambda db, timeout: db.count(prefix, timeout=timeout)
         )
-        check_count(world.model, self.place, Selection(prefix), count, attempt)
+        check_count(world.model, self.place, Selection(prefix, with_typed_keys=True), count, attempt)
 
 
 @step(per_round=3)

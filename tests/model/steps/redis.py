@@ -29,7 +29,7 @@ _ALL_KEYS = (*values.KEYS, *values.FILES, *values.COUNTERS, *values.CONDITIONAL_
 _CHANGED_KEYS = (*values.KEYS, *values.COUNTERS)
 
 
-def _draw_place(rng, layout):
+def draw_redis_place(rng, layout):
     return {"via": rng.randrange(5), "keyspace": draw_keyspace(rng, layout)}
 
 
@@ -40,7 +40,7 @@ def _draw_key(rng, layout, keys):
         for each in layout.recent_keys[-12:]
         if each["key"] in keys and not each["collection"] and each["keyspace"] in layout.keyspaces
     ]
-    fields = {**_draw_place(rng, layout), "key": rng.choice(keys)}
+    fields = {**draw_redis_place(rng, layout), "key": rng.choice(keys)}
     return fields | rng.choice(recent) if recent and rng.random() < 0.8 else fields
 
 
@@ -132,7 +132,7 @@ class RedisGetMany(RedisStep):
 
     @classmethod
     def draw(cls, rng, layout):
-        return cls(**_draw_place(rng, layout), count=rng.choice((5, 300)))
+        return cls(**draw_redis_place(rng, layout), count=rng.choice((5, 300)))
 
     def run_on(self, world, node):
         names = (*_ALL_KEYS, *map(values.entry_name, range(self.count)))
@@ -260,13 +260,13 @@ class RedisScan(RedisStep):
     def draw(cls, rng, layout):
         command = rng.choice(("SCAN", "SCAN", "KEYS", "DBSIZE"))
         prefix, count = rng.choice(("", "", "k", "e000", "\xff")), rng.choice((30, 1_000))
-        return cls(**_draw_place(rng, layout), command=command, prefix=prefix, count=count)
+        return cls(**draw_redis_place(rng, layout), command=command, prefix=prefix, count=count)
 
     def run_on(self, world, node):
         prefix = values.key_bytes(self.prefix)
         if self.command == "DBSIZE":
             count, attempt = self.read(world, node, "DBSIZE")
-            check_count(world.model, self.place, Selection(), count, attempt)
+            check_count(world.model, self.place, Selection(with_typed_keys=True), count, attempt)
             return
 
         def listing(send, _):
@@ -282,7 +282,7 @@ class RedisScan(RedisStep):
 
         keys, attempt = world.redis.read(node, self.place, listing)
         rows = [(key, PRESENT) for key in keys]
-        check_rows(world.model, self.place, Selection(prefix), rows, attempt)
+        check_rows(world.model, self.place, Selection(prefix, with_typed_keys=True), rows, attempt)
 
 
 @step()
@@ -306,7 +306,7 @@ class RedisFlush(RedisStep):
 @scenario(is_interleaved=True)
 def flush_under_connected_clients(rng, layout):
     """Clients that stay connected use a keyspace before and after it is flushed."""
-    redis = _draw_place(rng, layout)
+    redis = draw_redis_place(rng, layout)
     other = {"client": rng.choice(("a", "async")), "keyspace": redis["keyspace"]}
     if not RedisFlush(**redis).is_possible(layout):
         return None
@@ -325,7 +325,7 @@ def flush_under_connected_clients(rng, layout):
 @scenario(is_interleaved=True)
 def both_protocols_share_keys(rng, layout):
     """Each protocol reads what the other has just written."""
-    redis = _draw_place(rng, layout)
+    redis = draw_redis_place(rng, layout)
     other = {"client": rng.choice(("a", "async")), "keyspace": redis["keyspace"]}
     size, tag = rng.choice((12, 3_000_000)), values.draw_tag(rng)
     return [

@@ -1,0 +1,190 @@
+"""Steps on hashes, sets, sorted sets, lists and HyperLogLogs, through the Redis protocol."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from tests.model import values
+from tests.model.reference.failure import Failure
+from tests.model.reference.typed import UNWRITTEN, TypedKey, after_write, type_of
+from tests.model.steps.base import scenario, step
+from tests.model.steps.redis import RedisKeyStep, draw_redis_place
+from tests.model.typed_keys import compare_typed_key
+
+KEYS = ("typed:hash0", "typed:set0", "typed:zset0", "typed:list0", "typed:hyperloglog0")
+_REMOVALS = {"hash": "HDEL", "set": "SREM", "zset": "ZREM"}
+_BRIEF_MS = 50
+
+
+def _draw_key(rng, layout, keys=KEYS):
+    """Most steps use the default keyspace, so that they meet each other's members."""
+    place = draw_redis_place(rng, layout)
+    return place | {"key": rng.choice(keys)} | ({"keyspace": "default"} if rng.random() < 0.5 else {})
+
+
+@dataclass(frozen=True, kw_only=True)
+class TypedWrite(RedisKeyStep):
+    """A step that changes a typed key, and then compares the whole key with the model."""
+
+    @property
+    def type(self):
+        return type_of(self.key_bytes)
+
+    def known(self, world):
+        """Return the model's key. Even a write that fails may create it without members."""
+        return world.model.typed[self.keyspace].setdefault(self.key_bytes, UNWRITTEN)
+
+    def change(self, world, node, command, changes, *, reply=None, is_idempotent=True):
+        """Send a command. `reply` is what it must return if the key is known and nothing fails."""
+        model, before, attempts = world.model, self.known(world), []
+
+        def rule(answer, attempt):
+            attempts.append(attempt)
+            is_exact = attempt.is_acknowledged and model.is_typed_write_exact(self.keyspace)
+            is_exact &= is_idempotent or len(attempts) == 1
+            is_checked = is_exact and len(attempts) == 1 and before.contents is not None
+            if is_checked and reply is not None and answer != reply:
+                raise Failure("wrong reply", f"{command[:2]} returned {answer!r}, not {reply!r}")
+            after = after_write(before, changes, attempt.during.end, is_exact=is_exact)
+            model.typed[self.keyspace][self.key_bytes] = after
+
+        self.write(world, node, command, rule)
+        compare_typed_key(world, node, self.keyspace, self.key_bytes)
+
+
+@step(per_round=16, is_interleaved=True)
+class TypedAdd(TypedWrite):
+    """Adds `count` numbered members from `first` on. A list gets new items at its end."""
+
+    first: int = 0
+    count: int = 1
+    tag: int = 0
+
+    @classmethod
+    def draw(cls, rng, layout):
+        count = rng.choice((1, 1, 3, 20, 300))
+        fields = {"first": rng.randrange(20), "count": count, "tag": values.draw_tag(rng)}
+        return cls(**_draw_key(rng, layout), **fields)
+
+    def run_on(self, world, node):
+        key, numbers = self.key_bytes, range(self.first, self.first + self.count)
+        had = self.known(world).contents or {}
+        if self.type == "list":
+            items = {b"%d/%d/%d" % (self.tag, each, time.time_ns()): b"" for each in numbers}
+            length = len(had) + len(items)
+            self.change(world, node, ("RPUSH", key, *items), items, reply=length, is_idempotent=False)
+            return
+        has_values = self.type in ("hash", "zset")
+        added = {b"m%d" % n: b"%d" % ((self.tag + n) % 50) if has_values else b"" for n in numbers}
+        command = {
+            "hash": ("HSET", key, *(each for pair in added.items() for each in pair)),
+            "zset": ("ZADD", key, *(each for pair in added.items() for each in pair[::-1])),
+            "set": ("SADD", key, *added),
+            "hyperloglog": ("PFADD", key, *added),
+        }[self.type]
+        new = None if self.type == "hyperloglog" else len(added.keys() - had.keys())
+        self.change(world, node, command, added, reply=new)
+
+
+@step(per_round=6, is_interleaved=True)
+class TypedRemove(TypedWrite):
+    """Removes `count` numbered members from `first` on, or pops as many items from a list."""
+
+    first: int = 0
+    count: int = 1
+
+    @classmethod
+    def draw(cls, rng, layout):
+        fields = {"first": rng.randrange(10), "count": rng.choice((1, 4, 40))}
+        return cls(**_draw_key(rng, layout, KEYS[:-1]), **fields)
+
+    def run_on(self, world, node):
+        key, had = self.key_bytes, self.known(world).contents or {}
+        if self.type != "list":
+            names = [b"m%d" % each for each in range(self.first, self.first + self.count)]
+            command, count = (_REMOVALS[self.type], key, *names), len(had.keys() & set(names))
+            self.change(world, node, command, dict.fromkeys(names), reply=count)
+        elif self.may_decide(world):
+            items = list(had)[: self.count]
+            command, changes = ("LPOP", key, self.count), dict.fromkeys(items)
+            self.change(world, node, command, changes, reply=items or None, is_idempotent=False)
+
+    def may_decide(self, world):
+        """A pop needs a majority of the replicas, whatever the keyspace's quorums are."""
+        return not world.layout.impaired or not (
+            world.layout.is_moving
+            or any(each.n < 3 for each in world.layout.recent_settings(self.keyspace))
+        )
+
+
+@step(per_round=3, is_interleaved=True)
+class TypedIncrement(TypedWrite):
+    """Sends HINCRBY for a field that HSET writes too."""
+
+    key: str = KEYS[0]
+    by: int = 1
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**_draw_key(rng, layout, KEYS[:1]), by=rng.choice((1, 7, -3)))
+
+    def run_on(self, world, node):
+        writer = node, self.keyspace, self.key
+        if writer in world.uncertain_writers:
+            return  # As for RedisIncrement.
+        total = int((self.known(world).contents or {}).get(b"m5", 0)) + self.by
+        world.uncertain_writers.add(writer)
+        command, changes = ("HINCRBY", self.key_bytes, b"m5", self.by), {b"m5": b"%d" % total}
+        self.change(world, node, command, changes, reply=total, is_idempotent=False)
+        if self.known(world).contents is not None:
+            world.uncertain_writers.remove(writer)
+
+
+@step(per_round=5, is_interleaved=True)
+class TypedDelete(TypedWrite):
+    """Removes a whole key with DEL, or with an expiry that it waits for."""
+
+    expires: bool = False
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**_draw_key(rng, layout), expires=rng.random() < 0.4)
+
+    def run_on(self, world, node):
+        model, key = world.model, self.key_bytes
+        # An expiry does nothing to a key that only seems absent, so it needs known contents.
+        expires = self.known(world).contents is not None and self.expires
+
+        def rule(_, attempt):
+            time.sleep(expires * 2 * _BRIEF_MS / 1_000)
+            is_exact = attempt.is_acknowledged and model.is_typed_write_exact(self.keyspace)
+            model.typed[self.keyspace][key] = TypedKey({} if is_exact else None, time.time())
+
+        self.write(world, node, ("PEXPIRE", key, _BRIEF_MS) if expires else ("DEL", key), rule)
+        compare_typed_key(world, node, self.keyspace, key)
+
+
+@step(per_round=8, is_interleaved=True)
+class TypedRead(RedisKeyStep):
+    is_read = True
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**_draw_key(rng, layout))
+
+    def run_on(self, world, node):
+        compare_typed_key(world, node, self.keyspace, self.key_bytes)
+
+
+@scenario(is_interleaved=True)
+def typed_key_is_created_again(rng, layout):
+    """No member and no count of a deleted key shows in the next key of that name."""
+    fields = {**draw_redis_place(rng, layout), "key": KEYS[0]}
+    return [
+        TypedAdd(**fields, count=20, tag=values.draw_tag(rng)),
+        TypedIncrement(**fields, by=100),
+        TypedDelete(**fields, expires=rng.random() < 0.5),
+        TypedIncrement(**fields),
+        TypedAdd(**fields, first=7),
+    ]
