@@ -12,6 +12,7 @@ from tests.model.replay import parse_steps
 from tests.model.runner import Runner
 from tests.model.steps.base import STEP_TYPES
 from tests.model.steps.keys import Put, PutMany
+from tests.model.steps.typed import KEYS as TYPED_KEYS
 from tests.support.scale import is_soak, lasting
 
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
@@ -181,3 +182,36 @@ def test_redis_commands_agree_with_the_model_over_tls_and_across_a_missed_flush(
     result = Runner().run(steps, tmp_path)
     assert result.failure is None
     assert len(result.steps) == len(steps) + 1
+
+
+@pytest.mark.slow
+def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(tmp_path):
+    adds = "\n".join(f"TypedAdd(keyspace='red', key={key!r}, count=300)" for key in TYPED_KEYS)
+    steps = parse_steps(
+        f"""
+        CreateKeyspace(keyspace='red', settings={{'ttl': 3600, 'resolve': 'siblings'}})
+        {adds}
+        Kill(node='n1')
+        TypedIncrement(keyspace='red', by=7)
+        TypedRemove(keyspace='red', key='typed:list0', count=4)
+        TypedRemove(keyspace='red', key='typed:zset0', count=40)
+        TypedDelete(keyspace='red', key='typed:set0', expires=True)
+        List(keyspace='red', method='keys')
+        Backup(keyspace='red')
+        FinishCommand()
+        Export(keyspace='red', file='typed.csv')
+        FinishCommand()
+        Import(file='typed.csv')
+        FinishCommand()
+        Converge()
+        DropKeyspace(keyspace='red')
+        Restore(keyspace='red', into='red')
+        FinishCommand()
+        TypedAdd(keyspace='red', key='typed:set0')
+        TypedRemove(keyspace='red', key='typed:list0')
+        """
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert len(result.steps) == len(steps) + 1
+    assert result.notes["typed keys compared"] > 20

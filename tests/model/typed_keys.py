@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.model.reference.failure import Failure
 from tests.model.reference.model import Place
-from tests.model.reference.typed import check_contents, check_estimate, type_of
+from tests.model.reference.typed import check_estimate, check_members, type_of
 from tests.model.world import World
 
 _READS = {
@@ -37,7 +37,7 @@ def compare_typed_key(world: World, node: str, keyspace: str, key: bytes) -> Non
         raise Failure("wrong listing", f"{name} {key!r} has returned a member twice")
     if kind == "zset" and list(found) != sorted(found, key=lambda each: (int(found[each]), each)):
         raise Failure("wrong listing", f"the members of {key!r} are not in order")
-    check_contents(key, expected, found)
+    check_members(key, expected, found)
 
 
 def compare_typed_keys(world: World, keyspace: str) -> None:

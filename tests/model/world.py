@@ -46,7 +46,7 @@ class World:
         change: the membership change that runs in the background.
         exports: the checked contents of each export file.
         backup: the expected contents of the latest backup.
-        typed_backup: its expected typed keys.
+        typed_exports, typed_backup: the typed keys in each of these.
         redis: makes the calls of the Redis steps. Its clients are named after their nodes.
         may_be_behind: the nodes that may have missed a change of the topology.
         uncertain_writers: the node, keyspace and key of each uncertain Redis increment.
@@ -101,6 +101,7 @@ class World:
         self.change: Future | None = None
         self.exports: dict[str, Contents] = {}
         self.backup: dict[str, Snapshot] = {}
+        self.typed_exports: dict[str, dict[bytes, TypedKey]] = {}
         self.typed_backup: dict[str, dict[bytes, TypedKey]] = {}
         self.is_this_version = kvnode is None
         self.has_conditional_writes = False

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from tests.model.reference.listings import Rows, Selection, check_rows
 from tests.model.reference.model import Attempt, Model, Place
-from tests.model.reference.typed import TypedKey
+from tests.model.reference.typed import UNWRITTEN, Members, TypedKey, check_members, type_of
 from tests.model.reference.versions import (
     ABSENT,
     KeyState,
@@ -82,6 +82,30 @@ def typed_snapshot(model: Model, keyspace: str, attempt: Attempt) -> dict[bytes,
     """Return the typed keys that a copy holds. One that changed meanwhile is unknown."""
     since = model.sure_until(keyspace, attempt)
     return {key: TypedKey(each.as_of(since)) for key, each in model.typed[keyspace].items()}
+
+
+def check_typed_export(
+    model: Model, keyspace: str, prefix: bytes, found: Mapping[bytes, Members], attempt: Attempt
+) -> dict[bytes, TypedKey]:
+    """Check the typed keys of an export, and return what an import of them must store."""
+    expected = typed_snapshot(model, keyspace, attempt)
+    expected = {key: each for key, each in expected.items() if key.startswith(prefix)}
+    for key in sorted({*expected, *found}):
+        contents = expected.get(key, UNWRITTEN).contents
+        if type_of(key) != "hyperloglog" or not contents or key not in found:
+            check_members(key, contents, found.get(key, {}))
+    return {key: expected[key] for key in found}
+
+
+def import_typed(
+    model: Model, keyspace: str, saved: Mapping[bytes, TypedKey], attempt: Attempt
+) -> None:
+    """Apply the import of typed keys, each of which replaces the key of that name."""
+    is_exact = attempt.is_acknowledged and model.is_typed_write_exact(keyspace)
+    for key, each in saved.items():
+        model.typed[keyspace][key] = TypedKey(
+            each.contents if is_exact else None, attempt.during.end
+        )
 
 
 def restore_typed(

@@ -15,7 +15,7 @@ from tests.model.reference.failure import Failure, brief
 PREFIX = b"typed:"
 """The names of all typed keys begin with this, followed by the type."""
 
-Contents = Mapping[bytes, bytes]
+Members = Mapping[bytes, bytes]
 """The value or score of each member. A list's items are distinct, and in order."""
 
 
@@ -27,10 +27,10 @@ class TypedKey(NamedTuple):
         changed_at: the time by which the last write had ended.
     """
 
-    contents: Contents | None
+    contents: Members | None
     changed_at: float = -math.inf
 
-    def as_of(self, since: float) -> Contents | None:
+    def as_of(self, since: float) -> Members | None:
         """Return the contents, if a read that may miss the writes from `since` on must see them."""
         return self.contents if self.changed_at < since else None
 
@@ -52,12 +52,14 @@ def after_write(
     return TypedKey({name: value for name, value in merged.items() if value is not None}, at)
 
 
-def check_contents(key: bytes, expected: Contents | None, found: Contents) -> None:
+def check_members(key: bytes, expected: Members | None, found: Members) -> None:
     """Compare the members that a read has returned, and a list's order."""
     if expected is None:
         return
     if found != expected or (type_of(key) == "list" and list(found) != list(expected)):
-        names = sorted(name for name in {*found, *expected} if found.get(name) != expected.get(name))
+        names = sorted(
+            name for name in {*found, *expected} if found.get(name) != expected.get(name)
+        )
         details = [(brief(name), found.get(name), expected.get(name)) for name in names[:3]]
         raise Failure(
             "wrong value",
@@ -66,9 +68,11 @@ def check_contents(key: bytes, expected: Contents | None, found: Contents) -> No
         )
 
 
-def check_estimate(key: bytes, expected: Contents | None, count: int) -> None:
+def check_estimate(key: bytes, expected: Members | None, count: int) -> None:
     """Check a HyperLogLog's count, whose standard error is 0.81 %."""
-    if expected is not None and abs(count - len(expected)) > 0.04 * len(expected) + 2 * bool(expected):
+    if expected is not None and abs(count - len(expected)) > 0.04 * len(expected) + 2 * bool(
+        expected
+    ):
         raise Failure("wrong count", f"{key!r} counts {count} of {len(expected)} members")
 
 

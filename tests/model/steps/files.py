@@ -10,8 +10,14 @@ from dataclasses import dataclass
 from tests.model import values
 from tests.model.audit import compare_keyspace
 from tests.model.commands import COMMAND_S
-from tests.model.export_files import read_export
-from tests.model.reference.copies import Contents, check_contents, import_contents
+from tests.model.export_files import read_export, read_typed_keys
+from tests.model.reference.copies import (
+    Contents,
+    check_contents,
+    check_typed_export,
+    import_contents,
+    import_typed,
+)
 from tests.model.reference.layout import Claim
 from tests.model.reference.listings import Selection, check_rows
 from tests.model.reference.model import Attempt, Place
@@ -59,6 +65,10 @@ class WritingCommand(CommandStep):
         """Return the rows that the command writes."""
         raise NotImplementedError
 
+    def typed_keys(self, world):
+        """Return the typed keys that the command writes."""
+        return {}
+
     def claim(self, layout):
         return Claim((self.keyspace,), written=self.keyspace)
 
@@ -67,6 +77,7 @@ class WritingCommand(CommandStep):
         running = Attempt(Interval(now, now + COMMAND_S), is_acknowledged=False)
         world.model.begin_bulk_write(self.keyspace)
         import_contents(world.model, self.keyspace, self.contents(world), running)
+        import_typed(world.model, self.keyspace, self.typed_keys(world), running)
         super().run(world)
 
     def check(self, world, attempt):
@@ -75,6 +86,7 @@ class WritingCommand(CommandStep):
             world.model.disturb()
         import_contents(world.model, self.keyspace, self.contents(world), attempt)
         world.check_for_hints()
+        import_typed(world.model, self.keyspace, self.typed_keys(world), attempt)
         compare_keyspace(world, self.keyspace)
 
 
@@ -88,6 +100,7 @@ class Export(ReadingCommand):
     def prepare(self, world):
         (world.files / self.file).unlink(missing_ok=True)
         world.exports.pop(self.file, None)
+        world.typed_exports.pop(self.file, None)
         return ["export", self.prefix, "--keyspace", self.keyspace, "--out", self.file]
 
     def check(self, world, attempt):
@@ -97,6 +110,9 @@ class Export(ReadingCommand):
             contents = read_export(path, unstated=NEVER)
             check_contents(world.model, self.keyspace, self.prefix.encode(), contents, attempt)
             world.exports[self.file] = read_export(path, unstated=None)
+            world.typed_exports[self.file] = check_typed_export(
+                world.model, self.keyspace, self.prefix.encode(), read_typed_keys(path), attempt
+            )
 
     def update_layout(self, layout):
         super().update_layout(layout)
@@ -112,6 +128,9 @@ class Import(WritingCommand):
 
     def contents(self, world):
         return world.exports.get(self.file, {})
+
+    def typed_keys(self, world):
+        return world.typed_exports.get(self.file, {})
 
     def prepare(self, world):
         if self.file not in world.exports:  # The export was interrupted.

@@ -82,7 +82,9 @@ class Count(DataStep):
         count, attempt = world.caller.read(
             self.client, self.place, lambda db, timeout: db.count(prefix, timeout=timeout)
         )
-        check_count(world.model, self.place, Selection(prefix, with_typed_keys=True), count, attempt)
+        check_count(
+            world.model, self.place, Selection(prefix, with_typed_keys=True), count, attempt
+        )
 
 
 @step(per_round=3)

@@ -20,7 +20,9 @@ _BRIEF_MS = 50
 def _draw_key(rng, layout, keys=KEYS):
     """Most steps use the default keyspace, so that they meet each other's members."""
     place = draw_redis_place(rng, layout)
-    return place | {"key": rng.choice(keys)} | ({"keyspace": "default"} if rng.random() < 0.5 else {})
+    return (
+        place | {"key": rng.choice(keys)} | ({"keyspace": "default"} if rng.random() < 0.5 else {})
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +75,9 @@ class TypedAdd(TypedWrite):
         if self.type == "list":
             items = {b"%d/%d/%d" % (self.tag, each, time.time_ns()): b"" for each in numbers}
             length = len(had) + len(items)
-            self.change(world, node, ("RPUSH", key, *items), items, reply=length, is_idempotent=False)
+            self.change(
+                world, node, ("RPUSH", key, *items), items, reply=length, is_idempotent=False
+            )
             return
         has_values = self.type in ("hash", "zset")
         added = {b"m%d" % n: b"%d" % ((self.tag + n) % 50) if has_values else b"" for n in numbers}
