@@ -77,5 +77,5 @@ def check_estimate(key: bytes, expected: Members | None, count: int) -> None:
 
 
 def listing_bounds(key: TypedKey, since: float) -> tuple[int, int]:
-    """Return how often a listing may show a key. It can show one for a while after it is emptied."""
+    """Return how often a listing may show a key. An emptied key may be shown for a while."""
     return int(bool(key.as_of(since))), 1
