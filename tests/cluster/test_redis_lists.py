@@ -193,7 +193,7 @@ def test_a_used_queue_is_as_fast_as_a_new_one_and_leaves_nothing_behind(cluster)
     took_s, records, full_bytes = time.monotonic() - began, most("records"), most("store_bytes")
     with ExitStack() as stack:
         connections = {key: stack.enter_context(connect(nodes, homes[key])) for key in homes}
-        ms = median_ms(connections, rounds=100)
+        ms = median_ms(connections, rounds=lasting(5, soak_s=500))
     until(lambda: most("records") == 0, within_s=STUCK_S, what="purging all records")
     ends = time.monotonic() + COMPACTION_S
     until(

@@ -46,7 +46,10 @@ _IN_DOUBT = (
     "If the client's node fails around the time of the reply, the item is offered again later "
     "(see `pop_in_doubt`)."
 )
-_POP = f"It takes at most {POP_ITEMS_MAX:,} items, and stops at about 8 MiB. {_IN_DOUBT}"
+_POP = (
+    f"It takes at most {POP_ITEMS_MAX:,} items, and stops at about 8 MiB or after twice "
+    f"`timeout_ms`. {_IN_DOUBT}"
+)
 _FAIRNESS = (
     "A waiting client is served shortly after the push, so another command can see or take the "
     "item first. Clients that wait on different nodes are served in no particular order."

@@ -80,7 +80,7 @@ def pop(
         CommandError: No claim is confirmed, and a request failed.
     """
     taken: list[Taken] = []
-    ends_ms = None
+    began_ms = home.host.wall_ms()
     try:
         while len(taken) < count and sum([len(each.claim.item) for each in taken]) < POP_BYTES_MAX:
             if not (items := (yield from _reserve(home, is_right, count - len(taken)))):
@@ -91,11 +91,10 @@ def pop(
             taken += [each for each in results if isinstance(each, Taken)]
             if errors := [each for each in results if isinstance(each, CommandError)]:
                 raise max(errors, key=lambda error: error.code == "UNCERTAIN")
-            if None in results:  # Another home may be taking the same items, and always be first.
-                now_ms = home.host.wall_ms()
-                ends_ms = ends_ms or now_ms + home.host.limits.timeout_ms
-                if now_ms >= ends_ms:
-                    raise CommandError("other commands kept taking the items first", "TRYAGAIN")
+            # The first claims must not fall into doubt before the reply. Also, another home may be
+            # taking the same items, and always be first.
+            if home.host.wall_ms() >= began_ms + 2 * home.host.limits.timeout_ms:
+                raise CommandError("other commands kept taking the items first", "TRYAGAIN")
     except CommandError:
         if not taken:
             raise
