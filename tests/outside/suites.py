@@ -21,7 +21,7 @@ PASSED = "passed"
 UNEXPLAINED = "FAILED"
 _SKIPPED = "skipped by the suite"
 _TIMEOUT_S = 3_000
-_REDIS_PY_FILES = ("commands", "encoding", "lock", "pipeline", "pubsub")
+_REDIS_PY_FILES = ("commands", "encoding", "lock", "pipeline", "pubsub", "scripting")
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,12 @@ def _redis_py(protocol: int) -> Suite:
     return Suite(f"redis-py-resp{protocol}", arguments, "redis")
 
 
+_RQ_FILES = ("callbacks", "intermediate_queue", "queue_unique", "results", "scripts")
+"""Do not add a file that starts programs, because those would connect to a default port."""
+_RQ = (
+    "-m", "pytest", "-q", "--tb=native", "--disable-plugin-autoload", "-p", "timeout",
+    "-p", "rq_plugin", "--timeout=120", *(f"tests/test_{name}.py" for name in _RQ_FILES),
+)  # fmt: skip
 _DJANGO = (
     "tests/runtests.py", "--settings=django_settings", "--parallel=1", "cache.tests.RedisCacheTests"
 )  # fmt: skip
@@ -65,6 +71,7 @@ SUITES = {
         Suite("django", _DJANGO, "django"),
         _redis_py(2),
         _redis_py(3),
+        Suite("rq", _RQ, "rq"),
         Suite("resp-compatibility", ("-m", "resp_compatibility_driver")),
         Suite("valkey", ("-m", "valkey_driver")),
     )

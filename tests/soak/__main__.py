@@ -104,6 +104,7 @@ JOBS = (
     Job("Django's cache tests with a node killed", outside=("django", "--kill")),
     Job("redis-py's tests with RESP 2", outside=("redis-py-resp2",)),
     Job("redis-py's tests with RESP 3", outside=("redis-py-resp3",)),
+    Job("rq's tests", outside=("rq",)),
     Job("Celery while nodes are killed", module="tests.soak.celery_kills"),
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
