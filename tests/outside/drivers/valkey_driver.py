@@ -9,7 +9,16 @@ from pathlib import Path
 
 import recording
 
-FILES = ("hyperloglog", "type/hash", "type/list", "type/list-2", "type/list-3", "type/set")
+FILES = (
+    "hyperloglog",
+    "type/hash",
+    "type/list",
+    "type/list-2",
+    "type/list-3",
+    "type/set",
+    "type/stream",
+    "type/zset",
+)
 """The files under tests/unit. A selection applies to these names, and not to single tests."""
 _DETAILS_MAX = 600
 

@@ -17,6 +17,10 @@ set ::skiptests {
     {/^Fuzzing dense/sparse} {/^PFCOUNT multiple-keys merge} {/^SDIFF fuzzing} {/^Hash fuzzing.*512}
     {/^Stress test the hash ziplist}
     {/^Stress tester for #3343} {/^LINDEX (consistency test|random access)} {/^Mass RPOP/LPOP}
+    {/^ZDIFF fuzzing} {/^Z.*(fuzzy test|stresser|stress testing|consistency)} {/^ZM?SCORE - }
+    {/^ZADD overflows} {/^XADD with (MAXLEN|MINID) option} {/^XTRIM with MAXLEN option basic}
+    {/^XADD mass insertion} {/^XREAD with non empty second} {/^X(DEL|RANGE) fuzz}
+    {/^XTRIM with(out)? ~ } {/^XADD with LIMIT consecutive}
 }
 
 # A failed test does not close its clients. If one is blocked, it would take a later test's items.
