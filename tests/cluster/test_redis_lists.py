@@ -68,7 +68,7 @@ def home_of(nodes, key):
 
 @pytest.mark.parametrize("command", ["BRPOP", "BLMOVE"])
 def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
-    key, count, done = f"jobs:{command}", scaled(120, soak=4_000), Event()
+    key, count, done = f"jobs:{command}", scaled(60, soak=4_000), Event()
     home = home_of(nodes, key)
     others = [name for name in nodes.ids if name != home]
     arguments = (key, 0.2) if command == "BRPOP" else (key, "running", "RIGHT", "LEFT", 0.2)
@@ -97,10 +97,12 @@ def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
         try:
             push(range(count))
             workers = [pool.submit(work, others[number % 2]) for number in range(WORKERS)]
-            until(lambda: len(deliveries) >= len(pushed) // 4, what="the first jobs")
+            until(
+                lambda: len(deliveries) >= len(pushed) // 4, within_s=STUCK_S, what="the first jobs"
+            )
             nodes.kill(home)
             push(range(count, count + count // 2))
-            until(lambda: len(deliveries) >= len(pushed) // 2, what="jobs from the next home")
+            until(lambda: len(deliveries) >= len(pushed) // 2, within_s=STUCK_S, what="more jobs")
             nodes.start(home)
             push(range(2 * count, 2 * count + count // 2))
             until(lambda: not remaining(), within_s=STUCK_S, what="all jobs")

@@ -22,6 +22,8 @@ set ::skiptests {
     {/^XADD mass insertion} {/^XREAD with non empty second} {/^X(DEL|RANGE) fuzz}
     {/^XTRIM with(out)? ~ } {/^XADD with LIMIT consecutive}
 }
+# These wait without end if a new command takes an item before a blocked one, which kvnode allows.
+lappend ::skiptests {/^Unblock fairness is kept} {/^Command being unblocked cause another}
 
 # A failed test does not close its clients. If one is blocked, it would take a later test's items.
 set ::clients_of_test {}
