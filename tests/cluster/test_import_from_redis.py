@@ -115,6 +115,7 @@ def test_all_types_are_copied_with_their_ttls_and_a_second_run_changes_nothing(
     scores = {b"low": -math.inf, b"tenth": 0.1} | {name: int(name) for name in names}
     assert db.sorted_set("all:zset") == scores
     assert len(db.hyperloglog("all:hll")) == estimate
+    assert dict(db.key_types("all:hll")) == {b"all:hll": "hyperloglog"}
     assert db.run_commands([("XRANGE", "all:stream", "-", "+")]) == [
         redis("XRANGE", "stream", "-", "+")
     ]

@@ -37,6 +37,7 @@ _READERS = 16
 _PAUSES_S = (0.1, 1.0)
 """The pauses before a key is copied again after a failure that may pass."""
 _NO_KEY, _NO_EXPIRY = -2, -1
+_HYPERLOGLOG_MARK = b"HYLL"
 _FATAL = (kvclient.UnknownKeyspace, kvclient.Unauthenticated)
 _TRANSIENT = (kvclient.Unavailable, kvclient.Uncertain, kvclient.Timeout, kvclient.Overloaded)
 
@@ -182,13 +183,19 @@ class Copier:
             raise _Unsupported(f"kvnode has no type like {terminal.printable(found.key_type)}")
         self._tally.got_default_ttl |= not found.expires_ms and self._to.ttl_s is None
         if found.small_value is not None:
-            await self._to.loader.put(
-                self._to.prefix + found.key, found.small_value, self._ttl(found)
-            )
+            await self._copy_small_string(found, found.small_value)
             return []
         copy = self._copy_string if found.key_type == b"string" else self._copy_members
         omissions: list[str] = await self._with_reader(lambda source: copy(source, found))
         return omissions
+
+    async def _copy_small_string(self, found: _Found, value: bytes) -> None:
+        name = self._to.prefix + found.key
+        await self._to.loader.put(name, value, self._ttl(found))
+        if value.startswith(_HYPERLOGLOG_MARK):
+            # PFMERGE turns the string into a typed key. It refuses any other string.
+            with suppress(kvclient.InvalidRequest):
+                await self._to.keyspace.run_commands([("PFMERGE", name)])
 
     async def _with_reader(self, work: Callable[[Connection], Awaitable[Any]]) -> Any:
         source = await self._idle.get()
