@@ -44,7 +44,7 @@ def _order_of_add(arguments: list[bytes]) -> Order:
     "PFADD", -2, keys=ONE_KEY, roles=WRITES, order=_order_of_add, members=slice(2, None),
     availability=Availability.MERGE,
     differences="Concurrent commands, also those of one pipeline, can both return 1 for the same "
-    "register. If one side of a partition deletes the key, that can also remove the other side's "
+    "register. If one side of a partition deletes the key, that can also cancel the other side's "
     "later adds. Of the commands on strings, only GET can read a HyperLogLog. It returns the same "
     "registers as Redis, in a form that Redis accepts, but not always in the same bytes.",
 )  # fmt: skip
