@@ -477,8 +477,9 @@ def general_redis_differences() -> dict[str, str]:
     """Return the differences that are not specific to one command, by their subject."""
     limits = Limits()
     return {
-        "Data types": "Only strings are served. They are kvnode's ordinary keys, so every client "
-        "sees the same data. The entries of collections are not visible.",
+        "Data types": "Strings are kvnode's ordinary keys, and the other types are "
+        "[typed keys](../data-types.md), so every client sees the same data. "
+        "The entries of collections are not visible.",
         "Durability": "A write is answered once w replicas have stored it, with the keyspace's "
         "[durability](../guarantees.md#durability). No key is ever evicted.",
         "Consistency": "Commands use the keyspace's r and w, and have kvnode's "

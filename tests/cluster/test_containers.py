@@ -191,6 +191,15 @@ def test_a_list_works_like_a_deque(db):
             call()
 
 
+def test_a_json_view_removes_a_job_that_another_program_has_encoded(db):
+    db.list("foreign").extend([b"not JSON", b'{"b": 2, "a": 1}', b'{"a":true}'])
+    jobs = db.as_json().list("foreign")
+    jobs.remove({"a": 1, "b": 2})
+    with pytest.raises(ValueError, match="not in the list"):
+        jobs.remove({"a": 1})
+    assert list(db.list("foreign")) == [b"not JSON", b'{"a":true}']
+
+
 def test_an_item_that_a_view_cannot_decode_is_in_the_error(db):
     db.list("undecodable").append(b"not JSON")
     with pytest.raises(kvclient.DecodeError) as error:
@@ -207,6 +216,13 @@ def test_bulk_updates_and_iteration_cover_several_groups_and_pages(db):
     assert sorted(db.hash("many:h").values()) == sorted(db.set("many:s")) == names
     assert list(db.sorted_set("many:z")) == list(db.list("many:l")) == names
     assert list(reversed(db.list("many:l"))) == names[::-1]
+
+
+def test_the_ttl_of_a_typed_key_can_be_read_and_renewed_like_any_other(db):
+    db.set("lasting").add("member")
+    assert db.ttl("lasting") == math.inf
+    assert db.touch("lasting", ttl=3_600)
+    assert 3_000 < db.ttl("lasting") < 3_700
 
 
 def test_a_container_expires_and_is_deleted_as_a_whole(db):

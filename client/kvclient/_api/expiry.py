@@ -11,11 +11,13 @@ import math
 
 from kvclient._base.ttl import TTL
 from kvclient._calls import validation
+from kvclient._calls.commands import Pipeline, request_of, seconds_of_pttl
 from kvclient._calls.connection import Connection
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.responses import require_answer
 from kvclient._calls.validation import Key
 from kvclient._routing.operation import Operation
+from kvclient.errors import KVError, WrongType
 from kvproto.expiry import stored_expiry
 
 _NOTHING_THERE = b"0"
@@ -55,7 +57,7 @@ class Expiry(KeyspaceView[Connection]):
         return operation.shown != _NOTHING_THERE
 
     def ttl(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> float | None:
-        """Read the remaining TTL of a key.
+        """Read the remaining TTL of a key of any type.
 
         Args:
             key: The key, as str or bytes.
@@ -73,6 +75,12 @@ class Expiry(KeyspaceView[Connection]):
         # Nodes report the expiry time of a value without siblings only to an explained read.
         operation = validation.get(self._name, key, r, explain=True, collection=self._collection)
         self._connection.finish(operation, timeout, self._session, as_stored=True)
+        if isinstance(operation.error, WrongType):
+            pipeline = Pipeline(request_of(self._name, [("PTTL", key)]), repeat_writes=True)
+            (reply,) = self._connection.call(pipeline.run, timeout)
+            if isinstance(reply, KVError):
+                raise reply
+            return seconds_of_pttl(reply)
         return _seconds_left(operation, self._connection.wall_ms())
 
 

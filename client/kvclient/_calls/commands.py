@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Sequence
 from random import uniform
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -270,3 +271,8 @@ def _error_of(error: pb.CommandError) -> KVError:
     has_own_code = error.cause == pb.INVALID_REQUEST and error.code != "ERR"
     text = f"{error.code} {error.message}" if has_own_code else error.message
     return _ERRORS.get(error.cause, Uncertain)(text)
+
+
+def seconds_of_pttl(reply: int) -> float | None:
+    """Return the seconds in a reply of PTTL: `math.inf` for no expiry, and None for no key."""
+    return {-2: None, -1: math.inf}.get(reply, reply / 1_000)

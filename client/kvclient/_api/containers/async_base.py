@@ -3,7 +3,6 @@
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import timedelta
 from typing import Any, Generic
@@ -11,12 +10,10 @@ from typing import Any, Generic
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument
+from kvclient._calls.commands import Argument, seconds_of_pttl
 from kvclient._calls.members import PAGE_MEMBERS, Codec, K, V
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest, KVError, PartialFailure, Uncertain, WrongType
-
-_NO_KEY, _NO_EXPIRY = -2, -1
 
 
 class AsyncContainer(Generic[K, V]):
@@ -95,10 +92,7 @@ class AsyncContainer(Generic[K, V]):
         Raises:
             KVError: The read failed.
         """
-        left_ms: int = await self._run("PTTL", timeout=timeout)
-        if left_ms == _NO_KEY:
-            return None
-        return math.inf if left_ms == _NO_EXPIRY else left_ms / 1_000
+        return seconds_of_pttl(await self._run("PTTL", timeout=timeout))
 
     async def _run(
         self, name: str, *arguments: Argument, timeout: float | None, exact: bool = False

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import Any, Generic
@@ -12,12 +11,10 @@ from typing import Any, Generic
 from kvclient._api.commands import Commands
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls import validation
-from kvclient._calls.commands import Argument
+from kvclient._calls.commands import Argument, seconds_of_pttl
 from kvclient._calls.members import PAGE_MEMBERS, Codec, K, V
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest, KVError, PartialFailure, Uncertain, WrongType
-
-_NO_KEY, _NO_EXPIRY = -2, -1
 
 
 class Container(Generic[K, V]):
@@ -94,10 +91,7 @@ class Container(Generic[K, V]):
         Raises:
             KVError: The read failed.
         """
-        left_ms: int = self._run("PTTL", timeout=timeout)
-        if left_ms == _NO_KEY:
-            return None
-        return math.inf if left_ms == _NO_EXPIRY else left_ms / 1_000
+        return seconds_of_pttl(self._run("PTTL", timeout=timeout))
 
     def _run(
         self, name: str, *arguments: Argument, timeout: float | None, exact: bool = False

@@ -230,7 +230,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         """Remove the first occurrence of an item.
 
         Args:
-            item: The item. A view compares the encoded bytes.
+            item: The item. A JSON view also finds it if another program has encoded it differently.
             timeout: Seconds for the whole call, including retries.
 
         Raises:
@@ -238,8 +238,15 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        if not self._run("LREM", 1, *self._encoded(item), timeout=timeout):
-            raise ValueError("the item is not in the list")
+        encoded = self._codec.values.encode(item)
+        if self._run("LREM", 1, encoded, timeout=timeout):
+            return
+        if self._codec.has_other_encodings:
+            for stored in self._stored_items(reverse=False, timeout=timeout):
+                is_equal = self._codec.encoded_again(stored) == encoded
+                if is_equal and self._run("LREM", 1, stored, timeout=timeout):
+                    return
+        raise ValueError("the item is not in the list")
 
     def index(self, item: V, *, timeout: float | None = None) -> int:  # type: ignore[override,unused-ignore]
         """Find the first occurrence of an item.
@@ -307,15 +314,19 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         return self._items(reverse=False)
 
     def _items(self, *, reverse: bool) -> Iterator[V]:
+        for stored in self._stored_items(reverse=reverse, timeout=None):
+            yield self._codec.value(self._key, stored)
+
+    def _stored_items(self, *, reverse: bool, timeout: float | None) -> Iterator[bytes]:
         def command(start: int, count: int) -> tuple[Argument, ...]:
             last = start + count - 1
             return ("LRANGE", ~last, ~start) if reverse else ("LRANGE", start, last)
 
         start, count = 0, PAGE_MEMBERS
         while True:
-            page, count = self._page(partial(command, start), count, None)
-            for stored in reversed(page) if reverse else page:
-                yield self._codec.value(self._key, stored)
+            page, count = self._page(partial(command, start), count, timeout)
+            for stored in reversed(page) if reverse else page:  # noqa: UP028, RUF100
+                yield stored
             if len(page) < count:
                 return
             start, count = start + count, next_page_size(count, sum(map(len, page)))
