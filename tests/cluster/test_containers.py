@@ -153,6 +153,15 @@ def test_a_sorted_set_maps_members_to_scores_in_their_order(db):
         board["a"] = math.nan
 
 
+def test_a_sorted_set_keeps_the_best_score_and_its_pops_can_wait(db):
+    board = db.as_text().sorted_set("best")
+    assert [board.keep_highest("ada", score) for score in (5, 3, 8)] == [True, False, True]
+    assert [board.keep_lowest("bob", score) for score in (5, 8, 3)] == [True, False, True]
+    assert (board.pop_max(wait=60), board.pop_min(wait=60)) == (("ada", 8), ("bob", 3))
+    with pytest.raises(KeyError):
+        board.pop_min(wait=0.05)
+
+
 def test_a_hyperloglog_estimates_the_distinct_elements(db):
     monday, tuesday = db.hyperloglog("monday"), db.hyperloglog("tuesday")
     monday.update(f"user {number}" for number in range(MANY))

@@ -5,15 +5,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import timedelta
+from time import monotonic
 from typing import Any, Generic
 
 from kvclient._api.async_commands import AsyncCommands
 from kvclient._base.ttl import ExpiresAt
 from kvclient._calls import validation
 from kvclient._calls.commands import Argument, seconds_of_pttl
+from kvclient._calls.conditions import wait_seconds
 from kvclient._calls.members import PAGE_MEMBERS, Codec, K, V
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest, KVError, PartialFailure, Uncertain, WrongType
+
+_BLOCK_S = 0.001, 60.0
+"""The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
 
 
 class AsyncContainer(Generic[K, V]):
@@ -93,6 +98,21 @@ class AsyncContainer(Generic[K, V]):
             KVError: The read failed.
         """
         return seconds_of_pttl(await self._run("PTTL", timeout=timeout))
+
+    async def _run_waiting(
+        self, name: str, *arguments: Argument, wait: float, timeout: float | None
+    ) -> Any:
+        """Run a command that removes something, or its blocking form for `wait` seconds."""
+        left_s = wait_seconds(wait)
+        ends_at = monotonic() + left_s
+        default_s = self._keyspace._connection.timeout_s  # noqa: SLF001
+        timeout_s = validation.timeout_seconds(timeout, default_s)
+        reply = None if left_s else await self._run(name, *arguments, timeout=timeout_s)
+        while reply is None and left_s > 0:
+            block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
+            reply = await self._run(f"B{name}", *arguments, block_s, timeout=block_s + timeout_s)
+            left_s = ends_at - monotonic()
+        return reply
 
     async def _run(
         self, name: str, *arguments: Argument, timeout: float | None, exact: bool = False

@@ -5,22 +5,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
-from time import monotonic
 from typing import Any, Literal, TypeAlias
 
 from kvclient._api.containers.async_base import AsyncContainer
 from kvclient._api.containers.protocols import AsyncSequenceAccess
 from kvclient._calls import validation
 from kvclient._calls.commands import Argument
-from kvclient._calls.conditions import wait_seconds
 from kvclient._calls.members import PAGE_MEMBERS, V, groups_of, inclusive, index_of, next_page_size
 from kvclient._calls.validation import Key
 from kvclient.errors import InvalidRequest
 
 End: TypeAlias = Literal["left", "right"]
 
-_BLOCK_S = 0.001, 60.0
-"""The shortest and the longest time for which one request waits. Redis takes 0 to mean forever."""
 _NO_SUCH_INDEX = ("index out of range", "no such key")
 
 
@@ -332,21 +328,9 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
 
     async def _take(self, name: str, *arguments: Argument, wait: float, timeout: float | None) -> V:
         """Run a command that removes an item, or its blocking form, and return the item."""
-        left_s = wait_seconds(wait)
-        ends_at = monotonic() + left_s
-        timeout_s = validation.timeout_seconds(timeout, self._default_timeout_s)
-        reply = None if left_s else await self._run(name, *arguments, timeout=timeout_s)
-        while reply is None and left_s > 0:
-            block_s = max(_BLOCK_S[0], min(left_s, _BLOCK_S[1]))
-            reply = await self._run(f"B{name}", *arguments, block_s, timeout=block_s + timeout_s)
-            left_s = ends_at - monotonic()
-        if reply is None:
+        if (reply := await self._run_waiting(name, *arguments, wait=wait, timeout=timeout)) is None:
             raise IndexError("pop from an empty list")
         return self._codec.value(self._key, reply[1] if isinstance(reply, list) else reply)
-
-    @property
-    def _default_timeout_s(self) -> float:
-        return self._keyspace._connection.timeout_s  # noqa: SLF001
 
     def _encoded(self, item: V) -> tuple[bytes]:
         return (self._codec.values.encode(item),)

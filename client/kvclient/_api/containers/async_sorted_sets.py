@@ -96,6 +96,44 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
         is_new, found = await self._run_all(*commands, timeout=timeout)
         return float(default if is_new or found is None else found)
 
+    async def keep_highest(
+        self, member: Key, score: float, *, timeout: float | None = None
+    ) -> bool:
+        """Set a member's score unless it has a higher one. This needs a majority of replicas.
+
+        Args:
+            member: The member, which is added if it is absent.
+            score: The new score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the member was added, or its score has changed.
+
+        Raises:
+            Uncertain: The call may have been applied. Repeating it is safe.
+            KVError: Any other failure. Nothing was changed.
+        """
+        words = _encoded((member, score))
+        return bool(await self._run("ZADD", "GT", "CH", *words, timeout=timeout, exact=True))
+
+    async def keep_lowest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+        """Set a member's score unless it has a lower one. This needs a majority of replicas.
+
+        Args:
+            member: The member, which is added if it is absent.
+            score: The new score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the member was added, or its score has changed.
+
+        Raises:
+            Uncertain: The call may have been applied. Repeating it is safe.
+            KVError: Any other failure. Nothing was changed.
+        """
+        words = _encoded((member, score))
+        return bool(await self._run("ZADD", "LT", "CH", *words, timeout=timeout, exact=True))
+
     async def incr(self, member: Key, by: float = 1, *, timeout: float | None = None) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
@@ -175,11 +213,12 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             raise KeyError(member)
         return default
 
-    async def pop_min(self, *, timeout: float | None = None) -> tuple[K, float]:
+    async def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the first member, which no other caller gets. This needs a majority of replicas.
 
         Args:
-            timeout: Seconds for the whole call, including retries.
+            wait: Seconds to wait for a member if there is none. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
 
         Returns:
             The member and its score.
@@ -189,13 +228,14 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(await self._run("ZPOPMIN", timeout=timeout))
+        return self._popped(await self._run_waiting("ZPOPMIN", wait=wait, timeout=timeout))
 
-    async def pop_max(self, *, timeout: float | None = None) -> tuple[K, float]:
+    async def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
 
         Args:
-            timeout: Seconds for the whole call, including retries.
+            wait: Seconds to wait for a member if there is none. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
 
         Returns:
             The member and its score.
@@ -205,7 +245,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(await self._run("ZPOPMAX", timeout=timeout))
+        return self._popped(await self._run_waiting("ZPOPMAX", wait=wait, timeout=timeout))
 
     async def rank(
         self, member: Key, *, reverse: bool = False, timeout: float | None = None
@@ -328,10 +368,10 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     async def _remove(self, name: Key) -> bool:
         return bool(await self._run("ZREM", name_bytes(name), timeout=None, exact=True))
 
-    def _popped(self, reply: list[Any]) -> tuple[K, float]:
+    def _popped(self, reply: list[Any] | None) -> tuple[K, float]:
         if not reply:
             raise KeyError("pop from an empty sorted set")
-        return self._codec.name(reply[0]), float(reply[1])
+        return self._codec.name(reply[-2]), float(reply[-1])
 
 
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:

@@ -95,6 +95,42 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         is_new, found = self._run_all(*commands, timeout=timeout)
         return float(default if is_new or found is None else found)
 
+    def keep_highest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+        """Set a member's score unless it has a higher one. This needs a majority of replicas.
+
+        Args:
+            member: The member, which is added if it is absent.
+            score: The new score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the member was added, or its score has changed.
+
+        Raises:
+            Uncertain: The call may have been applied. Repeating it is safe.
+            KVError: Any other failure. Nothing was changed.
+        """
+        words = _encoded((member, score))
+        return bool(self._run("ZADD", "GT", "CH", *words, timeout=timeout, exact=True))
+
+    def keep_lowest(self, member: Key, score: float, *, timeout: float | None = None) -> bool:
+        """Set a member's score unless it has a lower one. This needs a majority of replicas.
+
+        Args:
+            member: The member, which is added if it is absent.
+            score: The new score.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            Whether the member was added, or its score has changed.
+
+        Raises:
+            Uncertain: The call may have been applied. Repeating it is safe.
+            KVError: Any other failure. Nothing was changed.
+        """
+        words = _encoded((member, score))
+        return bool(self._run("ZADD", "LT", "CH", *words, timeout=timeout, exact=True))
+
     def incr(self, member: Key, by: float = 1, *, timeout: float | None = None) -> float:
         """Add to a member's score, or to 0. This needs a majority of the key's replicas.
 
@@ -170,11 +206,12 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             raise KeyError(member)
         return default
 
-    def pop_min(self, *, timeout: float | None = None) -> tuple[K, float]:
+    def pop_min(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the first member, which no other caller gets. This needs a majority of replicas.
 
         Args:
-            timeout: Seconds for the whole call, including retries.
+            wait: Seconds to wait for a member if there is none. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
 
         Returns:
             The member and its score.
@@ -184,13 +221,14 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(self._run("ZPOPMIN", timeout=timeout))
+        return self._popped(self._run_waiting("ZPOPMIN", wait=wait, timeout=timeout))
 
-    def pop_max(self, *, timeout: float | None = None) -> tuple[K, float]:
+    def pop_max(self, *, wait: float = 0, timeout: float | None = None) -> tuple[K, float]:
         """Remove the last member, which no other caller gets. This needs a majority of replicas.
 
         Args:
-            timeout: Seconds for the whole call, including retries.
+            wait: Seconds to wait for a member if there is none. It may be `math.inf`.
+            timeout: Seconds that the call may take in addition to `wait`.
 
         Returns:
             The member and its score.
@@ -200,7 +238,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The call may have been applied, so repeating it may apply it twice.
             KVError: Any other failure. Nothing was changed.
         """
-        return self._popped(self._run("ZPOPMAX", timeout=timeout))
+        return self._popped(self._run_waiting("ZPOPMAX", wait=wait, timeout=timeout))
 
     def rank(self, member: Key, *, reverse: bool = False, timeout: float | None = None) -> int:
         """Find a member's position. The time grows with the result.
@@ -321,10 +359,10 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     def _remove(self, name: Key) -> bool:
         return bool(self._run("ZREM", name_bytes(name), timeout=None, exact=True))
 
-    def _popped(self, reply: list[Any]) -> tuple[K, float]:
+    def _popped(self, reply: list[Any] | None) -> tuple[K, float]:
         if not reply:
             raise KeyError("pop from an empty sorted set")
-        return self._codec.name(reply[0]), float(reply[1])
+        return self._codec.name(reply[-2]), float(reply[-1])
 
 
 def _encoded(item: tuple[Key, float]) -> tuple[bytes, bytes]:
