@@ -45,8 +45,8 @@ def run(after: str, signal: str, target: str, *words: str) -> int:
         file_done(lines, count)
         count_down(count)
 
-    def counting_add_key(output: _Output, name: bytes) -> None:
-        add_key(output, name)
+    def counting_add_key(output: _Output, name: bytes, key_type: str) -> None:
+        add_key(output, name, key_type)
         count_down(1)
 
     Lines.file_done, _Output.add = counting_file_done, counting_add_key
