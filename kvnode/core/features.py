@@ -55,6 +55,9 @@ class FeatureLevel(IntEnum):
     TYPED_KEYS = V0_3
     """Keeps the headers of typed keys (kvnode.core.versions.types.header)."""
 
+    V0_4 = 4
+    """Release 0.4.0."""
+
 
 CURRENT_LEVEL = max(FeatureLevel)
 """The feature level that this node supports and announces to its peers."""
