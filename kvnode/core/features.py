@@ -50,6 +50,8 @@ class FeatureLevel(IntEnum):
     """Takes part in Paxos rounds for single keys (kvnode.core.conditional)."""
     FLUSHES = V0_3
     """Removes the earlier generations of a flushed keyspace (kvnode.core.replica.dropped)."""
+    ALL_WRITE_OPERATIONS = V0_3
+    """Coordinates every kind of forwarded write. A release that adds a kind raises this level."""
     PUBLICATIONS = V0_3
     """Delivers the messages of Redis's PUBLISH (kvnode.runtime.peers.publications)."""
     TYPED_KEYS = V0_3
@@ -57,6 +59,8 @@ class FeatureLevel(IntEnum):
 
     V0_4 = 4
     """Release 0.4.0."""
+    LATCHES = V0_4
+    """Grants latches (kvnode.core.latches), and knows the keyspace setting `isolate_commands`."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

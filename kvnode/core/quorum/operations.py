@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
 from kvnode.core.constants import SILENT_MS
-from kvnode.core.features import CURRENT_LEVEL
+from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import Partition, StorageKey, partition_of_key
 from kvnode.core.messages import (
     ClientGet,
@@ -296,8 +296,8 @@ class Operations:
         return node in self.reachable and node not in self.suspects
 
     def is_up_to_date(self, node: NodeNumber) -> bool:
-        """Return whether a node supports all the features that this one does."""
-        return self._replica.peer_levels.supports(node, CURRENT_LEVEL)
+        """Return whether a node supports all the write operations that this one does."""
+        return self._replica.peer_levels.supports(node, FeatureLevel.ALL_WRITE_OPERATIONS)
 
     def nearest(self, owners: Sequence[NodeNumber]) -> list[NodeNumber]:
         """Return the reachable replicas: first this node, then healthy nodes, then suspected ones.

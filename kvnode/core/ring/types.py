@@ -128,6 +128,8 @@ class Keyspace:
     resolve: Resolve = Resolve.MAJORITY
     ttl_s: int | None = None
     durability: Durability = Durability.FSYNC
+    isolate_commands: bool = True
+    """Whether Redis commands take latches at their keys' replicas (kvnode.core.latches)."""
     generation: int = 0
     """The keyspace's generation: the epoch that created or last flushed it, or 0 if it is as old as
     the cluster. Storage keys include it, so a later generation never reads this one's data.
