@@ -7,7 +7,7 @@ Flask-Limiter as docs/redis-recipes.md shows it, and tests/soak/celery_kills.py 
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import limits
 import pytest
@@ -15,6 +15,8 @@ import redis
 
 from tests.support.job_queues import Programs
 from tests.support.nodes import until
+from tests.support.scale import scaled
+from tests.support.spread_workers import check_celery_chords, check_rq_dependencies
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -50,6 +52,14 @@ Worker.count(queue=queue)  # 1
         programs.run(programs.text("enqueue.py") + checks)
 
 
+def test_celery_runs_each_chords_callback_once_with_a_worker_on_each_node(trio, tmp_path):
+    check_celery_chords(trio.local.addresses, tmp_path, scaled(15, soak=200))
+
+
+def test_rq_runs_each_dependent_job_once_with_a_worker_on_each_node(trio, tmp_path):
+    check_rq_dependencies(trio.local.addresses, tmp_path, scaled(8, soak=100))
+
+
 @pytest.mark.parametrize("strategy", limits.strategies.STRATEGIES)
 def test_a_limit_admits_exactly_its_amount_through_three_nodes_at_once(trio, strategy):
     limit = limits.parse("10 per day")
@@ -57,13 +67,10 @@ def test_a_limit_admits_exactly_its_amount_through_three_nodes_at_once(trio, str
     stores = [limits.storage.RedisStorage(url, socket_timeout=120) for url in urls]
     limiters = [limits.strategies.STRATEGIES[strategy](store) for store in stores]
 
-    def hit(limiter):
-        while True:
-            with suppress(redis.exceptions.TryAgainError):  # The other nodes kept the lock busy.
-                return limiter.hit(limit, strategy)
-
     with ThreadPoolExecutor(3) as threads:
-        hits = threads.map(lambda limiter: [hit(limiter) for _ in range(5)], limiters)
+        hits = threads.map(
+            lambda limiter: [limiter.hit(limit, strategy) for _ in range(5)], limiters
+        )
         assert sum(map(sum, hits)) == 10
     assert limiters[0].get_window_stats(limit, strategy).remaining == 0
     assert limiters[1].test(limit, "another user")

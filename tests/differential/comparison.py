@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 
 from kvnode.runtime.redis.table import COMMANDS
@@ -35,6 +35,48 @@ def final_replies(commands: Sequence[Command], replies: Sequence[Reply]) -> list
                 final[earlier] = result
             final[place] = Reply("*", ())
     return final
+
+
+def with_replies_of_redis(
+    cases: list[Case], send: Callable[[list[Command]], list[Reply]]
+) -> list[Case]:
+    """Send Redis the commands that kvnode has not refused, with their probes and mirrors."""
+    commands: list[Command] = []
+    places: dict[int, tuple[int, bool]] = {}
+    for number, case in enumerate(cases):
+        if differences.find(case) is None:
+            family = FAMILY_OF[name := case.name.decode()]
+            if probe := family.probes.get(name):
+                first, *rest = probe.encode().split()
+                commands.append((first, *(case.command[1:2] or (b"",)), *rest))
+            places[number] = len(commands), bool(probe)
+            mirror = None if case.kvnode.kind in "+-" else family.mirrors.get(name)
+            commands.append(mirror(case) if mirror else case.command)
+    replies = final_replies(commands, send(commands))
+    for number, (place, has_probe) in places.items():
+        before = replies[place - 1].value if has_probe else None
+        cases[number] = cases[number]._replace(redis=replies[place], before=before)
+    return cases
+
+
+def is_same(case: Case, elapsed_s: float) -> bool:
+    """Return whether two replies agree, apart from what Redis itself leaves open."""
+    ours, theirs, name = case.kvnode, case.redis, case.name
+    if ours == theirs or ours.kind in "+-" or theirs.kind in "+-":
+        return ours == theirs
+    if name in _MS_PER_UNIT:
+        return _is_same_time(name, int(ours.value), int(theirs.value), elapsed_s)
+    comparator = FAMILY_OF[name.decode()].comparators.get(name.decode())
+    return comparator is not None and comparator(case)
+
+
+def _is_same_time(name: bytes, ours: int, theirs: int, elapsed_s: float) -> bool:
+    """Allow for the time between the two servers' commands, unless the expiry is absolute."""
+    unit = _MS_PER_UNIT[name]
+    is_absolute = name.endswith(b"TIME") and theirs * unit >= ABSOLUTE_MS[0]
+    if min(ours, theirs) < 0 or is_absolute:
+        return False
+    return abs(ours - theirs) <= 1 + 1_000 * elapsed_s / unit
 
 
 class Comparison:
@@ -79,9 +121,9 @@ class Comparison:
         replies = final_replies(batch.commands, ours.pipeline(batch.commands))
         answered = list(zip(batch.commands, replies, strict=True))
         cases = [Case(command, reply, answered) for command, reply in answered]
-        for case in self._with_replies_of_redis(cases, theirs):
+        for case in with_replies_of_redis(cases, theirs.pipeline):
             self._history.append((pair, case))
-            if case.redis is not None and self._is_same(case):
+            if case.redis is not None and is_same(case, time.monotonic() - self._began):
                 self.compared[case.name.decode(), case.kvnode.is_error] += 1
                 continue
             difference = differences.find(case._replace(history=[c for _, c in self._history]))
@@ -92,43 +134,6 @@ class Comparison:
                 return
         if batch.ends_with_short_ttl:
             time.sleep(_SHORT_TTL_WAIT_S)
-
-    def _with_replies_of_redis(self, cases: list[Case], redis: Connection) -> list[Case]:
-        """Send Redis the commands that kvnode has not refused, with their probes and mirrors."""
-        commands: list[Command] = []
-        places: dict[int, tuple[int, bool]] = {}
-        for number, case in enumerate(cases):
-            if differences.find(case) is None:
-                family = FAMILY_OF[name := case.name.decode()]
-                if probe := family.probes.get(name):
-                    first, *rest = probe.encode().split()
-                    commands.append((first, *(case.command[1:2] or (b"",)), *rest))
-                places[number] = len(commands), bool(probe)
-                mirror = None if case.kvnode.kind in "+-" else family.mirrors.get(name)
-                commands.append(mirror(case) if mirror else case.command)
-        replies = final_replies(commands, redis.pipeline(commands))
-        for number, (place, has_probe) in places.items():
-            before = replies[place - 1].value if has_probe else None
-            cases[number] = cases[number]._replace(redis=replies[place], before=before)
-        return cases
-
-    def _is_same(self, case: Case) -> bool:
-        """Return whether two replies agree, apart from what Redis itself leaves open."""
-        ours, theirs, name = case.kvnode, case.redis, case.name
-        if ours == theirs or ours.kind in "+-" or theirs.kind in "+-":
-            return ours == theirs
-        if name in _MS_PER_UNIT:
-            return self._is_same_time(name, int(ours.value), int(theirs.value))
-        comparator = FAMILY_OF[name.decode()].comparators.get(name.decode())
-        return comparator is not None and comparator(case)
-
-    def _is_same_time(self, name: bytes, ours: int, theirs: int) -> bool:
-        """Allow for the time between the two servers' commands, unless the expiry is absolute."""
-        unit = _MS_PER_UNIT[name]
-        is_absolute = name.endswith(b"TIME") and theirs * unit >= ABSOLUTE_MS[0]
-        if min(ours, theirs) < 0 or is_absolute:
-            return False
-        return abs(ours - theirs) <= 1 + 1_000 * (time.monotonic() - self._began) / unit
 
     def _compare_scan(self, pair: int, options: Command) -> list[bytes]:
         """Follow SCAN's cursors to the end on both servers, and return the keys."""

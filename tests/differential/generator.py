@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Collection, Iterator
+from itertools import cycle
 from typing import NamedTuple
 
 from kvnode.core.constants import KEY_BYTES_MAX
@@ -86,7 +87,7 @@ class Generator:
 
     def __init__(self, rng: random.Random, favored: Collection[str] = ()) -> None:
         self._rng = rng
-        self._ttls = iter(rng.sample(range(1, 100_000), 20_000))
+        self._ttls = cycle(rng.sample(range(1, 100_000), 20_000))
         self._recent_key = KEYS[0]
         self._family = FAMILY_OF["DEL"]
         self._weights = [

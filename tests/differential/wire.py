@@ -20,6 +20,7 @@ from tests.support.resp import packed
 
 Command = tuple[bytes, ...]
 _TIMEOUT_S = 120
+_BUFFERED_BYTES = 4_096
 
 
 class Reply(NamedTuple):
@@ -61,9 +62,13 @@ class Connection:
 
     def pipeline(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands without waiting for their replies, and return the replies."""
+        data = b"".join(packed(*each) for each in commands)
+        if len(data) <= _BUFFERED_BYTES:
+            self._socket.sendall(data)
+            return [self._receive() for _ in commands]
         # A node reads no further commands while large replies are unread, so a thread sends them.
         with ThreadPoolExecutor(1) as sender:
-            sent = sender.submit(self._socket.sendall, b"".join(packed(*c) for c in commands))
+            sent = sender.submit(self._socket.sendall, data)
             replies = [self._receive() for _ in commands]
             sent.result()
         return replies

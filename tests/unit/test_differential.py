@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.redis.table import COMMANDS
+from kvnode.runtime.redis.table import COMMANDS, NO_KEYS, all_commands
+from tests.differential.concurrent.rounds import Form, Rounds
 from tests.differential.differences import DIFFERENCES
 from tests.differential.generator import TEMPLATES, data_commands
 
@@ -27,3 +29,11 @@ def test_a_tolerated_difference_is_on_the_compatibility_page(difference):
     else:
         text = PAGE.read_text("utf-8").partition("## Served commands")[0]
     assert difference.quotation in text
+
+
+def test_one_pass_of_concurrent_rounds_sends_every_command_that_has_keys(rng):
+    rounds = islice(Rounds(rng), len(Rounds.SUBJECTS))
+    groups = [group for each in rounds for program in each.programs for group in program]
+    assert {group.form for group in groups} == set(Form)
+    sent = {b"WATCH", *(command[0] for group in groups for command in group.commands)}
+    assert {each.name.encode() for each in all_commands() if each.keys != NO_KEYS} <= sent

@@ -15,12 +15,16 @@ _SET_EXPIRY = "EX seconds|PX ms|EXAT at|PXAT ms_at"
 
 
 def _is_lenient_increment(case: Case) -> bool:
+    if case.name not in INCREMENTS:
+        return False
     value = case.before or b""
     is_lenient = re.fullmatch(rb"[+-]?\d+", value) and b"%d" % int(value) != value
     return bool(is_lenient) and case.redis == Reply("-", _NOT_AN_INTEGER)
 
 
 def _is_beside_an_overflow(case: Case) -> bool:
+    if case.name not in INCREMENTS:
+        return False
     errors = (_NOT_AN_INTEGER, b"ERR increment or decrement would overflow")
     replies = [
         reply
@@ -29,7 +33,7 @@ def _is_beside_an_overflow(case: Case) -> bool:
     ]
     has_overflow = any(each.value in errors for each in replies)
     is_large = re.fullmatch(rb"-?\d{19,}", case.before or b"") is not None
-    return case.name in INCREMENTS and len(replies) > 1 and has_overflow and is_large
+    return len(replies) > 1 and has_overflow and is_large
 
 
 FAMILY = Family(
