@@ -2306,6 +2306,7 @@ class Keyspace(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     FLUSHED_FIELD_NUMBER: _builtins.int
+    SKIP_ISOLATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     n: _builtins.int
     r: _builtins.int
@@ -2324,6 +2325,8 @@ class Keyspace(_message.Message):
     """The epoch of the last change to n, r or w, or of the start of its current stage."""
     flushed: _builtins.bool
     """The keyspace has been flushed, so its earlier lives are obsolete."""
+    skip_isolation: _builtins.bool
+    """The setting isolate_commands is false, so every member must run 0.4.0 or later."""
     @_builtins.property
     def other(self) -> Global___KeyspaceNumbers:
         """Set while n, r or w are changing. A write must then satisfy both sets."""
@@ -2344,10 +2347,11 @@ class Keyspace(_message.Message):
         stage: _builtins.str = ...,
         since: _builtins.int = ...,
         flushed: _builtins.bool = ...,
+        skip_isolation: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["other", b"other"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "flushed", b"flushed", "life", b"life", "n", b"n", "name", b"name", "other", b"other", "r", b"r", "resolve", b"resolve", "since", b"since", "skip_isolation", b"skip_isolation", "sloppy", b"sloppy", "stage", b"stage", "ttl_ms", b"ttl_ms", "w", b"w"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3193,6 +3197,7 @@ class Change(_message.Message):
     CREATE_USER_FIELD_NUMBER: _builtins.int
     ALTER_USER_FIELD_NUMBER: _builtins.int
     REMOVE_USER_FIELD_NUMBER: _builtins.int
+    SET_ISOLATION_FIELD_NUMBER: _builtins.int
     WEIGHS_FIELD_NUMBER: _builtins.int
     drop_keyspace: _builtins.str
     transfers: Global___TransferOrder.ValueType
@@ -3223,6 +3228,10 @@ class Change(_message.Message):
     def create_user(self) -> Global___UserSettings: ...
     @_builtins.property
     def alter_user(self) -> Global___UserSettings: ...
+    @_builtins.property
+    def set_isolation(self) -> Global___KeyspaceIsolation:
+        """May follow the create_keyspace of the same request."""
+
     def __init__(
         self,
         *,
@@ -3238,13 +3247,14 @@ class Change(_message.Message):
         create_user: Global___UserSettings | None = ...,
         alter_user: Global___UserSettings | None = ...,
         remove_user: _builtins.str = ...,
+        set_isolation: Global___KeyspaceIsolation | None = ...,
         weighs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_node", b"add_node", "alter_keyspace", b"alter_keyspace", "alter_user", b"alter_user", "create_keyspace", b"create_keyspace", "create_user", b"create_user", "drop_keyspace", b"drop_keyspace", "recover", b"recover", "remove_node", b"remove_node", "remove_user", b"remove_user", "replace_node", b"replace_node", "set_isolation", b"set_isolation", "set_node", b"set_node", "transfers", b"transfers", "weighs", b"weighs", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["create_keyspace", "alter_keyspace", "drop_keyspace", "add_node", "remove_node", "replace_node", "set_node", "transfers", "recover", "create_user", "alter_user", "remove_user", "set_isolation"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3530,6 +3540,33 @@ class KeyspaceSettings(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__w) -> _WhichOneofReturnType__w | None: ...
 
 Global___KeyspaceSettings: _TypeAlias = KeyspaceSettings  # noqa: Y015
+
+@_typing.final
+class KeyspaceIsolation(_message.Message):
+    """This setting is a change of its own, because a node before 0.4.0 refuses a request with an unknown
+    change, but would ignore an unknown field of KeyspaceSettings.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ISOLATE_COMMANDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    isolate_commands: _builtins.bool
+    """Whether concurrent Redis commands on the same keys are isolated."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        isolate_commands: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["isolate_commands", b"isolate_commands", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyspaceIsolation: _TypeAlias = KeyspaceIsolation  # noqa: Y015
 
 @_typing.final
 class ChangeTopologyResponse(_message.Message):

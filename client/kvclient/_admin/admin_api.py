@@ -33,6 +33,7 @@ class AdminApi:
         resolve: str | None = None,
         ttl: float | timedelta | None = None,
         durability: str | None = None,
+        isolate_commands: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -52,6 +53,9 @@ class AdminApi:
                 do not expire.
             durability: "fsync" (the default) syncs a write to disk before acknowledging it;
                 "periodic" syncs it shortly afterwards.
+            isolate_commands: Whether concurrent Redis commands on the same keys are isolated from
+                each other. Defaults to True. False is faster, and raises Unavailable unless every
+                node runs 0.4.0 or later.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -64,7 +68,8 @@ class AdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        self._make(change_requests.creation(wanted), timeout=timeout)
+        changes = change_requests.creation(wanted, isolate_commands=isolate_commands)
+        self._make(*changes, timeout=timeout)
 
     def alter_keyspace(
         self,
@@ -77,6 +82,7 @@ class AdminApi:
         resolve: str | None = None,
         ttl: float | timedelta | None = None,
         durability: str | None = None,
+        isolate_commands: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the settings of a keyspace. Settings that are omitted keep their values.
@@ -90,6 +96,7 @@ class AdminApi:
             resolve: How concurrent versions are resolved: "majority", "newest" or "siblings".
             ttl: The default TTL of values, in whole seconds or as a timedelta. 0 removes it.
             durability: "fsync" or "periodic"; see `create_keyspace`.
+            isolate_commands: Whether Redis commands are isolated; see `create_keyspace`.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -103,7 +110,8 @@ class AdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        self._make(change_requests.alteration(wanted), timeout=timeout)
+        changes = change_requests.alteration(wanted, isolate_commands=isolate_commands)
+        self._make(*changes, timeout=timeout)
 
     def drop_keyspace(self, name: str, *, timeout: float | None = None) -> None:
         """Permanently delete a keyspace and all its data.

@@ -32,6 +32,7 @@ class AsyncAdminApi:
         resolve: str | None = None,
         ttl: float | timedelta | None = None,
         durability: str | None = None,
+        isolate_commands: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         """Create a keyspace, which can be used as soon as the call returns.
@@ -51,6 +52,9 @@ class AsyncAdminApi:
                 do not expire.
             durability: "fsync" (the default) syncs a write to disk before acknowledging it;
                 "periodic" syncs it shortly afterwards.
+            isolate_commands: Whether concurrent Redis commands on the same keys are isolated from
+                each other. Defaults to True. False is faster, and raises Unavailable unless every
+                node runs 0.4.0 or later.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -63,7 +67,8 @@ class AsyncAdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        await self._make(change_requests.creation(wanted), timeout=timeout)
+        changes = change_requests.creation(wanted, isolate_commands=isolate_commands)
+        await self._make(*changes, timeout=timeout)
 
     async def alter_keyspace(
         self,
@@ -76,6 +81,7 @@ class AsyncAdminApi:
         resolve: str | None = None,
         ttl: float | timedelta | None = None,
         durability: str | None = None,
+        isolate_commands: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the settings of a keyspace. Settings that are omitted keep their values.
@@ -89,6 +95,7 @@ class AsyncAdminApi:
             resolve: How concurrent versions are resolved: "majority", "newest" or "siblings".
             ttl: The default TTL of values, in whole seconds or as a timedelta. 0 removes it.
             durability: "fsync" or "periodic"; see `create_keyspace`.
+            isolate_commands: Whether Redis commands are isolated; see `create_keyspace`.
             timeout: Seconds for the whole call, including retries. Defaults to the client's
                 timeout.
 
@@ -102,7 +109,8 @@ class AsyncAdminApi:
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
         )
-        await self._make(change_requests.alteration(wanted), timeout=timeout)
+        changes = change_requests.alteration(wanted, isolate_commands=isolate_commands)
+        await self._make(*changes, timeout=timeout)
 
     async def drop_keyspace(self, name: str, *, timeout: float | None = None) -> None:
         """Permanently delete a keyspace and all its data.

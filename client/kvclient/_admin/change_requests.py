@@ -45,8 +45,10 @@ def keyspace_settings(
     )
 
 
-def creation(settings: pb.KeyspaceSettings) -> pb.Change:
-    """Return the change that creates a keyspace."""
+def creation(
+    settings: pb.KeyspaceSettings, *, isolate_commands: bool | None = None
+) -> list[pb.Change]:
+    """Return the changes that create a keyspace."""
     name = settings.name
     if name != name.strip():
         # Reject surrounding whitespace: a user who later typed the name without it would not find
@@ -54,19 +56,33 @@ def creation(settings: pb.KeyspaceSettings) -> pb.Change:
         raise InvalidRequest(
             f"keyspace name {name!r} begins or ends with whitespace; did you mean {name.strip()!r}?"
         )
-    return pb.Change(create_keyspace=settings)
+    # The default is not sent, so that nodes before 0.4.0 accept the request.
+    isolation = [] if isolate_commands is True else _isolation(name, wanted=isolate_commands)
+    return [pb.Change(create_keyspace=settings), *isolation]
 
 
-def alteration(settings: pb.KeyspaceSettings) -> pb.Change:
-    """Return the change that alters a keyspace's settings."""
-    if len(settings.ListFields()) == 1:
+def alteration(
+    settings: pb.KeyspaceSettings, *, isolate_commands: bool | None = None
+) -> list[pb.Change]:
+    """Return the changes that alter a keyspace's settings."""
+    changes = [pb.Change(alter_keyspace=settings)] if len(settings.ListFields()) > 1 else []
+    changes += _isolation(settings.name, wanted=isolate_commands)
+    if not changes:
         raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
-    return pb.Change(alter_keyspace=settings)
+    return changes
 
 
 def removal(name: str) -> pb.Change:
     """Return the change that drops a keyspace."""
     return pb.Change(drop_keyspace=validation.keyspace_name(name))
+
+
+def _isolation(name: str, *, wanted: bool | None) -> list[pb.Change]:
+    if wanted is None:
+        return []
+    if not isinstance(wanted, bool):
+        raise TypeError(f"isolate_commands must be True or False, got {type(wanted).__name__}")
+    return [pb.Change(set_isolation=pb.KeyspaceIsolation(name=name, isolate_commands=wanted))]
 
 
 def _replicas(name: str, count: int | None) -> int | None:

@@ -68,6 +68,7 @@ class KeyspaceSettings:
         ttl_ms: The TTL in milliseconds of a write that gives none; 0 for no expiry.
         durability: `fsync` if replicas sync a write to disk before they acknowledge it, or
             `periodic` if they sync it shortly afterwards.
+        isolate_commands: Whether concurrent Redis commands on the same keys are isolated.
     """
 
     name: str
@@ -78,6 +79,7 @@ class KeyspaceSettings:
     resolve: str = "majority"
     ttl_ms: int = 0
     durability: str = "fsync"
+    isolate_commands: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,12 @@ retry that timed out would only make the outcome uncertain.
 """
 _ID_BYTES = 16
 
-_OF_KEYSPACES = {"alter_keyspace", "drop_keyspace"}
+_OF_KEYSPACES = {"alter_keyspace", "drop_keyspace", "set_isolation"}
+_UNKNOWN_CHANGE = (
+    "this node knows of no such change",
+    "this node does not support the topology change",
+)
+"""How nodes of 0.2.0 and 0.3.0 begin their refusal of a kind of change that they do not know."""
 _FINAL: dict[Code, type[KVError]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
     Code.NOT_FOUND: InvalidRequest,
@@ -211,6 +216,11 @@ class _ChangeAttempts:
         about = {change.WhichOneof("what") for change in self._request.changes}
         if code is Code.NOT_FOUND and about & _OF_KEYSPACES:
             return UnknownKeyspace(details)
+        if "set_isolation" in about and details.startswith(_UNKNOWN_CHANGE):
+            return Unavailable(
+                "nothing was changed: isolate_commands needs version 0.4.0 or later on every "
+                "node: upgrade all nodes"
+            )
         return _FINAL[code](details)
 
     @property

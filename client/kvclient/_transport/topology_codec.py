@@ -44,6 +44,7 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
         resolve=keyspace.resolve,
         ttl_ms=keyspace.ttl_ms,
         durability=keyspace.durability,
+        isolate_commands=not keyspace.skip_isolation,
     )
 
 

@@ -229,6 +229,7 @@ class BackupWriter:
             resolve=settings.resolve,
             ttl_ms=settings.ttl_ms,
             durability=settings.durability,
+            isolate_commands=settings.isolate_commands,
             keys=keys,
             segments=tuple(segments),
         )

@@ -35,6 +35,8 @@ from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_o
 FORMAT = 1
 TYPED_FORMAT = 2
 """The format of a snapshot that holds typed keys. Version 0.2.0 refuses it."""
+UNISOLATED_FORMAT = 3
+"""The format of a snapshot with `isolate_commands = false`. Versions before 0.4.0 refuse it."""
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """The maximum size in bytes to which a data file is decompressed. No valid one is larger."""
@@ -64,6 +66,7 @@ class SavedKeyspace:
     resolve: str
     ttl_ms: int
     durability: str
+    isolate_commands: bool = True
     keys: int = 0
     """The number of keys. Backups from older versions also count tombstones."""
     segments: tuple[str, ...] = ()
@@ -209,7 +212,13 @@ class BackupFolder:
         else:
             _write_document(self._users_file(snapshot.name), {"users": users})
         form = TYPED_FORMAT if has_typed_keys else FORMAT
-        _write_document(self._snapshot_file(snapshot.name), asdict(snapshot), form)
+        fields = asdict(snapshot)
+        for space in fields["keyspaces"]:
+            if space["isolate_commands"]:
+                del space["isolate_commands"]  # Earlier versions reject unknown fields.
+            else:
+                form = UNISOLATED_FORMAT
+        _write_document(self._snapshot_file(snapshot.name), fields, form)
 
     def names(self) -> list[str]:
         """Return the snapshots' names, the oldest first."""
@@ -286,7 +295,7 @@ def _read_document(place: Path) -> dict[str, Any]:
     if _sum(text) != checksum:
         raise DamagedBackup(f"{place} is damaged")
     found: dict[str, Any] = json.loads(text)
-    if found.pop("format") not in (FORMAT, TYPED_FORMAT):
+    if found.pop("format") not in (FORMAT, TYPED_FORMAT, UNISOLATED_FORMAT):
         raise CommandError(f"{place} was written by a newer version of kvnode")
     return found
 

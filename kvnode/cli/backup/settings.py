@@ -69,6 +69,7 @@ async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str)
             resolve=space.resolve,
             ttl=space.ttl_ms / 1_000 or None,
             durability=space.durability,
+            isolate_commands=space.isolate_commands,
         )
     except kvclient.InvalidRequest:
         # Ignore the error if the keyspace now exists: a request from a restore that was just killed
@@ -89,6 +90,7 @@ def _differences(
         "resolve": (now.resolve, space.resolve),
         "ttl": (now.ttl_ms // 1_000, space.ttl_ms // 1_000),
         "durability": (now.durability, space.durability),
+        "isolate_commands": (now.isolate_commands, space.isolate_commands),
     }
     return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 

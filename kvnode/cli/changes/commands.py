@@ -142,6 +142,15 @@ def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
         "--durability", type=_one_of(DURABILITY), metavar="HOW",
         help=f"when writes are synced to disk: {', '.join(DURABILITY)}",
     )  # fmt: skip
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument(
+        "--isolate-commands", action="store_true", default=None,
+        help="isolate concurrent Redis commands on the same keys from each other",
+    )  # fmt: skip
+    either.add_argument(
+        "--no-isolate-commands", action="store_false", dest="isolate_commands", default=None,
+        help="let concurrent Redis commands interleave, which is faster",
+    )  # fmt: skip
 
 
 def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:

@@ -29,7 +29,7 @@ longer.
 """
 _POLL_S = 0.25
 _NUMBERS = ("n", "r", "w")
-_SETTINGS = (*_NUMBERS, "sloppy", "resolve", "ttl", "durability")
+_SETTINGS = (*_NUMBERS, "sloppy", "resolve", "ttl", "durability", "isolate_commands")
 
 
 def show(arguments: Arguments) -> int:
@@ -42,7 +42,9 @@ def show(arguments: Arguments) -> int:
         print(json.dumps(values, indent=2))
         return 0
     rows = [[one.name, *_cells(one)] for one in known.keyspaces.values()]
-    terminal.table(("keyspace", *_SETTINGS), rows, right="n,r,w,ttl", spare="durability,ttl")
+    terminal.table(
+        ("keyspace", *_SETTINGS), rows, right="n,r,w,ttl", spare="isolate_commands,durability,ttl"
+    )
     return 0
 
 
@@ -178,7 +180,16 @@ def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:
     return dict(
         zip(
             _SETTINGS,
-            (one.n, one.r, one.w, one.is_sloppy, one.resolve, ttl_s, one.durability),
+            (
+                one.n,
+                one.r,
+                one.w,
+                one.is_sloppy,
+                one.resolve,
+                ttl_s,
+                one.durability,
+                one.isolate_commands,
+            ),
             strict=True,
         )
     )

@@ -11,6 +11,7 @@ Invariants:
 - A proposal is applied at most once, however often it is retried with the same id.
 - Every proposal gets exactly one outcome, at its deadline at the latest.
 - Nothing is proposed while a member may run release 0.1.0, which would drop unknown fields.
+- Likewise, `isolate_commands` is first turned off only when every member has announced 0.4.0.
 
 See Lamport, "Paxos Made Simple" (2001).
 """
@@ -338,11 +339,26 @@ class Proposer:
         may be cut off and have an outdated topology.
         """
         try:
-            self._wanted(proposal)
+            wanted = self._wanted(proposal)
         except UnknownName as exc:
             return ProposalOutcome(ProposalResult.UNKNOWN, why=str(exc))
         except InvalidChange as exc:
             return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc))
+        return None if proposal.is_proposed else self._unsupported(wanted)
+
+    def _unsupported(self, wanted: Topology) -> ProposalOutcome | None:
+        """Return a refusal if a member's release may drop a setting that `wanted` introduces.
+
+        Once the setting is in use, the handshake turns such members away.
+        """
+        if self._topology.skips_isolation or not wanted.skips_isolation:
+            return None
+        if older := self._peer_levels.unconfirmed(FeatureLevel.LATCHES, self._topology.members):
+            return ProposalOutcome(
+                ProposalResult.UNAVAILABLE,
+                why="isolate_commands = false needs version 0.4.0 or later on every node: "
+                f"upgrade or start {', '.join(older)}",
+            )
         return None
 
     def _wanted(self, proposal: Proposal) -> Topology:

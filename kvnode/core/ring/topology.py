@@ -163,6 +163,11 @@ class Topology:
         return any(k.flushed for k in self.keyspaces) or any(k.flushed for k in self.dropped)
 
     @property
+    def skips_isolation(self) -> bool:
+        """Whether a keyspace has `isolate_commands = false`."""
+        return not all(keyspace.isolate_commands for keyspace in self.keyspaces)
+
+    @property
     def discarded_at(self) -> int:
         """The latest epoch in which a keyspace was dropped or flushed, or 0."""
         flushes = [each.generation for each in self.keyspaces if each.flushed]

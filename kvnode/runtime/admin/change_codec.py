@@ -69,6 +69,9 @@ def _decoded(changes: Sequence[kv_pb2.Change], value_bytes: int) -> Iterator[Cha
                 settings = _settings(change.alter_keyspace)
                 _refuse_copies(settings.get("n", 0), value_bytes)
                 yield AlterKeyspace(change.alter_keyspace.name, settings)
+            case "set_isolation":
+                settings = {"isolate_commands": change.set_isolation.isolate_commands}
+                yield AlterKeyspace(change.set_isolation.name, settings)
             case "drop_keyspace":
                 yield DropKeyspace(change.drop_keyspace)
             case "create_user":

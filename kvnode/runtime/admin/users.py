@@ -83,6 +83,8 @@ def require_right(changes: Sequence[kv_pb2.Change]) -> None:
         match change.WhichOneof("what"):
             case "alter_keyspace":
                 require(Role.ADMIN, change.alter_keyspace.name)
+            case "set_isolation":
+                require(Role.ADMIN, change.set_isolation.name)
             case "drop_keyspace":
                 require(Role.ADMIN, change.drop_keyspace)
             case _:

@@ -258,8 +258,10 @@ class NodeIdentity:
         one. It would store and forward only part of the topology, and find nothing in the keyspaces
         created since. A version without conditional writes cannot join a cluster that uses them,
         because it would treat two Paxos proposals as siblings. A version without flushes would keep
-        the flushed data forever.
+        the flushed data forever, and one without `isolate_commands` would drop that setting.
         """
+        if level_of(hello) < FeatureLevel.V0_4 and (why := self._needs_v0_4(hello.node)):
+            return why
         if level_of(hello) < FeatureLevel.V0_3 and (why := self._needs_v0_3(hello.node)):
             return why
         if level_of(hello) >= FeatureLevel.TOPOLOGY_CHANGES or self.topology.epoch <= FIRST_EPOCH:
@@ -271,10 +273,20 @@ class NodeIdentity:
 
     def outdated_since_handshake(self, number: int) -> str | None:
         """Return why a connected peer's version has become too old for this cluster, or None."""
-        if self._node.peer_levels.supports(number, FeatureLevel.V0_3):
+        levels = self._node.peer_levels
+        if levels.supports(number, FeatureLevel.V0_4):
             return None
         member = self.topology.by_number(number)
-        return self._needs_v0_3(f"#{number}" if member is None else member.id)
+        peer = f"#{number}" if member is None else member.id
+        if why := self._needs_v0_4(peer):
+            return why
+        return None if levels.supports(number, FeatureLevel.V0_3) else self._needs_v0_3(peer)
+
+    def _needs_v0_4(self, peer: str) -> str | None:
+        """Return why a peer of an earlier version than 0.4.0 is turned away, or None."""
+        if not self.topology.skips_isolation:
+            return None
+        return self._too_old(peer, "in which a keyspace has isolate_commands = false", "0.4.0")
 
     def _needs_v0_3(self, peer: str) -> str | None:
         """Return why a peer of an earlier version than 0.3.0 is turned away, or None."""
@@ -284,9 +296,12 @@ class NodeIdentity:
             reason = "in which a keyspace was flushed"
         else:
             return None
+        return self._too_old(peer, reason, "0.3.0")
+
+    def _too_old(self, peer: str, reason: str, version: str) -> str:
         return (
             f"{peer} runs a version of kvnode that is too old for cluster {self.topology.name}, "
-            f"{reason}: start that node with version 0.3.0 or later"
+            f"{reason}: start that node with version {version} or later"
         )
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:

@@ -38,7 +38,7 @@ _SPREADING_S = 10.0
 _CATCH_UP_S = 0.5
 """The seconds for which this node waits for news that its peers may already have."""
 _POLL_S, _POLL_S_MAX = 0.001, 0.05
-_INHERITED = ("n", "r", "w", "sloppy", "resolve", "ttl_s", "durability")
+_INHERITED = ("n", "r", "w", "sloppy", "resolve", "ttl_s", "durability", "isolate_commands")
 _ERROR_CODES = {ProposalResult.UNAVAILABLE: "NOREPLICAS", ProposalResult.UNCERTAIN: "UNCERTAIN"}
 DATABASES: Final = (DEFAULT_KEYSPACE, *(f"db{number}" for number in range(1, 16)))
 """The keyspace of each database number."""

@@ -385,6 +385,8 @@ def render(config: ClusterConfig) -> str:
 
 def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:
     values = dataclasses.asdict(keyspace) | {"ttl": keyspace.ttl_s}
+    if keyspace.isolate_commands:
+        values["isolate_commands"] = None  # Omitted, because releases before 0.4.0 reject the key.
     return {setting.key: values[setting.key] for setting in KEYSPACE}
 
 

@@ -130,6 +130,13 @@ KEYSPACE: Final = (
         "it is in their logs and is synced shortly afterwards, which is faster but can "
         "lose the write in a power failure.",
     ),
+    Setting(
+        key="isolate_commands",
+        kind=toml.TRUE_OR_FALSE,
+        default=True,
+        doc="Whether concurrent Redis commands on the same keys are isolated from each other. If "
+        "false, they are faster but can interleave, and every node must run 0.4.0 or later.",
+    ),
 )
 
 

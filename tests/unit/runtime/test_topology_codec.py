@@ -36,6 +36,7 @@ EVERYTHING = [
         resolve=Resolve.SIBLINGS,
         ttl_s=60,
         durability=Durability.PERIODIC,
+        isolate_commands=False,
     ),
 ]
 

@@ -236,6 +236,7 @@ def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
             "sloppy": each.sloppy,
             "resolve": each.resolve.value,
             "durability": each.durability.value,
+            "isolate_commands": each.isolate_commands,
             "ttl_s": each.ttl_s,
             "partitions": partitions[each.n, each.r],
         }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -252,3 +253,17 @@ def test_a_freshly_formatted_disk_takes_a_backup(tmp_path):
         folder.save(snapshot("1"))
 
     assert latest(folder).name == "1"
+
+
+@pytest.mark.parametrize(("is_isolated", "form"), [(True, 1), (False, 3)])
+def test_only_a_snapshot_without_isolation_needs_the_format_of_0_4_0(tmp_path, is_isolated, form):
+    folder, usual = BackupFolder(tmp_path), snapshot("1")
+    saved = replace(usual, keyspaces=(replace(usual.keyspaces[0], isolate_commands=is_isolated),))
+
+    with folder.written():
+        folder.save(saved)
+
+    text = (tmp_path / "snapshots" / "1.json").read_text()
+    assert f'"format": {form},' in text
+    assert ("isolate_commands" in text) is not is_isolated
+    assert folder.load("1") == saved

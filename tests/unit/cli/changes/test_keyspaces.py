@@ -50,7 +50,12 @@ class KeyspaceCluster:
         )  # fmt: skip
 
     def _change(self, data: bytes) -> kv_pb2.ChangeTopologyResponse:
-        (change,) = kv_pb2.ChangeTopologyRequest.FromString(data).changes
+        for change in kv_pb2.ChangeTopologyRequest.FromString(data).changes:
+            self._apply(change)
+        self.node.topology.epoch += 1
+        return kv_pb2.ChangeTopologyResponse(epoch=self.node.topology.epoch)
+
+    def _apply(self, change: kv_pb2.Change) -> None:
         self.asked.append(change)
         known = {each.name: each for each in self.node.topology.keyspaces}
         known.pop(change.drop_keyspace, None)
@@ -61,10 +66,10 @@ class KeyspaceCluster:
                 # Both messages use the same field numbers.
                 made.MergeFromString(reported.SerializeToString())
                 known[reported.name] = made
-        self.node.topology.epoch += 1
+        if name := change.set_isolation.name:
+            known[name].skip_isolation = not change.set_isolation.isolate_commands
         del self.node.topology.keyspaces[:]
         self.node.topology.keyspaces.extend(known.values())
-        return kv_pb2.ChangeTopologyResponse(epoch=self.node.topology.epoch)
 
     def _convergence(self, _: bytes) -> kv_pb2.Convergence:
         pending = self.kept.pop(0) if len(self.kept) > 1 else self.kept[0]
@@ -93,7 +98,7 @@ def test_keyspace_create_passes_on_its_options(run: Run, far: KeyspaceCluster) -
     assert (status, output) == (0, "")
     assert out == (
         "made keyspace carts: n = 1, r = 1, w = 1, sloppy = false, resolve = siblings, "
-        "ttl = 3600, durability = periodic\n"
+        "ttl = 3600, durability = periodic, isolate_commands = true\n"
     )
     assert far.asked[0].create_keyspace == kv_pb2.KeyspaceSettings(
         name="carts", w=1, sloppy=False, resolve="siblings", ttl_ms=3_600_000, durability="periodic"
@@ -179,16 +184,26 @@ def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) ->
     where = ("--seeds", far.node.address)
     run("keyspace", "create", "carts", "--ttl", "60", "--strict", *where)
     header, *rows = (line.split("\t") for line in run("keyspace", "list", *where)[1].splitlines())
-    assert header == ["keyspace", "n", "r", "w", "sloppy", "resolve", "ttl", "durability"]
+    assert header == [
+        "keyspace",
+        "n",
+        "r",
+        "w",
+        "sloppy",
+        "resolve",
+        "ttl",
+        "durability",
+        "isolate_commands",
+    ]
     assert rows == [
-        ["default", "1", "1", "1", "true", "majority", "-", "fsync"],
-        ["carts", "1", "1", "1", "false", "majority", "60", "fsync"],
+        ["default", "1", "1", "1", "true", "majority", "-", "fsync", "true"],
+        ["carts", "1", "1", "1", "false", "majority", "60", "fsync", "true"],
     ]
     shown = json.loads(run("keyspace", "list", "--json", *where)[1])
     assert (shown["cluster"], shown["epoch"]) == ("far", 2)
     assert shown["keyspaces"][1] == {
         "name": "carts", "n": 1, "r": 1, "w": 1, "sloppy": False, "resolve": "majority",
-        "ttl": 60, "durability": "fsync",
+        "ttl": 60, "durability": "fsync", "isolate_commands": True,
     }  # fmt: skip
 
 
@@ -222,3 +237,20 @@ def test_keyspace_list_reports_an_unreachable_cluster(run: Run) -> None:
 def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> None:
     assert tuple(Resolve) == commands.RESOLVE
     assert tuple(Durability) == commands.DURABILITY
+
+
+def test_isolation_is_turned_off_and_on_and_cluster_toml_names_it_only_while_off(
+    run: Run, cluster: LocalCluster
+) -> None:
+    own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+    file = cluster.directory / "cluster.toml"
+    with own.node:
+        for words, is_on in (
+            ("create cache --no-isolate-commands", False),
+            ("alter cache --ttl 60", False),
+            ("alter cache --isolate-commands", True),
+        ):
+            status, out, _ = run("keyspace", *words.split(), "--data", cluster.directory)
+            assert (status, f"isolate_commands = {json.dumps(is_on)}" in out) == (0, True)
+            assert [each.isolate_commands for each in config.load(file).keyspaces] == [True, is_on]
+            assert ("isolate_commands" in file.read_text()) is not is_on

@@ -212,3 +212,13 @@ def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails
     )
     with pytest.raises(kvclient.Uncertain):
         asyncio.run(topology_change.make(cluster, [pb.Change(remove_user="me")], 30.0))
+
+
+def test_a_node_that_does_not_know_isolate_commands_is_reported_as_too_old(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
+    refusal = "this node does not support the topology change None"
+    refuse(cluster, grpc.StatusCode.INVALID_ARGUMENT, refusal)
+    for call in (db.create_keyspace, db.alter_keyspace):
+        with pytest.raises(kvclient.Unavailable, match="isolate_commands needs version"):
+            call("cache", isolate_commands=False)

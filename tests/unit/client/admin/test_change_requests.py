@@ -83,4 +83,16 @@ def test_a_name_with_surrounding_whitespace_can_be_dropped_but_not_created() -> 
 def test_altering_a_keyspace_without_settings_is_rejected() -> None:
     with pytest.raises(errors.InvalidRequest, match="specify at least one setting"):
         change_requests.alteration(settings())
-    assert change_requests.alteration(settings(ttl=0)).alter_keyspace.HasField("ttl_ms")
+    assert change_requests.alteration(settings(ttl=0))[0].alter_keyspace.HasField("ttl_ms")
+
+
+def test_a_creation_does_not_send_the_default_isolation() -> None:
+    changes = change_requests.creation(settings(), isolate_commands=True)
+    assert changes == [pb.Change(create_keyspace=settings())]
+
+
+@pytest.mark.parametrize("value", [0, 1, "false"])
+def test_isolate_commands_must_be_a_bool(value: Any) -> None:
+    for build in (change_requests.creation, change_requests.alteration):
+        with pytest.raises(TypeError, match="isolate_commands must be True or False"):
+            build(settings(), isolate_commands=value)

@@ -14,6 +14,7 @@ from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import (
     FLUSH_ID_PREFIX,
     AddNode,
+    AlterKeyspace,
     Change,
     CreateKeyspace,
     DropKeyspace,
@@ -257,3 +258,19 @@ def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
     outcomes = group.propose(1, b"id", CARTS, s=1.0)
     group.settle(2)
     assert [one.result for one in outcomes] == [ProposalResult.UNAVAILABLE]
+
+
+def test_isolation_is_turned_off_only_when_every_member_knows_the_setting() -> None:
+    group = PaxosGroup(3)
+    changes = CARTS, AlterKeyspace("carts", {"isolate_commands": False})
+    group.members[1].peer_levels.record(3, FeatureLevel.V0_3)
+    refused = group.propose(1, b"early", *changes)
+    group.settle()
+    assert [one.result for one in refused] == [ProposalResult.UNAVAILABLE]
+    assert "0.4.0 or later on every node: upgrade or start n3" in refused[0].why
+    assert names(group) == [["default"]] * 3
+
+    group.members[1].peer_levels.record(3, FeatureLevel.V0_4)
+    group.propose(1, b"late", *changes)
+    group.settle()
+    assert [one.isolate_commands for one in group.members[1].topology.keyspaces] == [True, False]

@@ -79,6 +79,7 @@ def test_proposal_contains_only_the_settings_that_the_request_sets() -> None:
     epoch = desk.change(
         creates(n=1, sloppy=False, resolve="siblings", ttl_ms=60_000),
         kv_pb2.Change(alter_keyspace=alters),
+        kv_pb2.Change(set_isolation=kv_pb2.KeyspaceIsolation(name="carts", isolate_commands=False)),
         kv_pb2.Change(drop_keyspace="old"),
     )
     assert epoch == 2
@@ -89,6 +90,7 @@ def test_proposal_contains_only_the_settings_that_the_request_sets() -> None:
             "carts", {"n": 1, "sloppy": False, "resolve": Resolve.SIBLINGS, "ttl_s": 60}
         ),
         AlterKeyspace("carts", {"durability": Durability.PERIODIC, "ttl_s": None}),
+        AlterKeyspace("carts", {"isolate_commands": False}),
         DropKeyspace("old"),
     )
 

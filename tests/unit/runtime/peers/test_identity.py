@@ -502,3 +502,21 @@ def test_a_remembered_level_is_ignored_if_an_older_release_has_met_a_later_incar
         patch.setattr(NodeIdentity, "_remember_level", lambda *_: None)
         start(engine, 12).on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=2))
     assert unconfirmed(start(engine, 13)) == ["n2"]
+
+
+@pytest.mark.parametrize("level", [FeatureLevel.V0_3, FeatureLevel.V0_4])
+def test_a_peer_before_0_4_0_is_turned_away_while_isolation_is_off(level: FeatureLevel) -> None:
+    identity = start(MemoryEngine())
+    hello = peer_pb2.Hello(node="n2", feature_level=level)
+    identity.on_linked(peer_pb2.PeerFrame(hello=hello))
+    for is_off in (True, False):
+        message = encode_topology(identity.topology)
+        message.epoch += 1
+        message.keyspaces[0].skip_isolation = is_off
+        identity.install(message)
+        why = identity.outdated(hello)
+        assert identity.outdated_since_handshake(2) == why
+        if is_off and level < FeatureLevel.V0_4:
+            assert "isolate_commands = false: start that node with version 0.4.0" in str(why)
+        else:
+            assert why is None

@@ -12,6 +12,7 @@ from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.principals import Principal
 from kvnode.runtime.clients.requests import Caller
 from tests.support.resp import Error
+from tests.unit.core.builders import DEFAULT, topology
 from tests.unit.runtime.redis.builders import on_a_node
 
 
@@ -37,6 +38,15 @@ def test_database_is_created_once_with_the_settings_of_default():
         assert replies[1::2] == [b"15", b"0"]
 
     on_a_node(test)
+
+
+def test_database_inherits_that_commands_are_not_isolated():
+    async def test(site):
+        assert await site.connect()("SELECT", 1) == b"OK"
+        assert not site.node.topology.keyspace("db1").isolate_commands
+
+    cache = replace(DEFAULT, n=1, r=1, w=1, isolate_commands=False)
+    on_a_node(test, topology(1, keyspaces=[cache]))
 
 
 def test_failed_select_keeps_the_database():

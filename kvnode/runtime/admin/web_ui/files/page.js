@@ -207,6 +207,7 @@ function renderKeyspaces(keyspaces) {
       keyspace.sloppy ? "sloppy" : "strict",
       keyspace.resolve,
       keyspace.durability,
+      keyspace.isolate_commands ? "on" : "off",
       ttl(keyspace.ttl_s),
     ],
     decorate(row, keyspace) {
