@@ -185,7 +185,7 @@ def test_a_value_that_only_resembles_a_manifest_is_returned_to_a_user_with_a_pre
         assert db.get("bob:odd") == manifest.encoded()
 
 
-@pytest.mark.parametrize("version", ["0.2.0", "today"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "today"])
 def test_a_user_with_a_prefix_loads_and_reads_large_values(secured, tmp_path, version):
     tree = TODAY if version == "today" else unpack(RELEASES[version], tmp_path / "release")
     files, data = tmp_path / "files", random.Random(0).randbytes(1_500_000)

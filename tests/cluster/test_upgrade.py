@@ -10,6 +10,7 @@ import functools
 import json
 import random
 import subprocess
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -25,7 +26,7 @@ from kvproto import kv_pb2
 from tests.support import upgrade_client
 from tests.support.nodes import NO_SUSPICION, PATIENT_CLIENT, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
-from tests.support.resp import RespClient
+from tests.support.resp import RespClient, packed
 from tests.support.upgrade_client import KEYS
 from tests.support.wire import call, conditional
 
@@ -146,7 +147,9 @@ def make_files(directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("name", [pytest.param("0.1.0", marks=pytest.mark.slow), "0.2.0"])
+@pytest.mark.parametrize(
+    "name", [*(pytest.param(name, marks=pytest.mark.slow) for name in ("0.1.0", "0.2.0")), "0.3.0"]
+)
 def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     name: str, released: Released, trees: Trees, tmp_path: Path
 ) -> None:
@@ -154,7 +157,8 @@ def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
     files = make_files(tmp_path / "files")
     run(old.client(nodes.seeds, "write", *release.kinds))
     run(old.kvnode("load", files, "--seeds", nodes.seeds))
-    assert_conditional_calls_are_refused(nodes)
+    if "conditionals" not in release.kinds:
+        assert_conditional_calls_are_refused(nodes)
     expected = dict.fromkeys(nodes.ids, release.reports)
     with working_client(nodes, old, "old"), working_client(nodes, TODAY, "new"):
         for node in nodes.ids:
@@ -312,10 +316,11 @@ def test_typed_keys_wait_for_all_nodes_and_are_never_values_for_0_2_0(
 
 
 @pytest.mark.slow
-def test_a_backup_and_exports_of_0_2_0_restore_into_a_new_cluster(
-    released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path
+@pytest.mark.parametrize("name", ["0.2.0", "0.3.0"])
+def test_a_backup_and_exports_of_a_release_restore_into_a_new_cluster(
+    name: str, released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:
-    kinds, old, source = RELEASES["0.2.0"].kinds, trees("0.2.0"), released("0.2.0")
+    kinds, old, source = RELEASES[name].kinds, trees(name), released(name)
     files, backups = make_files(tmp_path / "files"), tmp_path / "backups"
     run(old.client(source.seeds, "write", *kinds))
     run(old.kvnode("load", files, "--seeds", source.seeds))
@@ -324,6 +329,8 @@ def test_a_backup_and_exports_of_0_2_0_restore_into_a_new_cluster(
     # A table cannot hold the large values, so it gets only the keys with this prefix.
     run(old.kvnode("export", "k", "--out", tmp_path / "some.csv", "--seeds", source.seeds))
     source.stop()
+    (snapshot,) = backups.glob("snapshots/*.json")
+    assert f'"format": {2 if "typed_keys" in kinds else 1},' in snapshot.read_text()
 
     restored = cluster()
     run_today(restored, "backup", backups, "--verify")
@@ -540,7 +547,7 @@ def test_cursors_work_on_every_node_before_during_and_after_an_upgrade(released:
 
 SESSION_ACROSS_FLUSHES = """
 import kvclient
-from tests.support.resp import RespClient
+from tests.support.resp import RespClient, packed
 seeds, address = sys.argv[1:]
 with kvclient.Client(seeds, timeout=60) as db, RespClient(address) as redis:
     for flushes in (1, 3, 0):
@@ -574,4 +581,144 @@ def test_flush_waits_for_the_upgrade_and_then_works_with_clients_of_0_2_0(
     old.start(["n3"])
     until(lambda: "n3" not in nodes.local.running(), what="the exit of the downgraded node")
     assert "in which a keyspace was flushed" in nodes.log("n3")
+    assert_no_node_crashed(nodes, ["n1", "n2"])
+
+
+# ---- 0.3.0 --------------------------------------------------------------------------------------
+
+ADVANCE = """
+local number = tonumber(redis.call('HGET', KEYS[1], 'scripted') or 0) + 1
+redis.call('HSET', KEYS[1], 'scripted', number)
+redis.call('SET', KEYS[2], number)
+return number
+"""
+
+
+class RedisWorker:
+    """Uses keys of its own, so that each command has one right reply, and one shared counter."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.rounds = 0
+
+    def work(self, address: str, stop: threading.Event) -> None:
+        with RespClient(address) as redis:
+            while not stop.wait(0.02):
+                self.run_round(redis)
+
+    def run_round(self, redis: RespClient) -> None:
+        name, number = self.name, self.rounds + 1
+        text, previous = b"%d" % number, b"%d" % self.rounds if self.rounds else None
+        for command, expected in (
+            (("GET", f"{name}:string"), previous),
+            (("SET", f"{name}:string", text), b"OK"),
+            (("INCR", f"{name}:counter"), number),
+            (("HGET", f"{name}:hash", "field"), previous),
+            (("HSET", f"{name}:hash", "field", text), int(previous is None)),
+            (("HINCRBY", f"{name}:hash", "count", 1), number),
+            (("LPOP", f"{name}:list"), previous),
+            (("RPUSH", f"{name}:list", text), 1),
+            (("EVAL", ADVANCE, 2, f"{name}:hash", f"{name}:copy"), number),
+            (("GET", f"{name}:copy"), text),
+        ):
+            assert redis(*command) == expected, command
+        total = redis("INCR", "rounds")
+        assert isinstance(total, int), total
+        self.rounds = number
+
+
+@contextmanager
+def working_redis_clients(workers: dict[str, RedisWorker]) -> Iterator[None]:
+    """Keep each worker busy at its address, from before the block until after it."""
+    stop = threading.Event()
+    with ThreadPoolExecutor(len(workers)) as pool:
+        jobs = [pool.submit(worker.work, address, stop) for address, worker in workers.items()]
+
+        def await_progress() -> None:
+            goals = {worker: worker.rounds + 2 for worker in workers.values()}
+            until(
+                lambda: (
+                    any(job.done() for job in jobs)
+                    or all(worker.rounds >= goal for worker, goal in goals.items())
+                ),
+                what="two more rounds of every Redis client",
+            )
+
+        try:
+            await_progress()
+            yield
+            await_progress()
+        finally:
+            stop.set()
+    for job in jobs:
+        job.result()
+
+
+@pytest.mark.slow
+def test_redis_commands_are_correct_during_an_upgrade_from_0_3_0_and_isolated_after_it(
+    released: Released,
+) -> None:
+    nodes = released("0.3.0", settings=NO_SUSPICION)
+    addresses = {name: nodes.node(name).address for name in nodes.ids}
+    workers = [RedisWorker("a"), RedisWorker("b")]
+    with RespClient(addresses["n1"]) as redis:
+        for worker in workers:
+            worker.run_round(redis)
+    for upgraded in nodes.ids:
+        # The node stops between two rounds, because a command in flight could end as UNCERTAIN.
+        nodes.stop(upgraded)
+        nodes.wait_linked()
+        others = [address for name, address in addresses.items() if name != upgraded]
+        with working_redis_clients(dict(zip(others, workers, strict=True))):
+            start_upgraded(nodes, upgraded)
+            nodes.wait_linked()
+    assert set(versions(nodes).values()) == {kvnode.__version__}
+
+    with ExitStack() as stack:
+        clients = [stack.enter_context(RespClient(each)) for each in addresses.values()]
+        for redis in clients:
+            for worker in workers:
+                worker.run_round(redis)
+            assert redis("GET", "rounds") == b"%d" % sum(worker.rounds for worker in workers)
+        for member in range(50):
+            for redis in clients:
+                redis.socket.sendall(packed("SADD", "winners", member))
+            assert sorted(redis.receive() for redis in clients) == [0, 0, 1], member
+    assert_no_node_crashed(nodes)
+
+
+@pytest.mark.slow
+def test_isolation_can_be_turned_off_only_without_nodes_of_0_3_0(
+    released: Released, tmp_path: Path
+) -> None:
+    nodes = released("0.3.0", settings=NO_SUSPICION)
+    old = nodes.local
+    for name in nodes.ids:
+        with (
+            nodes.client(timeout=60) as db,
+            pytest.raises(kvclient.Unavailable, match=r"0\.4\.0 or later on every node"),
+        ):
+            db.create_keyspace("cache", isolate_commands=False)
+        assert {nodes.status(each).epoch for each in nodes.ids} == {1}
+        upgrade(nodes, name)
+    config = nodes.local.directory / "cluster.toml"
+    old_config = config.read_text()
+    run_today(nodes, "keyspace", "create", "cache", "--no-isolate-commands")
+    until(lambda: all(nodes.status(each).epoch > 1 for each in nodes.ids))
+    run_today(nodes, "backup", tmp_path / "backups")
+    for target in ("copy", "carts"):
+        run_today(nodes, "restore", tmp_path / "backups", "--keyspace", "cache", "--into", target)
+
+    def unisolated() -> set[str]:
+        listed = json.loads(run_today(nodes, "keyspace", "list", "--json"))["keyspaces"]
+        return {each["name"] for each in listed if not each["isolate_commands"]}
+
+    until(lambda: unisolated() == {"cache", "copy", "carts"})
+
+    nodes.stop("n3")
+    config.write_text(old_config)
+    nodes.local = old
+    old.start(["n3"])
+    until(lambda: "n3" not in nodes.local.running(), what="the exit of the downgraded node")
+    assert "in which a keyspace has isolate_commands = false" in nodes.log("n3")
     assert_no_node_crashed(nodes, ["n1", "n2"])

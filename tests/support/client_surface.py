@@ -30,6 +30,8 @@ def describe(member):
 def _default(value):
     if value is inspect.Parameter.empty:
         return None
+    if type(value) is object:
+        return "sentinel"  # Its repr is an address, which differs between processes.
     # The fields of a default such as Bounds() are compared with its own class.
     return type(value).__name__ if dataclasses.is_dataclass(value) else repr(value)
 

@@ -30,16 +30,13 @@ class Release(NamedTuple):
 
 
 _FIRST_KINDS = ("values", "large_values", "ttls", "siblings")
+_SECOND_KINDS = (*_FIRST_KINDS, "collections", "counters", "touches", "keyspaces")
 RELEASES = {
     release.name: release
     for release in (
         Release("0.1.0", "5b1ec03", "0.1.0", _FIRST_KINDS),
-        Release(
-            "0.2.0",
-            "73af1737",
-            "0.1.0",
-            (*_FIRST_KINDS, "collections", "counters", "touches", "keyspaces"),
-        ),
+        Release("0.2.0", "73af1737", "0.1.0", _SECOND_KINDS),
+        Release("0.3.0", "614f81c6", "0.3.0", (*_SECOND_KINDS, "conditionals", "typed_keys")),
     )
 }
 

@@ -24,6 +24,25 @@ DELETED = KEYS[::7]
 LARGE = {f"large{size}": random.Random(size).randbytes(size) for size in (70_000, 300_000, 1 << 20)}
 ENTRIES = {b"%04d" % number: b"entry %d" % number for number in range(300)}
 DAY_S = 86_400
+TYPED_WRITES = {
+    "HSET hash name ada": 1,
+    "HINCRBY hash visits 7": 7,
+    "SADD set a b": 2,
+    "SREM set a": 1,
+    "ZADD ranks 2 a 1 b": 2,
+    "RPUSH list a b c": 3,
+    "LPOP list": b"a",
+    "XADD stream 1-1 f v": b"1-1",
+    "PFADD seen a b c": 1,
+}
+TYPED_READS = {
+    "HMGET hash name visits": [b"ada", b"7"],
+    "SMEMBERS set": [b"b"],
+    "ZRANGE ranks 0 -1": [b"b", b"a"],
+    "LRANGE list 0 -1": [b"b", b"c"],
+    "XRANGE stream - +": [[b"1-1", [b"f", b"v"]]],
+    "PFCOUNT seen": 3,
+}
 
 
 def write_values(db):
@@ -118,6 +137,31 @@ def check_keyspaces(db):
     sessions = db.keyspace("sessions")
     assert dict(sessions.items()) == {b"kept": b"v"}
     assert DAY_S / 2 < sessions.ttl("kept") <= DAY_S + 1
+
+
+def write_conditionals(db):
+    db.put_if("owner", b"first", absent=True)
+    db.put_if("owner", b"second", equals=b"first")
+    db.put_if("released", b"v", absent=True)
+    db.delete_if("released", equals=b"v")
+
+
+def check_conditionals(db):
+    assert db.get_latest("owner").value == b"second"
+    assert db.get_latest("released") is None
+
+
+def write_typed_keys(db):
+    assert_replies(db, TYPED_WRITES)
+
+
+def check_typed_keys(db):
+    assert_replies(db, TYPED_READS)
+
+
+def assert_replies(db, expected):
+    replies = db.run_commands([command.split() for command in expected])
+    assert replies == list(expected.values()), replies
 
 
 def work(db, prefix):
