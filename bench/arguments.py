@@ -101,12 +101,12 @@ def _add_types(parser: argparse.ArgumentParser) -> None:
         type=_positive,
         default=1_000_000,
         metavar="N",
-        help="members of the large sorted set, and visitors of the HyperLogLog",
+        help="members of each large key, and visitors of the HyperLogLog",
     )
     parser.add_argument(
         "--only",
         type=_several(_word(data_types.PARTS)),
-        default=data_types.PARTS,
+        default=data_types.DEFAULT_PARTS,
         metavar=",".join(data_types.PARTS),
     )
     parser.add_argument(

@@ -10,11 +10,12 @@ import itertools
 import random
 import socket
 import statistics
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -25,13 +26,16 @@ from bench.driver import in_turn
 from bench.target import BenchError, Target, Wanted
 
 FORMAT = 2
-PARTS = ("sizes", "writes", "tombstones", "hyperloglog")
+DEFAULT_PARTS = ("sizes", "writes", "tombstones", "hyperloglog")
+PARTS = (*DEFAULT_PARTS, "ranks")
+"""The last part fills a stream entry by entry, which takes too long for a million members."""
 
 Command: TypeAlias = Any
 """A tuple of strings and numbers."""
 Row: TypeAlias = dict[str, Any]
 
 _SMALL_MEMBERS = 1_000
+_FEW_MEMBERS = 100
 _LOADED_AT_ONCE = 1_024
 _DEPTHS = (1, 32)
 """The numbers of commands in a pipeline."""
@@ -40,6 +44,7 @@ _WINDOW_MEMBERS = 10
 _TIMEOUT_S = 300.0
 _DRAIN_S = 0.03
 """The pause after a round, in which the third replica finishes the last write."""
+_WRITER_PAUSE_S = 0.01
 _HEAD = ("command", "compared with", "CPU us", "its CPU us", "ratio", "calls", "its calls")
 
 
@@ -156,6 +161,79 @@ def _sizes(target: Target, plan: Plan) -> Iterator[Row]:
         yield _row(f"{name}, {plan.members:,} members", base, cpu["large"], cpu["small"])
 
 
+_ADDS: dict[str, Callable[[str, Sequence[int]], Command]] = {
+    "hash": lambda key, some: ("HSET", key, *(word for n in some for word in (n, n))),
+    "set": lambda key, some: ("SADD", key, *some),
+    "zset": lambda key, some: ("ZADD", key, *(word for n in some for word in (n, n))),
+    "list": lambda key, some: ("RPUSH", key, *some),
+    "stream": lambda key, some: ("XADD", key, f"{some[0]}-1", "field", "value"),
+}
+_REMOVALS: dict[str, Callable[[str, int], Command]] = {
+    "hash": lambda key, n: ("HDEL", key, n),
+    "set": lambda key, n: ("SREM", key, n),
+    "zset": lambda key, n: ("ZREM", key, n),
+    "list": lambda key, _: ("RPOP", key),
+    "stream": lambda key, n: ("XDEL", key, f"{n}-1"),
+}
+_RANK_READS = {
+    "hash": ["HLEN {key}"],
+    "set": ["SCARD {key}"],
+    "zset": [
+        "ZCARD {key}", "ZCOUNT {key} 0 {middle}", "ZRANK {key} {middle}",
+        "ZREVRANK {key} {middle}", "ZRANGE {key} {middle} {last}",
+    ],
+    "list": ["LLEN {key}", "LINDEX {key} {middle}", "LRANGE {key} {middle} {last}"],
+    "stream": ["XLEN {key}"],
+}  # fmt: skip
+
+
+@contextmanager
+def _writer(target: Target, kind: str, keys: Iterable[str], first: int) -> Iterator[None]:
+    """Keep adding a member to each key and removing it again, through another node."""
+    is_done = threading.Event()
+
+    def write() -> None:
+        # Only a stream needs new members, whose tombstones make the small key slower.
+        numbers = itertools.count(first, int(kind == "stream"))
+        with _connect(target, 1) as redis:
+            for key, n in zip(itertools.cycle(keys), numbers):
+                for command in (_ADDS[kind](key, [n]), _REMOVALS[kind](key, n)):
+                    if is_done.wait(_WRITER_PAUSE_S):
+                        return
+                    redis.send([command])
+
+    with ThreadPoolExecutor(1) as threads:
+        writing = threads.submit(write)
+        try:
+            yield
+        finally:
+            is_done.set()
+        writing.result()
+
+
+def _ranks(target: Target, plan: Plan) -> Iterator[Row]:
+    """Compare sizes, ranks and middle pages of large keys and small ones, beside a writer."""
+
+    def side(line: str, key: str, size: int) -> Callable[[], list[Command]]:
+        command = line.format(key=key, middle=size // 2, last=size // 2 + 9)
+        return lambda: [tuple(command.split())] * plan.commands
+
+    for kind, lines in _RANK_READS.items():
+        sizes = {f"large:{kind}": plan.members, f"small:{kind}": _FEW_MEMBERS}
+        step = 1 if kind == "stream" else _LOADED_AT_ONCE
+        with _connect(target) as redis:
+            for key, size in sizes.items():
+                redis.send(
+                    _ADDS[kind](key, range(size)[n : n + step]) for n in range(0, size, step)
+                )
+        with _writer(target, kind, sizes, max(sizes.values())):
+            for line in lines:
+                sides = {key: side(line, key, size) for key, size in sizes.items()}
+                large, small = _cpu_us(target, plan, sides).values()
+                name = f"{line.split()[0]}, {plan.members:,} members"
+                yield _row(name, f"{_FEW_MEMBERS} members", large, small)
+
+
 def _write_sides(count: int) -> dict[str, Callable[[], Sequence[Command]]]:
     """Return SET, HSET and SADD of new keys, fields and members. The typed keys soon exist."""
     numbers = itertools.count()
@@ -263,7 +341,8 @@ def measure(plan: Plan) -> dict[str, Any]:
     measured: dict[str, Any] = {"rows": []}
     with cluster.started(Wanted(parent=plan.parent)) as target:
         # Reaping the tombstones would disturb the other comparisons, so they come last.
-        for name, part in (("writes", _writes), ("sizes", _sizes), ("tombstones", _tombstones)):
+        parts = {"writes": _writes, "sizes": _sizes, "ranks": _ranks, "tombstones": _tombstones}
+        for name, part in parts.items():
             for row in part(target, plan) if name in plan.parts else ():
                 measured["rows"].append(row)
                 plan.report("  ".join(_cells(row)))

@@ -35,6 +35,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import store_streamed
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.settings import Limits
+from kvnode.core.summaries.cache import SummaryCache
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +109,7 @@ class Background:
         self.record_cleanup = RecordCleanup(
             registry, replica, limits, is_healthy=is_healthy, has_hints=self._has_hints
         )
+        self.summaries = SummaryCache(registry, replica, limits.summary_bytes)
         self.reaper.on_member_reaped = self.record_cleanup.check_typed_key
         self.integrity.on_scrubbed = self._on_scrubbed
 

@@ -61,6 +61,8 @@ class FeatureLevel(IntEnum):
     """Release 0.4.0."""
     LATCHES = V0_4
     """Grants latches (kvnode.core.latches), and knows the keyspace setting `isolate_commands`."""
+    SUMMARIES = V0_4
+    """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
 
 
 CURRENT_LEVEL = max(FeatureLevel)

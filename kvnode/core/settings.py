@@ -173,6 +173,15 @@ class Limits:
         high=65_536,
         doc="Maximum number of client Pipeline streams on one node. Further streams are refused.",
     )
+    summary_bytes: int = _limit(
+        128 << 20,
+        unit="bytes",
+        low=1 << 20,
+        high=1 << 30,
+        doc="Memory for the summaries that make sizes and ranks of large typed keys cheap. A size "
+        "needs about 1 KiB per key, and ranks about 100 bytes per member. The least recently "
+        "used summary is dropped first, and commands scan a key that has none.",
+    )
     pop_in_doubt: str = _choice(
         "requeue",
         "drop",

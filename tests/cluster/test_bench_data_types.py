@@ -24,3 +24,10 @@ def test_a_small_run_compares_the_sizes_and_counts_the_visitors(tmp_path):
     kept = json.loads((tmp_path / "types.json").read_text("utf-8"))
     assert [row["command"].split(",")[0] for row in kept["rows"]] == ["ZSCORE", "top ten", "ZADD"]
     assert kept["estimate"] == pytest.approx(200, rel=0.03)
+
+
+@pytest.mark.slow
+def test_a_small_run_compares_the_sizes_and_ranks_of_every_type(tmp_path):
+    plan = data_types.Plan(["ranks"], 150, commands=3, rounds=1, parent=tmp_path, report=print)
+    names = {row["command"].split(",")[0] for row in data_types.measure(plan)["rows"]}
+    assert names >= {"HLEN", "SCARD", "ZRANK", "LRANGE", "XLEN"}

@@ -28,6 +28,7 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
+from kvnode.core.summaries.cache import SummaryCache
 from tests.support.lowered_node import replace_constants
 
 PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
@@ -41,6 +42,7 @@ COMPONENTS = {
     JobName.SETTLING: Settler,
     JobName.CLEANUP: KeyspaceCleanup,
     JobName.TREE_REBUILD: TreeRebuilder,
+    JobName.SUMMARIES: SummaryCache,
 }
 """The bug that is named after a job deletes all of the node's data, and then raises an exception.
 If the node used anything from that turn, the data would be gone."""

@@ -39,6 +39,7 @@ class JobName(StrEnum):
     SETTLING = "settling"
     CLEANUP = "cleanup"
     TREE_REBUILD = "tree-rebuild"
+    SUMMARIES = "summaries"
 
 
 class JobFailed(Exception):

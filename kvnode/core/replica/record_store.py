@@ -9,6 +9,7 @@ Invariants:
 - A record that cannot be read, or fails its checksums, is never treated as absent. It is reported
   for repair (kvnode.core.integrity.damaged).
 - Records, indexes, hash trees and the node clock change in one batch.
+- Every change is reported to the `observers` (kvnode.core.replica.observers).
 - A record without versions is never stored. The node clock still covers the superseded versions, so
   they are not accepted again.
 - A dropped keyspace is treated as empty, whatever the store still holds. A write to such a keyspace
@@ -26,6 +27,7 @@ from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.observers import RecordObserver
 from kvnode.core.replica.paxos_marks import PaxosMarks
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
@@ -84,6 +86,7 @@ class RecordStore:
         "disputed",
         "marks",
         "node_clock",
+        "observers",
         "precomputed",
         "proofs",
         "request_ids",
@@ -112,6 +115,7 @@ class RecordStore:
         self.tombstones = Tombstones(topology.partition_bits)
         self.precomputed = Precomputed()
         self.marks = marks or PaxosMarks()
+        self.observers: list[RecordObserver] = []
         self.turn = 0
         self.synced_turn = 0
         """The last turn whose batch is known to be durable."""
@@ -403,6 +407,9 @@ class RecordStore:
         old, batch = self._records[key], self.batch
         self._records[key] = new
         batch.changes.append((_RECORDS, key, new))
+        for observer in self.observers:
+            if key.find(observer.key_mark) >= 0:
+                observer.on_commit(key, old, new)
         if fingerprints is None:
             self.trees.note(key, old, new)
         else:
@@ -491,11 +498,17 @@ class RecordStore:
             self.trees.census.change(-1)
         self.tombstones.note(key, data, None, self.batch)
         self.batch.delete(Family.RECORDS, key)
+        self._report_discarded(key)
         if key in self._records:
             self._records[key] = None
         if was_open:
             self.batch.delete(Family.CONFLICTS, key)
             self.conflicts.note_open(-1, key)
+
+    def _report_discarded(self, key: StorageKey) -> None:
+        for observer in self.observers:
+            if key.find(observer.key_mark) >= 0:
+                observer.on_discarded(key)
 
     def clear(self, partition: Partition) -> None:
         """Delete a partition's records, node clock and indexes, in constant time."""
@@ -506,6 +519,8 @@ class RecordStore:
         self.marks.drop_closed(partition)
         self.trees.clear(partition)
         self.tombstones.clear(partition)
+        for observer in self.observers:
+            observer.on_cleared(partition)
 
         def is_gone(key: bytes) -> bool:
             return self.trees.partition_of(StorageKey(key)) == partition
@@ -557,6 +572,7 @@ class RecordStore:
         if not fits(state):
             raise RecordLimitExceeded(measure(state))
         self.note_lost(key)
+        self._report_discarded(key)
         # The damaged record's fingerprint is unknown, so the partition's tree must be rebuilt.
         self.trees.mark_unknown(self.trees.partition_of(key))
         self.trees.census.change(-1)

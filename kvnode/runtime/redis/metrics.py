@@ -55,6 +55,11 @@ class RedisMetrics(Collector):
                 "Subscriptions to Redis channels and patterns.",
                 broker.subscriptions,
             ),
+            (
+                "summary_bytes",
+                "Memory of the summaries of large typed keys.",
+                host.node.background.summaries.size,
+            ),
         ):
             yield GaugeMetricFamily(f"kvnode_redis_{name}", text, value=value)
         for name, text, value in (
@@ -68,6 +73,16 @@ class RedisMetrics(Collector):
                 "messages_published",
                 "Messages that clients published on this node.",
                 relay.published,
+            ),
+            (
+                "summary_hits",
+                "Requests for a size or a rank that the replicas' summaries answered.",
+                host.totals.summary_hits,
+            ),
+            (
+                "summary_misses",
+                "Requests for a size or a rank for which summaries were missing or differed.",
+                host.totals.summary_misses,
             ),
             ("messages_delivered", "Messages sent to subscribers on this node.", broker.delivered),
             (

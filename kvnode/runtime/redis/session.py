@@ -42,6 +42,8 @@ class Totals:
     connections: int = 0
     rejected_connections: int = 0
     commands: int = 0
+    summary_hits: int = 0
+    summary_misses: int = 0
 
 
 @dataclass(slots=True)

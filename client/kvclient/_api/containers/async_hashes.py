@@ -182,7 +182,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         return bool(await self._run("HEXISTS", name_bytes(field), timeout=timeout))
 
     async def length(self, *, timeout: float | None = None) -> int:
-        """Count the fields. The time grows with their number.
+        """Count the fields. A large key is slow only at first.
 
         Args:
             timeout: Seconds for the whole call, including retries.

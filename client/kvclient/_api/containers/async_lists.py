@@ -149,7 +149,7 @@ class AsyncRemoteList(AsyncContainer[Any, V], AsyncSequenceAccess[V]):
         return await self._take("LMOVE", *arguments, wait=wait, timeout=timeout)
 
     async def get(self, index: int, *, timeout: float | None = None) -> V:
-        """Read one item. The time grows with its distance from the end that `index` counts from.
+        """Read one item. The middle of a long list is slow only at first.
 
         Args:
             index: The position. A negative one counts from the right end.

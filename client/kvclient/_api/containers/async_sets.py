@@ -140,7 +140,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         return bool(await self._run("SISMEMBER", name_bytes(member), timeout=timeout))
 
     async def length(self, *, timeout: float | None = None) -> int:
-        """Count the members. The time grows with their number.
+        """Count the members. A large key is slow only at first.
 
         Args:
             timeout: Seconds for the whole call, including retries.

@@ -250,7 +250,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     async def rank(
         self, member: Key, *, reverse: bool = False, timeout: float | None = None
     ) -> int:
-        """Find a member's position. The time grows with the result.
+        """Find a member's position. A large key is slow only at first.
 
         Args:
             member: The member.
@@ -341,7 +341,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     async def length(
         self, low: float = -math.inf, high: float = math.inf, *, timeout: float | None = None
     ) -> int:
-        """Count the members, or those in a range of scores. The time grows with their number.
+        """Count the members, or those in a range of scores. A large key is slow only at first.
 
         Args:
             low: The lowest score, inclusive.

@@ -179,7 +179,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         return bool(self._run("HEXISTS", name_bytes(field), timeout=timeout))
 
     def length(self, *, timeout: float | None = None) -> int:
-        """Count the fields. The time grows with their number.
+        """Count the fields. A large key is slow only at first.
 
         Args:
             timeout: Seconds for the whole call, including retries.

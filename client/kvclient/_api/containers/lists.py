@@ -150,7 +150,7 @@ class RemoteList(Container[Any, V], SequenceAccess[V]):
         return self._take("LMOVE", *arguments, wait=wait, timeout=timeout)
 
     def get(self, index: int, *, timeout: float | None = None) -> V:
-        """Read one item. The time grows with its distance from the end that `index` counts from.
+        """Read one item. The middle of a long list is slow only at first.
 
         Args:
             index: The position. A negative one counts from the right end.

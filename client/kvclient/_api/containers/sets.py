@@ -139,7 +139,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         return bool(self._run("SISMEMBER", name_bytes(member), timeout=timeout))
 
     def length(self, *, timeout: float | None = None) -> int:
-        """Count the members. The time grows with their number.
+        """Count the members. A large key is slow only at first.
 
         Args:
             timeout: Seconds for the whole call, including retries.

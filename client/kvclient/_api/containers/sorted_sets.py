@@ -241,7 +241,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         return self._popped(self._run_waiting("ZPOPMAX", wait=wait, timeout=timeout))
 
     def rank(self, member: Key, *, reverse: bool = False, timeout: float | None = None) -> int:
-        """Find a member's position. The time grows with the result.
+        """Find a member's position. A large key is slow only at first.
 
         Args:
             member: The member.
@@ -332,7 +332,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
     def length(
         self, low: float = -math.inf, high: float = math.inf, *, timeout: float | None = None
     ) -> int:
-        """Count the members, or those in a range of scores. The time grows with their number.
+        """Count the members, or those in a range of scores. A large key is slow only at first.
 
         Args:
             low: The lowest score, inclusive.

@@ -41,6 +41,7 @@ from kvnode.runtime.redis.typed.member_scans import (
     scan_members,
 )
 from kvnode.runtime.redis.typed.member_writes import AS_READ_BEFORE, write_members
+from kvnode.runtime.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.runtime.redis.values import floats, increments
 from kvnode.runtime.redis.values.rewrites import Target
 from kvnode.runtime.redis.values.stored import Update
@@ -217,12 +218,12 @@ def hstrlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return len((yield from _values(session, arguments))[0] or b"")
 
 
-@read_command("HLEN", 2, "It counts the fields, so its time grows with their number.")
+@read_command("HLEN", 2, SIZE_COST)
 def hlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of fields of a hash."""
     key = TypedKey(session, arguments[1], KeyType.HASH)
     yield from key.open()
-    return (yield from key.count(_ALL))
+    return (yield from count_members(key, _ALL))
 
 
 @read_command("HGETALL", 2, _ORDER)

@@ -28,6 +28,7 @@ from kvnode.runtime.redis.typed.blocking import block, has_left, timeout_of
 from kvnode.runtime.redis.typed.homes import Procedure, call_home
 from kvnode.runtime.redis.typed.keys import TypedKey
 from kvnode.runtime.redis.typed.lists import claims, procedures
+from kvnode.runtime.redis.typed.summaries import SKIP_COST
 from kvproto.typed_keys import KeyType
 
 POP_ITEMS_MAX = 10_000
@@ -58,7 +59,6 @@ _MOVE = (
     "The item leaves one list shortly before it appears in the other. A move that a failure has "
     "interrupted is completed later."
 )
-_FROM_AN_END = "Its time grows with the distance from the nearer end of the list."
 _SEARCH = "Its time grows with the number of items that it compares."
 
 _read = partial(
@@ -109,7 +109,7 @@ def linsert(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _call(session, arguments[1], procedures.list_insert, is_after, *arguments[3:])
 
 
-@_deciding("LSET", 4, differences=_FROM_AN_END)
+@_deciding("LSET", 4, differences=SKIP_COST)
 def lset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Replace the item at an index of a list."""
     key, index, item = arguments[1:]
@@ -146,13 +146,13 @@ def llen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _call(session, arguments[1], procedures.list_length)
 
 
-@_read("LRANGE", 4, differences=f"It returns at most 100,000 items. {_FROM_AN_END}")
+@_read("LRANGE", 4, differences=f"It returns at most 100,000 items. {SKIP_COST}")
 def lrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the items of a list from one index to another."""
     return _call(session, arguments[1], procedures.list_range, *_integers(arguments[2:]))
 
 
-@_read("LINDEX", 3, differences=_FROM_AN_END)
+@_read("LINDEX", 3, differences=SKIP_COST)
 def lindex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the item at an index of a list."""
     if integer_or_none(arguments[2]) is None and not (yield from llen(session, arguments)):

@@ -50,6 +50,7 @@ from kvnode.runtime.redis.typed.member_writes import (
     write_members,
 )
 from kvnode.runtime.redis.typed.set_algebra import Operator
+from kvnode.runtime.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.runtime.redis.values.stored import generation_of
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.typed_keys import KeyType
@@ -192,12 +193,12 @@ def smembers(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return Members([member.value for member in in_order_of_writing(found)])
 
 
-@read_command("SCARD", 2, "It counts the members, so its time grows with their number.")
+@read_command("SCARD", 2, SIZE_COST)
 def scard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of members of a set."""
     key = TypedKey(session, arguments[1], KeyType.SET)
     yield from key.open()
-    return (yield from key.count(_ALL))
+    return (yield from count_members(key, _ALL))
 
 
 @read_command("SISMEMBER", 3)

@@ -35,6 +35,7 @@ from kvnode.runtime.redis.typed.stream_writes import (
     stream_delete,
     stream_trim,
 )
+from kvnode.runtime.redis.typed.summaries import SIZE_COST
 from kvproto.typed_keys import KeyType
 
 APPROXIMATE_TRIM_ADDS = 100
@@ -42,8 +43,7 @@ APPROXIMATE_TRIM_ADDS = 100
 _ID: Final = re.compile(rb" *+\+?(\d{1,63})(?:-(?: *+\+?(\d{1,63})|(\*)))?")
 _INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
 _TRIMS: Final = (
-    "MAXLEN counts the entries, so its time grows with their number. With `~`, it removes other "
-    "numbers of entries than Redis does."
+    "MAXLEN costs as much as XLEN. With `~`, it removes other numbers of entries than Redis does."
 )
 
 
@@ -107,13 +107,13 @@ def xdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "XLEN", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="It counts the entries, so its time grows with their number.",
+    differences=SIZE_COST,
 )  # fmt: skip
 def xlen(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of entries of a stream."""
     stream = Stream(session, arguments[1])
     yield from stream.open()
-    return (yield from stream.key.count(stream.span()))
+    return (yield from stream.length())
 
 
 @command("XRANGE", -4, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ)

@@ -141,6 +141,19 @@ def call_home(
     raise CommandError(text, "UNCERTAIN")
 
 
+def call_replica(
+    session: Session, node: int, key: bytes, procedure: Procedure, arguments: list[bytes],
+    timeout_s: float,
+) -> Steps[Reply]:  # fmt: skip
+    """Run a procedure that only reads at one replica. Return None if a peer gives no result."""
+    host, keyspace = session.host, session.keyspace
+    if node == host.node.number:
+        return (yield from _run(host, PROCEDURES[procedure.__name__], keyspace, key, arguments))
+    request = _request(keyspace, _generation(host, keyspace), key, procedure, arguments)
+    response = _parse_response((yield from host.neighbours.call(node, request, timeout_s)) or b"")
+    return _decode(response.value) if response.HasField("value") else None
+
+
 def _require_support(host: Host) -> None:
     node = host.node
     if older := node.peer_levels.lacking(FeatureLevel.TYPED_KEYS, node.topology.members):

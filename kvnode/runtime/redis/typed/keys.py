@@ -257,18 +257,14 @@ class TypedKey:
             limit = min(4 * limit, PAGE_KEYS)  # The pages are short because of deleted members.
             page = yield from self.page(span, limit, page.cursor)
 
-    def count(self, span: Span) -> Steps[int]:
-        """Return the number of members in a span. The time grows with that number."""
-        request, total = self._scan(span, 0), 0
-        if self.watermark <= self.header.swept:
-            request = request._replace(what=ScanDetail.COUNT)  # Every stored member counts.
-        while True:
-            (page,) = yield from self.run([request])
-            is_counted = request.what is ScanDetail.COUNT
-            total += page.total if is_counted else len(self._page(page).members)
-            if not page.cursor:
-                return total
-            request = request._replace(cursor=page.cursor)
+    def count_page(self, span: Span, limit: int, cursor: bytes) -> Steps[tuple[int, bytes]]:
+        """Return the number of members in a page of a span, and its cursor. 0 is no limit."""
+        if self.watermark > self.header.swept:  # Some stored members may not count.
+            members, cursor = yield from self.page(span, limit, cursor)
+            return len(members), cursor
+        what = ScanDetail.KEYS if limit else ScanDetail.COUNT
+        (page,) = yield from self.run([self._scan(span, limit)._replace(what=what, cursor=cursor)])
+        return page.total, page.cursor
 
     # ---- writing ---------------------------------------------------------------------------
 

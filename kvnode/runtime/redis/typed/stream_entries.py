@@ -23,9 +23,11 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvnode.core.summaries.summary import Question
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.typed.keys import Member, Span, TypedKey
+from kvnode.runtime.redis.typed.summaries import count_members
 from kvproto.typed_keys import KeyType
 
 HEAD_MS = 30_000
@@ -84,6 +86,11 @@ class Stream:
         start = MARKER + max(low, self.head).to_bytes(_ID_BYTES)
         end = b"" if high == ID_MAX else MARKER + (high + 1).to_bytes(_ID_BYTES)
         return Span(MARKER, start, end, is_reverse)
+
+    def length(self) -> Steps[int]:
+        """Return the number of entries."""
+        span = self.span()
+        return count_members(self.key, span, Question(span.start if self.head else b""))
 
     def last_id(self) -> Steps[int]:
         """Return the highest id that the stream has had, or 0."""

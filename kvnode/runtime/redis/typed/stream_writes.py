@@ -167,7 +167,7 @@ def _trim(stream: Stream, last_id: int, trim: Trim) -> Steps[int]:
     key, most = stream.key, trim.limit or ID_MAX
     if trim.keep is not None:
         span = stream.span()
-        most = min(most, (yield from key.count(span)) - trim.keep)
+        most = min(most, (yield from stream.length()) - trim.keep)
     elif trim.min_id > stream.head:
         span = stream.span(high=trim.min_id - 1)
     else:

@@ -31,6 +31,7 @@ from kvnode.runtime.redis.typed.member_scans import (
     scan_members,
 )
 from kvnode.runtime.redis.typed.member_writes import AS_READ_BEFORE, after_write
+from kvnode.runtime.redis.typed.summaries import SIZE_COST
 from kvnode.runtime.redis.typed.zsets import writes
 from kvnode.runtime.redis.typed.zsets.layout import Scored, member_name, score_in, scored
 from kvnode.runtime.redis.typed.zsets.reads import IndexReader
@@ -117,7 +118,7 @@ def zmscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "ZCARD", 2, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="It counts the members, so its time grows with their number.",
+    differences=SIZE_COST,
 )  # fmt: skip
 def zcard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of members of a sorted set."""

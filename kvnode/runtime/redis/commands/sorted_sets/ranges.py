@@ -32,27 +32,21 @@ from kvnode.runtime.redis.typed.member_writes import (
     STORED_MEMBERS_MAX,
     replace_key,
 )
+from kvnode.runtime.redis.typed.summaries import SIZE_COST, SKIP_COST
 from kvnode.runtime.redis.typed.zsets import writes
 from kvnode.runtime.redis.typed.zsets.bounds import BOUNDS_MS
 from kvnode.runtime.redis.typed.zsets.layout import Interval, Scored, member_name, scored
 from kvnode.runtime.redis.typed.zsets.reads import CHECKED_ENTRIES, IndexReader
 from kvproto.typed_keys import KeyType
 
-_BY_RANK: Final = (
-    "Its time grows with the distance of a rank from the end that it counts from, so the first and "
-    "the last members are cheap."
-)
-_WITH_LIMIT: Final = "Its time grows with the offset of LIMIT."
 _BY_MEMBER: Final = (
     "If the scores differ, for which Redis defines no result, it reads all members and "
     "selects those between the bounds."
 )
-_TRUSTS: Final = (
-    f"A result above {CHECKED_ENTRIES} can count a member twice during, or after, a failed or "
-    "concurrent change of its score."
+_COUNTS: Final = (
+    f"{SIZE_COST} Without one, a result above {CHECKED_ENTRIES} can count a member twice during, "
+    "or after, a failed or concurrent change of its score."
 )
-_COUNTS: Final = f"It counts the members in the range, so its time grows with them. {_TRUSTS}"
-_RANK: Final = f"It counts the members before this one, so its time grows with the rank. {_TRUSTS}"
 _REMOVES: Final = (
     "It reads the members and then removes them, which is not atomic: two concurrent commands can "
     "both count the same member. It needs both rights."
@@ -77,39 +71,40 @@ class _Query(NamedTuple):
 @_reading(
     "ZRANGE",
     -4,
-    differences=f"{_BY_RANK} See also ZRANGEBYSCORE and ZRANGEBYLEX. After a partition, ranges and "
-    f"pops can miss a member that the other side has added for up to {BOUNDS_MS // 1_000} s.",
+    differences=f"{SKIP_COST} See also ZRANGEBYSCORE and ZRANGEBYLEX. After a partition, ranges "
+    "and pops can miss a member that the other side has added for up to "
+    f"{BOUNDS_MS // 1_000} s.",
 )
 def zrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a range of members, by rank, by score or in the order of their bytes."""
     return _reply(session, arguments)
 
 
-@_reading("ZREVRANGE", -4, differences=_BY_RANK)
+@_reading("ZREVRANGE", -4, differences=SKIP_COST)
 def zrevrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the members between two ranks, beginning with the highest score."""
     return _reply(session, arguments, by_rank, is_reverse=True)
 
 
-@_reading("ZRANGEBYSCORE", -4, differences=_WITH_LIMIT)
+@_reading("ZRANGEBYSCORE", -4, differences=SKIP_COST)
 def zrangebyscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the members between two scores."""
     return _reply(session, arguments, by_score)
 
 
-@_reading("ZREVRANGEBYSCORE", -4, differences=_WITH_LIMIT)
+@_reading("ZREVRANGEBYSCORE", -4, differences=SKIP_COST)
 def zrevrangebyscore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the members between two scores, beginning with the highest."""
     return _reply(session, arguments, by_score, is_reverse=True)
 
 
-@_reading("ZRANGEBYLEX", -4, differences=f"{_WITH_LIMIT} {_BY_MEMBER}")
+@_reading("ZRANGEBYLEX", -4, differences=f"{SKIP_COST} {_BY_MEMBER}")
 def zrangebylex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the members between two strings, from a set whose scores are all equal."""
     return _reply(session, arguments, by_member)
 
 
-@_reading("ZREVRANGEBYLEX", -4, differences=f"{_WITH_LIMIT} {_BY_MEMBER}")
+@_reading("ZREVRANGEBYLEX", -4, differences=f"{SKIP_COST} {_BY_MEMBER}")
 def zrevrangebylex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the members between two strings, beginning with the last."""
     return _reply(session, arguments, by_member, is_reverse=True)
@@ -138,19 +133,19 @@ def zlexcount(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _count(session, arguments, by_member)
 
 
-@_reading("ZRANK", -3, differences=_RANK)
+@_reading("ZRANK", -3, differences=_COUNTS)
 def zrank(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a member's rank, counted from the lowest score."""
     return _rank(session, arguments, is_reverse=False)
 
 
-@_reading("ZREVRANK", -3, differences=_RANK)
+@_reading("ZREVRANK", -3, differences=_COUNTS)
 def zrevrank(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a member's rank, counted from the highest score."""
     return _rank(session, arguments, is_reverse=True)
 
 
-@_removing("ZREMRANGEBYRANK", 4, differences=f"{_REMOVES} {_BY_RANK}")
+@_removing("ZREMRANGEBYRANK", 4, differences=f"{_REMOVES} {SKIP_COST}")
 def zremrangebyrank(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the members between two ranks, and return their number."""
     return _remove(session, arguments, by_rank)

@@ -11,9 +11,10 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.summaries.summary import Question
 from kvnode.runtime.clients.requests import Request
 from kvnode.runtime.redis import list_entries
 from kvnode.runtime.redis.list_entries import FIRST, LAST, after, offset_of
@@ -24,6 +25,7 @@ from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, execute, wait
 from kvnode.runtime.redis.typed.blocking import announce
 from kvnode.runtime.redis.typed.keys import Member, Span, TypedKey
 from kvnode.runtime.redis.typed.lists import passes
+from kvnode.runtime.redis.typed.summaries import SCANNED_MEMBERS, Inquiry
 from kvnode.runtime.redis.values.headers import header_write, retire
 from kvnode.runtime.redis.values.stored import generation_of
 from kvproto.typed_keys import KeyType
@@ -33,6 +35,14 @@ _MARK_TICKS = 64
 _PASS_POLL_S = 0.1
 _SLOW_PAGE_MS = 50
 """A short page that takes longer than this has probably stepped over many tombstones."""
+
+
+class Route(NamedTuple):
+    """The arguments of `HomeList.walk`, and the number of items that the walk must skip."""
+
+    is_reverse: bool
+    start: bytes
+    skip: int
 
 
 class HomeList:
@@ -126,10 +136,28 @@ class HomeList:
     # ---- reading ---------------------------------------------------------------------------
 
     @contextmanager
-    def walk(self, is_reverse: bool) -> Iterator[Walk]:
-        """Return a walk over the items that the list has now, from one of its ends."""
+    def walk(self, is_reverse: bool, start: bytes = FIRST) -> Iterator[Walk]:
+        """Return a walk over the items that the list has now, from its right end or `start`."""
         with self.memory.watch() as watch:
-            yield Walk(self, watch, is_reverse)
+            yield Walk(self, watch, is_reverse, start)
+
+    def route(self, index: int, left: int, right: int) -> Steps[Route]:
+        """Return the shortest walk to some consecutive items.
+
+        Args:
+            index: That of the first item. A negative one counts from the right end.
+            left: The number of items before them.
+            right: The number of items behind them.
+        """
+        if min(left, right) >= SCANNED_MEMBERS:
+            with self.memory.watch() as watch:
+                answer = yield from Inquiry(self.key, Question(position=index)).ask()
+            if answer is not None and answer.place is not None:
+                # Items that the home has missed must not shift only the indexes in the middle.
+                if abs(answer.total - self.memory.length) <= len(watch.changed):
+                    return Route(False, answer.place, 0)
+                self.memory.is_suspect = True
+        return Route(right < left, FIRST, min(left, right))
 
     def turn(self) -> AbstractContextManager[asyncio.Event]:
         """Join the commands that choose items to remove, which do so one at a time."""
@@ -218,9 +246,9 @@ class HomeList:
 class Walk:
     """Reads the stretches of a list in order, and shortens those whose ends hold no item."""
 
-    def __init__(self, home: HomeList, watch: Watch, is_reverse: bool) -> None:
+    def __init__(self, home: HomeList, watch: Watch, is_reverse: bool, start: bytes) -> None:
         self._home, self._watch, self._is_reverse = home, watch, is_reverse
-        self._place = LAST if is_reverse else FIRST
+        self._place = LAST if is_reverse else start
         """The bound up to which the items have been returned."""
         self._span: Span | None = None
         self._cursor = b""

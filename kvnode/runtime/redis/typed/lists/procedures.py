@@ -105,12 +105,12 @@ def list_range(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
     left, count, right = _divide(home.memory.length, start, stop)
     if not count:
         return []
-    is_reverse, most = right < left, home.host.limits.client_bytes
+    is_reverse, first, skip = yield from home.route(start, left, right)
     # The whole list is read to its end, so that the reply does not depend on the length.
     wanted = REPLY_MEMBERS_MAX + 1 if stop == -1 and not left else count
     items: list[bytes] = []
-    skip, size = min(left, right), 0
-    with home.walk(is_reverse) as walk:
+    size, most = 0, home.host.limits.client_bytes
+    with home.walk(is_reverse, first) as walk:
         while len(items) < wanted:
             if count > REPLY_MEMBERS_MAX or size > most:
                 break
@@ -174,8 +174,8 @@ def _at(home: HomeList, index: int) -> Steps[Member | None]:
     if not -length <= index < length:
         return None
     left = index % length
-    skip = min(left, length - 1 - left)
-    with home.walk(skip < left) as walk:
+    is_reverse, first, skip = yield from home.route(index, left, length - 1 - left)
+    with home.walk(is_reverse, first) as walk:
         while page := (yield from walk.next(skip + 1)):
             if skip < len(page):
                 return page[skip]

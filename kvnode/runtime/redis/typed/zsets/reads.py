@@ -5,6 +5,7 @@ Invariants:
   which members to read.
 - Up to `CHECKED_ENTRIES` index entries are checked against their members before they are counted
   or skipped. More are trusted, so a stale one shifts a deep rank until it is deleted.
+  Summaries are made from the members, so stale entries do not affect them.
 """
 
 from __future__ import annotations
@@ -12,9 +13,17 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.constants import PAGE_KEYS
+from kvnode.core.summaries.summary import Question
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps
 from kvnode.runtime.redis.typed.keys import Member, TypedKey
+from kvnode.runtime.redis.typed.summaries import (
+    PLACES,
+    SCANNED_MEMBERS,
+    SIZE,
+    Inquiry,
+    count_members,
+)
 from kvnode.runtime.redis.typed.zsets.bounds import BOUNDS, usable_bounds
 from kvnode.runtime.redis.typed.zsets.layout import (
     MEMBERS,
@@ -31,6 +40,8 @@ from kvproto.typed_keys import KeyType
 CHECKED_ENTRIES = 64
 """A count or an offset of up to this many index entries checks each against its member."""
 _ADVICE = "read a smaller range, or use ZSCAN"
+
+PLACES[KeyType.SORTED_SET] = entry_of
 
 
 class Selection(NamedTuple):
@@ -83,10 +94,7 @@ class IndexReader:
         return found[0] if found else None
 
     def ranks(self, start: int, stop: int, *, is_reverse: bool) -> Steps[Selection]:
-        """Return the members from one rank to another. Negative ranks count from the far end.
-
-        The time depends on how far each rank is from the end that it counts from, not on the size.
-        """
+        """Return the members from one rank to another. Negative ranks count from the far end."""
         interval = whole = Interval(is_reverse=is_reverse)
         if (start < 0) == (stop < 0):
             limit = max(0, stop - start + 1)
@@ -107,13 +115,16 @@ class IndexReader:
     def size(self) -> Steps[int]:
         """Return the number of members."""
         # The members are in the order of their hashes, so only the index can skip tombstones.
-        return self.key.count(MEMBERS) if self._bounds is None else self.count(Interval())
+        return count_members(self.key, MEMBERS) if self._bounds is None else self.count(Interval())
 
     def count(self, interval: Interval) -> Steps[int]:
-        """Return the number of members in an interval. The time grows with that number."""
-        interval = self._bounded(interval)
+        """Return the number of members in an interval."""
+        is_whole, interval = interval == Interval(), self._bounded(interval)
         if interval.start >= interval.end:
             return 0
+        inquiry = Inquiry(self.key, SIZE if is_whole else Question(interval.start, interval.end))
+        if not interval.tests and (answer := (yield from inquiry.before_scan())):
+            return answer.total
         entries = yield from self.key.take(interval.span, CHECKED_ENTRIES + 1)
         if len(entries) <= CHECKED_ENTRIES:
             found: dict[bytes, Scored] = {}
@@ -124,7 +135,7 @@ class IndexReader:
         if interval.tests:
             return (yield from self._count_with_ties(interval))
         rest = _past(interval, entries[-1].name)
-        return len(entries) + (yield from self.key.count(rest.span._replace(is_reverse=False)))
+        return (yield from inquiry.count(rest.span._replace(is_reverse=False), len(entries)))
 
     def _count_with_ties(self, interval: Interval) -> Steps[int]:
         """Count an interval by reading the members at its two ends, where its tests can fail."""
@@ -142,24 +153,33 @@ class IndexReader:
 
     def _skip(self, interval: Interval, offset: int) -> Steps[tuple[Interval, int]]:
         """Pass over index entries. Return the rest of the interval, and the offset within that."""
-        cursor = b""
-        while True:
-            entries, cursor = yield from self.key.page(
-                interval.span, min(offset + 1, PAGE_KEYS), cursor
-            )
-            if offset < len(entries):
-                break
-            if not cursor:
-                return interval._replace(end=interval.start), 0
-            offset -= len(entries)
-        first = entries[offset].name
+        if (first := (yield from self._entry_at(interval, offset))) is None:
+            return interval._replace(end=interval.start), 0
         # Within a tie the index has another order than the members, so all of the tie is read.
         low, high = (tie, tie + b"\1") if (tie := tie_of(first)) else (first, first + b"\0")
         rest = interval.within(end=high) if interval.is_reverse else interval.within(start=low)
         if not tie:
             return rest, 0
         passed = rest.within(first + b"\0") if rest.is_reverse else rest.within(end=first)
-        return rest, (yield from self.key.count(passed.span._replace(is_reverse=False)))
+        return rest, (yield from self.count(passed))
+
+    def _entry_at(self, interval: Interval, offset: int) -> Steps[bytes | None]:
+        """Return the name of the index entry that `offset` others precede, if there is one."""
+        position = -1 - offset if interval.is_reverse else offset
+        inquiry = Inquiry(self.key, Question(interval.start, interval.end, position))
+        answer = yield from inquiry.before_scan()
+        limit, cursor = SCANNED_MEMBERS, b""
+        while answer is None:
+            entries, cursor = yield from self.key.page(
+                interval.span, min(offset + 1, limit), cursor
+            )
+            if offset < len(entries):
+                return entries[offset].name
+            if not cursor:
+                return None
+            limit, offset = PAGE_KEYS, offset - len(entries)
+            answer = yield from inquiry.after_page()
+        return answer.place
 
     def _collect(self, interval: Interval, wanted: int | None) -> Steps[list[Scored]]:
         """Return the first `wanted` members of an interval, or all of them."""
