@@ -36,6 +36,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.jobs.service import Service, Tick, job_of_request
 from kvnode.core.keys import StorageKey
+from kvnode.core.latches.requester import Latches
 from kvnode.core.liveness.clock_skew import ClockSkews
 from kvnode.core.messages import (
     ClientOps,
@@ -137,6 +138,7 @@ class Node:
             trees=trees, proofs=proofs, conflicts=conflicts, peer_levels=self.peer_levels,
             marks=marks,
         )  # fmt: skip
+        self.latches = Latches(number, lambda: self.replica.topology, self.peer_levels)
         self.hints = hints
         self.fallback = Fallback(self.replica, hints)
         first_id = actor & 0xFFFF_FFFF

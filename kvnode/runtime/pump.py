@@ -141,6 +141,8 @@ class Pump:
         reader_threads: Executor | None = None,
     ) -> None:
         self._node = node
+        self.latches = node.latches
+        """The node's latches. They need no storage, so their messages do not wait for a turn."""
         self._number = node.number
         self._engine = engine
         self._sender = sender

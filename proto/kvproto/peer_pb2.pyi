@@ -192,6 +192,7 @@ class PeerFrame(_message.Message):
     PUBLICATIONS_DELIVERED_FIELD_NUMBER: _builtins.int
     CALL_PIECES_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
+    LATCHES_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     cluster: _builtins.bytes
@@ -254,6 +255,10 @@ class PeerFrame(_message.Message):
     def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Only on `Bulk`. They wake blocked Redis commands."""
 
+    @_builtins.property
+    def latches(self) -> Global___LatchBatch:
+        """Only on `Link`. Never sent to a release before 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -284,14 +289,88 @@ class PeerFrame(_message.Message):
         publications_delivered: _builtins.bool = ...,
         call_pieces: _abc.Iterable[Global___CallPiece] | None = ...,
         notices: _abc.Iterable[_builtins.bytes] | None = ...,
+        latches: Global___LatchBatch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "latches", b"latches", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "call_pieces", b"call_pieces", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "notices", b"notices", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "call_pieces", b"call_pieces", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "latches", b"latches", "notices", b"notices", "publications", b"publications", "publications_delivered", b"publications_delivered", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerFrame: _TypeAlias = PeerFrame  # noqa: Y015
+
+@_typing.final
+class LatchBatch(_message.Message):
+    """The latch traffic of one frame. The node that connects sends the first two fields, and the other node the rest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASED_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    GRANTED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of requests, granted or not. They apply before `requests`."""
+
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatchRequest]: ...
+    @_builtins.property
+    def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        released: _abc.Iterable[_builtins.int] | None = ...,
+        requests: _abc.Iterable[Global___LatchRequest] | None = ...,
+        granted: _abc.Iterable[_builtins.int] | None = ...,
+        refused: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "refused", b"refused", "released", b"released", "requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatchBatch: _TypeAlias = LatchBatch  # noqa: Y015
+
+@_typing.final
+class LatchRequest(_message.Message):
+    """See kvnode.core.latches.table."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MODES_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
+    OVERTAKES_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    waits: _builtins.bool
+    overtakes: _builtins.bool
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def modes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One for each name."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        names: _abc.Iterable[_builtins.int] | None = ...,
+        modes: _abc.Iterable[_builtins.int] | None = ...,
+        waits: _builtins.bool = ...,
+        overtakes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "waits", b"waits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatchRequest: _TypeAlias = LatchRequest  # noqa: Y015
 
 @_typing.final
 class CallPiece(_message.Message):

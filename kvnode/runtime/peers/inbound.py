@@ -46,6 +46,7 @@ from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.calls import NO_RESPONSE, NOTICES_MAX, Pieces
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import NodeIdentity, new_hello
+from kvnode.runtime.peers.latches import IncomingLatches
 from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.peers.publications import Publication, decode_publications
 from kvnode.runtime.pump import BLOCKED, Pump
@@ -97,6 +98,9 @@ class InboundLink:
             service.limits,
         )
         self.calls = Pieces(self._request_frame)
+        self.latches = IncomingLatches(
+            service.latch_table, service.clock, self._request_frame, self._end_if_silent
+        )
 
     def push(self, messages: list[PeerMessage], size: int | None = None) -> None:
         """Queue replies. A read whose record does not fit in the queue is rejected instead.
@@ -114,6 +118,7 @@ class InboundLink:
     def end(self) -> None:
         """End the stream even if requests are in flight. The peer then reconnects."""
         self.outgoing.close()
+        self.latches.close()
         if self.reader is not None:
             self.reader.cancel()
 
@@ -130,6 +135,15 @@ class InboundLink:
     def _request_frame(self) -> None:
         self.outgoing.force_frame()
 
+    def _end_if_silent(self) -> float | None:
+        # By this time the peer's own failure detector has given this node up.
+        ends_us = self.received_us + 2_000 * self._service.limits.silence_ms
+        if (left_us := ends_us - self._service.clock.now_us()) > 0:
+            return left_us / 1e6 + 0.001
+        log.info("latches_dropped peer=%d why=the peer has stopped sending", self.number)
+        self.end()
+        return None
+
     def _encode(self, messages: Any) -> bytes:
         self.in_flight.end(messages)
         frame = self._service.identity.begin_frame(with_topology=self.needs_topology)
@@ -142,6 +156,8 @@ class InboundLink:
             frame.publications_delivered = True
         if self.is_bulk:
             self.calls.fill(frame)
+        elif self.latches.is_due:
+            self.latches.fill(frame)
         self.needs_topology = self.needs_heartbeat = self._needs_delivery_report = False
         return self._service.codec.encode(frame, messages)
 
@@ -205,6 +221,7 @@ class InboundLinks:
         self.codec = codec
         self.limits = limits
         self.clock = pump.clock
+        self.latch_table = pump.latches.table
         self._pump = pump
         self._check_pause = check_pause
         self._on_publications = on_publications
@@ -295,6 +312,7 @@ class InboundLinks:
     def close(self, accepted: InboundLink) -> None:
         """Forget a stream that has ended."""
         accepted.outgoing.close()
+        accepted.latches.close()
         place = (accepted.number, BULK if accepted.is_bulk else LINK)
         if self._streams.get(place) is accepted:
             del self._streams[place]
@@ -424,6 +442,8 @@ class InboundLinks:
             self._take_publications(accepted, frame)
         if accepted.is_bulk:
             self._take_calls(accepted, frame)
+        elif "latches" in frame:
+            accepted.latches.take(frame.latches)
         return self._pump.is_crowded
 
     def _take_calls(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:

@@ -48,6 +48,7 @@ from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame
 from kvnode.runtime.peers.exchange_codec import payload as exchanged
 from kvnode.runtime.peers.identity import NodeIdentity, level_of
 from kvnode.runtime.peers.incarnations import judge
+from kvnode.runtime.peers.latches import OutgoingLatches
 from kvnode.runtime.peers.publications import PublicationQueue
 from kvnode.runtime.peers.settling_codec import payload as settling
 from kvnode.runtime.pump import Pump
@@ -201,6 +202,8 @@ class Link:
         if self.is_bulk:
             peer.publications.fill(frame)
             peer.calls.fill(frame)
+        elif peer.latches.is_due:
+            peer.send_latches(frame)
         if (tracing := peer.pump.tracing).open:
             tracing.propagate(frame, messages)
         return peer.codec.encode(frame, messages)
@@ -240,6 +243,7 @@ class Peer:
         self.calls = OutgoingCalls(pump.clock, self.bulk.request_frame)
         self.knows_calls = False
         """Whether that release serves calls."""
+        self.latches = OutgoingLatches(self.link.request_frame)
         self._report = report
         self._detector = detector
         self._clock = pump.clock
@@ -270,6 +274,11 @@ class Peer:
         if messages:
             self.link.push(messages, sum(sizes))
         if not self.in_flight.is_empty:
+            self._detector.on_requests(self.number, self._clock.now_us())
+
+    def send_latches(self, frame: peer_pb2.PeerFrame) -> None:
+        """Add the waiting latch messages to a frame. A peer that then falls silent is suspected."""
+        if self.latches.fill(frame):
             self._detector.on_requests(self.number, self._clock.now_us())
 
     @property
@@ -326,6 +335,7 @@ class Peer:
     def on_opened(self) -> None:
         """Report to the failure detector that the main stream has opened."""
         self.in_flight = InFlight()
+        self.latches.clear()
         if not self.is_dropped:
             self._report(
                 self._detector.on_opened(self.number, self._incarnation, self._clock.now_us())
@@ -362,6 +372,8 @@ class Peer:
             self.publications.on_delivered()
         if frame.call_pieces:
             self.calls.take(frame)
+        if "latches" in frame:
+            self._on_latch_responses(frame.latches)
         replies = self.codec.replies(self.number, frame)
         if replies.writes or replies.reads or replies.forwards:
             self.pump.submit(replies)  # Submit first, because a client may be waiting.
@@ -375,6 +387,13 @@ class Peer:
         self._note_clock(wall_ms)
         if echo:
             self._report(self._detector.on_echo(self.number, echo, self._clock.now_us()))
+
+    def _on_latch_responses(self, batch: peer_pb2.LatchBatch) -> None:
+        for request_id in batch.granted:
+            self.pump.latches.on_granted(request_id)
+        for request_id in batch.refused:
+            self.pump.latches.on_refused(request_id)
+        self._on_responses(())
 
     def _on_responses(self, responses: Iterable[PeerMessage]) -> None:
         self.in_flight.end(responses)

@@ -107,6 +107,7 @@ class Links:
                 self._add(member, address)
             elif why := self._identity.outdated_since_handshake(number):
                 self.peers[number].end(why)
+        self._pump.latches.refresh()
         self.beat()  # the heartbeat carries the new topology
 
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
@@ -146,6 +147,13 @@ class Links:
             if peer is not None and type(event) is PeerDown:
                 peer.clock.forget()
             self._pump.submit(event)
+            if peer is None or type(event) is PeerDown:
+                self._pump.latches.on_peer_down(event.node)
+            else:
+                is_suspect = type(event) is PeerSuspect
+                self._pump.latches.on_peer_reachable(
+                    event.node, peer.latches, is_suspect=is_suspect
+                )
 
     def stop(self) -> None:
         """End all links."""

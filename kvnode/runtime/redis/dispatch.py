@@ -2,7 +2,7 @@
 
 Consecutive commands of a connection form a *wave*, which begins when the previous one has ended.
 The commands of a wave run concurrently. If two of them use the same key and one writes it, the
-second runs in a later *stage* of the wave.
+second runs in a later *stage* of the wave. A wave holds the latches of all its keys while it runs.
 
 Invariants:
 - A connection gets the replies that it would get if its commands ran one after the other.
@@ -19,7 +19,10 @@ from time import monotonic_ns
 from types import GeneratorType
 from typing import Any, NamedTuple
 
+from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
+from kvnode.runtime.redis.latch_modes import modes_of_call
+from kvnode.runtime.redis.latching import release_latches, take_latches
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
@@ -38,6 +41,7 @@ from kvnode.runtime.redis.table import (
 )
 from kvnode.runtime.redis.values.access import require_all
 from kvnode.runtime.redis.values.headers import retire_if_empty
+from kvnode.runtime.redis.watch import Watch
 
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
@@ -55,6 +59,7 @@ A pipeline of such commands would otherwise have more requests in flight than a 
 """
 _NAME_BYTES_MAX = 32
 _DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
+_RUN_ALONE = (Order.ALONE, Order.POP)
 _QUEUED = Status("QUEUED")
 
 
@@ -65,68 +70,81 @@ class Call(NamedTuple):
     arguments: list[bytes]
     order: Order = Order.READ
     keys: Sequence[bytes] = ()
+    latches: Modes = {}  # noqa: RUF012 (it is never changed)
     reply: Reply = None
 
 
 class Wave:
     """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
 
-    __slots__ = ("_key_count", "_last_uses", "_members", "_stages", "calls", "is_full")
+    __slots__ = (
+        "_key_count",
+        "_last_uses",
+        "_latches",
+        "_stages",
+        "_waited_ns",
+        "calls",
+        "is_full",
+    )
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.is_full = False
-        self._key_count = 0
+        self._key_count = self._waited_ns = 0
         self._stages: list[list[int]] = [[]]
         """For each stage, the positions of its calls."""
-        self._last_uses: dict[bytes, tuple[int, Order]] = {}
-        """For each key, the last stage that uses it, and how."""
-        self._members: dict[tuple[int, bytes], tuple[Command | None, set[bytes]]] = {}
-        """For a stage and a key, the command of `Order.MEMBERS` and the members that it writes."""
+        self._last_uses: dict[int, tuple[int, int]] = {}
+        """For each latch, the last stage that uses it, and in which mode."""
+        self._latches: Modes = {}
 
     def add(self, call: Call) -> bool:
         """Add a call, unless it must wait for the next wave. Return whether it was added."""
-        order, last_uses, stage = call.order, self._last_uses, 0
+        order, last_uses, latches, stage = call.order, self._last_uses, self._latches, 0
         key_count = self._key_count + len(call.keys)
         if order is Order.MEMBERS:
             key_count += len(call.arguments) // WAVE_ARGUMENTS_PER_KEY
         if self.calls:
             most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
-            if order is Order.ALONE or key_count > most:
+            if order in _RUN_ALONE or key_count > most:
                 return False
             if Order.PUSH in (order, self.calls[0].order) and not _is_like(call, self.calls[0]):
                 return False
-            for key in call.keys:
-                if key in last_uses:
-                    used_in, used_as = last_uses[key]
-                    must_wait = order is Order.WRITE or order is not used_as
-                    if order is Order.MEMBERS and not must_wait:
-                        must_wait = self._shares_member(used_in, call)
+            for name, mode in call.latches.items():
+                if name in last_uses:
+                    used_in, used_as = last_uses[name]
+                    must_wait = order is Order.PUT or not can_share(mode, used_as)
                     stage = max(stage, used_in + must_wait)
             if stage == WAVE_STAGES_MAX:
                 return False
             if stage == len(self._stages):
                 self._stages.append([])
-        for key in call.keys:
-            last_uses[key] = stage, order
-        if order is Order.MEMBERS:
-            written = self._members.setdefault((stage, call.keys[0]), (call.command, set()))[1]
-            written.update(_members_of(call))
+        for name, mode in call.latches.items():
+            last_uses[name] = stage, mode
+            latches[name] = mode if latches.get(name, mode) == mode else EXCLUSIVE
         self._stages[stage].append(len(self.calls))
         self.calls.append(call)
         self._key_count = key_count
-        self.is_full = order is Order.ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
+        self.is_full = order in _RUN_ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
         return True
 
-    def _shares_member(self, stage: int, call: Call) -> bool:
-        """Return whether a stage has another command for the call's key, or one of its members."""
-        command, written = self._members[stage, call.keys[0]]
-        return command is not call.command or not written.isdisjoint(_members_of(call))
-
     def run(self, session: Session) -> Steps[list[Reply]]:
-        """Run the calls, and return their replies."""
-        run = _run_call if session.host.begin_trace is None else self._run_with_span
-        calls = self.calls
+        """Take the latches, run the calls, and return their replies."""
+        session.latches.is_alone = len(self.calls) == 1
+        if self._latches and self._takes_latches(session):
+            began_ns = monotonic_ns()
+            try:
+                yield from take_latches(session, {session.keyspace: self._latches})
+            except CommandError as error:
+                self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
+            self._waited_ns = monotonic_ns() - began_ns
+        replies = yield from self.run_latched(session)
+        if session.latches.holds:
+            release_latches(session)
+        return replies
+
+    def run_latched(self, session: Session) -> Steps[list[Reply]]:
+        """Run the calls under the latches that the session holds, and return their replies."""
+        run, calls = self._run_one, self.calls
         if len(calls) == 1:
             return [(yield from run(session, calls[0]))]
         if calls[0].order is Order.PUSH:
@@ -137,13 +155,34 @@ class Wave:
             replies.update(zip(stage, results, strict=True))
         return [replies[place] for place in range(len(calls))]
 
-    def _run_with_span(self, session: Session, call: Call) -> Steps[Reply]:
-        steps, command, begin = _run_call(session, call), call.command, session.host.begin_trace
+    def _takes_latches(self, session: Session) -> bool:
+        """Return whether to take latches. Even without isolation, the conditional commands of one
+        node take turns, because all but one of concurrent compare-and-set attempts would fail.
+        """
+        keyspace = session.host.node.topology.keyspace(session.keyspace)
+        if keyspace is None:
+            return False
+        return keyspace.isolate_commands or self.calls[0].order is Order.ALONE
+
+    def _run_one(self, session: Session, call: Call) -> Steps[Reply]:
+        steps = _run_call(session, call, self._waited_ns)
+        command, begin = call.command, session.host.begin_trace
         if begin is None or command is None or command.availability is Availability.LOCAL:
             return steps
         return with_span(
             steps, begin, command.name, session.keyspace, is_alone=len(self.calls) == 1
         )
+
+
+def _refused(session: Session, call: Call, error: CommandError, began_ns: int) -> Call:
+    """Return a call that only replies with an error, if it needed the latches that were busy."""
+    if call.command is None or not call.keys:
+        return call
+    session.host.stats.note(call.command.name, began_ns, outcome_of(error))
+    if call.command.name == "WATCH":  # A client that pipelines has already sent its EXEC.
+        session.watch = Watch()
+        session.watch.has_changed = True
+    return Call(None, call.arguments, reply=error.with_traceback(None))
 
 
 def _is_like(call: Call, other: Call) -> bool:
@@ -173,11 +212,6 @@ def _run_joined(
     return replies[1:]
 
 
-def _members_of(call: Call) -> list[bytes]:
-    assert call.command is not None and call.command.members is not None
-    return call.arguments[call.command.members]
-
-
 def prepare(session: Session, arguments: list[bytes]) -> Call:
     """Return the call for a command, after all commands of `Order.ALONE` before it have ended.
 
@@ -205,8 +239,9 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
             why = f"Transaction discarded because of: {str(error).removeprefix('ERR ')}"
             return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
-    order = command.order
-    return Call(command, arguments, order if isinstance(order, Order) else order(arguments), keys)
+    order = command.order if isinstance(command.order, Order) else command.order(arguments)
+    latches = modes_of_call(session, command, order, arguments, keys)
+    return Call(command, arguments, order, keys, latches)
 
 
 def waves_of(session: Session, commands: Iterable[list[bytes]]) -> Iterator[Wave]:
@@ -230,11 +265,11 @@ def run_alone(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _run_call(session, prepare(session, arguments))
 
 
-def _run_call(session: Session, call: Call) -> Steps[Reply]:
+def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
     command = call.command
     if command is None:
         return call.reply
-    stats, began_ns = session.host.stats, monotonic_ns() - session.blocked_ns
+    stats, began_ns = session.host.stats, monotonic_ns() - waited_ns - session.blocked_ns
     try:
         try:
             reply: Any = command.handler(session, call.arguments)
@@ -323,6 +358,15 @@ def require_rights(session: Session, command: Command, keys: Sequence[bytes]) ->
         if error.code == "NOAUTH":  # The user has been removed.
             session.client.close()
         raise
+
+
+def is_permitted(session: Session, command: Command, keys: Sequence[bytes]) -> bool:
+    """Return whether `require_rights` passes. A command that will be denied gets no latches."""
+    try:
+        require_rights(session, command, keys)
+    except CommandError:
+        return False
+    return True
 
 
 def _queue(transaction: Transaction, arguments: list[bytes], max_bytes: int) -> None:

@@ -85,7 +85,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._batches: dict[int, _Batch] = {}
         """The batches that have not been started, by the identity of their `Caller`."""
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: set[asyncio.Future[Any]] = set()
         self.running = 0
         """The number of generators that have not returned."""
 
@@ -113,6 +113,8 @@ class Driver:
                 self._enqueue(run, step.requests, THIS_NODE)
             elif type(step) is Traced:
                 self._enqueue(run, step.requests, run.caller._replace(trace=step.trace))
+            elif isinstance(step, asyncio.Future):
+                step.add_done_callback(partial(self._on_awaited, run))
             else:
                 self._await(run, step)
             return
@@ -190,7 +192,7 @@ class Driver:
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_awaited, run))
 
-    def _on_awaited(self, run: _Run, task: asyncio.Task[Any]) -> None:
+    def _on_awaited(self, run: _Run, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
         try:
             if task.cancelled():

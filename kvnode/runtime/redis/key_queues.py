@@ -1,7 +1,7 @@
-"""Lets the commands of one node take turns at rewriting a key.
+"""Lets the procedures at a key's home take turns.
 
-Of any number of concurrent compare-and-set attempts only one succeeds. Without turns, n commands
-would need about n * n / 2 attempts, and some would starve. With them, only nodes compete.
+Pops from one list share a latch, and so can arrive together. So can any commands if latches are off
+or lost. The home then decides their order.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import asyncio
 from collections import deque
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+
+from kvnode.runtime.redis.steps import Steps, wait
 
 
 class KeyQueues:
@@ -38,3 +40,9 @@ class KeyQueues:
                 queue[0].set()
             else:
                 del self._queues[key]
+
+
+def await_turn(turn: asyncio.Event) -> Steps[None]:
+    """Wait for a turn. The commands ahead wait only for requests, which have timeouts."""
+    if not turn.is_set():
+        yield from wait(turn.wait())

@@ -49,6 +49,11 @@ class RedisMetrics(Collector):
         host, relay, broker = self._host, self._host.relay, self._host.broker
         for name, text, value in (
             ("connections", "Open Redis connections.", len(host.sessions)),
+            (
+                "latch_holds",
+                "Commands and pipelines on this node that hold latches or wait for them.",
+                len(host.node.latches.holds),
+            ),
             ("subscribers", "Redis connections that have a subscription.", broker.subscriber_count),
             (
                 "subscriptions",
@@ -68,6 +73,16 @@ class RedisMetrics(Collector):
                 "connections_rejected",
                 "Redis connections rejected because the node had too many, or could not serve.",
                 host.totals.rejected_connections,
+            ),
+            (
+                "latches_without_majority",
+                "Commands and pipelines that were not isolated, for lack of a majority.",
+                host.node.latches.without_majority,
+            ),
+            (
+                "latches_skipped",
+                "Uses of an undeclared key for which a script gave up waiting for the latch.",
+                host.totals.skipped_latches,
             ),
             (
                 "messages_published",

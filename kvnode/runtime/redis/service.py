@@ -37,6 +37,7 @@ from kvnode.runtime.sockets import host_of, keep_alive
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
+_REPORT_S = 60.0
 _DRAIN_POLL_S = 0.005
 
 
@@ -82,6 +83,7 @@ class RedisService:
         self._why_shut, self._is_draining = why_closed, False
         self._callers = None if gate is None else Callers(gate)
         self._checked_epoch = -1
+        self._reported_holds, self._next_report_at = 0, 0.0
         self._shared = Shared(
             self._driver,
             partial_messages or PartialMessages(limits.clients_bytes),
@@ -178,11 +180,23 @@ class RedisService:
             self.check()
             self.host.discovery.check(self.end_connections)
             self.sweeper.poll()
+            self._report_missing_majority()
 
     def close(self) -> None:
         """Abandon the commands that are still running, because the node stops."""
         self._driver.close()
         self.host.workers.close()
+
+    def _report_missing_majority(self) -> None:
+        count = self.host.node.latches.without_majority - self._reported_holds
+        if count and monotonic() >= self._next_report_at:
+            self._reported_holds += count
+            self._next_report_at = monotonic() + _REPORT_S
+            log.warning(
+                "redis_commands_not_isolated count=%d why=this node reached no majority of their "
+                "keys' replicas",
+                count,
+            )
 
     def _why_closed(self) -> str:
         return "this node is stopping" if self._is_draining else self._why_shut()

@@ -9,6 +9,7 @@ from random import Random
 from time import monotonic
 from typing import NamedTuple, Protocol
 
+from kvnode.core.latches.requester import Hold
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.settings import Limits
@@ -44,6 +45,7 @@ class Totals:
     commands: int = 0
     summary_hits: int = 0
     summary_misses: int = 0
+    skipped_latches: int = 0
 
 
 @dataclass(slots=True)
@@ -75,7 +77,7 @@ class Host:
     on_bug: Callable[[str, Exception], None]
     """Reports an unexpected exception in the command with this name."""
     key_queues: KeyQueues = field(default_factory=KeyQueues)
-    """Orders the commands that rewrite the same key."""
+    """Orders the procedures of the lists and streams whose home this node is."""
     scripts: ScriptCache = field(default_factory=ScriptCache)
     workers: Workers = field(default_factory=Workers)
     """The processes in which scripts run."""
@@ -179,6 +181,16 @@ class Transaction:
     """Whether a command was refused, so that EXEC must run none."""
 
 
+@dataclass(slots=True)
+class HeldLatches:
+    """The latches of a session's outermost wave (kvnode.runtime.redis.latching)."""
+
+    holds: list[Hold] = field(default_factory=list)
+    names: set[int] = field(default_factory=set)
+    is_alone: bool = False
+    """Whether the wave has only one command."""
+
+
 @dataclass(slots=True, kw_only=True, eq=False)
 class Session:
     """The state of one Redis connection."""
@@ -202,8 +214,8 @@ class Session:
     watch: Watch | None = None
     locks: object = None
     """The `Locks` of the watched transaction that is running, if it has any."""
-    is_buffered: bool = False
-    """Whether a buffer stands for the key (kvnode.runtime.redis.isolation.buffer)."""
+    latches: HeldLatches = field(default_factory=HeldLatches)
+    """Copies of the session, such as a script's, share this object."""
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
     may_block: bool = True

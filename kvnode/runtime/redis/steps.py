@@ -9,6 +9,7 @@ batch of the executor, without a task for each.
 | a list of requests, to run with its caller's permissions | a list of their responses |
 | `AsNode(requests)`, to run with all permissions | a list of their responses |
 | `Traced(requests, trace)`, a list that belongs to a trace | a list of their responses |
+| a future, to wait without the cost of a task | its result |
 | a coroutine, for work other than reads and writes | its result, or its exception |
 """
 
@@ -43,7 +44,7 @@ class Traced(NamedTuple):
     trace: Trace
 
 
-Step: TypeAlias = list[Request] | AsNode | Traced | Coroutine[Any, Any, Any]
+Step: TypeAlias = list[Request] | AsNode | Traced | asyncio.Future[Any] | Coroutine[Any, Any, Any]
 Steps: TypeAlias = Generator[Step, Any, T]
 
 _ERROR_CODES = {

@@ -22,23 +22,34 @@ HandlerT = TypeVar("HandlerT", bound=Handler)
 
 
 class Order(Enum):
-    """Which neighbours in a pipeline a command may run concurrently with."""
+    """Which other commands may use a command's keys at the same time.
+
+    This applies to all connections and within a pipeline (kvnode.runtime.redis.latch_modes).
+    """
 
     READ = auto()
-    """All commands that do not write its keys."""
+    """Other reads."""
     ADD = auto()
-    """Those on other keys, and other commands of this kind, which the executor keeps in order."""
+    """The increments of the same node, which its executor keeps in order."""
+    PUT = auto()
+    """The puts of the same node's other connections, if that node is a replica of the key."""
     MEMBERS = auto()
-    """Those on other keys, and the same command on other members (`Command.members`)."""
+    """The same command on other members (`Command.members`)."""
     WRITE = auto()
-    """Only those on other keys."""
+    """None."""
     PUSH = auto()
-    """None, but it is joined with the same command on the same key, if that directly precedes it.
+    """The same command, which the list's home keeps in order.
 
-    The arguments after the key must be items, and the reply the number of items that the key has.
+    In a pipeline it runs alone, but is joined with the same command on the same key if that
+    directly precedes it. The arguments after the key must be items, and the reply the length.
     """
+    POP = auto()
+    """The same command, which the list's home keeps in order. In a pipeline it runs alone."""
     ALONE = auto()
-    """None. The command begins after all earlier ones have ended, and ends before later ones."""
+    """None, unless both only read.
+
+    In a pipeline it begins after all earlier commands have ended, and ends before later ones.
+    """
 
 
 class Availability(Enum):

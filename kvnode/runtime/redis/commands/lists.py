@@ -215,13 +215,17 @@ def ltrim(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 # ---- popping ---------------------------------------------------------------------------------
 
 
-@_taking("LPOP", -2, keys=ONE_KEY, differences=_POP)
+def _order_of_pop(arguments: list[bytes]) -> Order:
+    return Order.POP if len(arguments) == 2 else Order.ALONE
+
+
+@_taking("LPOP", -2, keys=ONE_KEY, order=_order_of_pop, differences=_POP)
 def lpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the first items of a list."""
     return _pop_one_list(session, arguments, _LEFT)
 
 
-@_taking("RPOP", -2, keys=ONE_KEY, differences=_POP)
+@_taking("RPOP", -2, keys=ONE_KEY, order=_order_of_pop, differences=_POP)
 def rpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the last items of a list."""
     return _pop_one_list(session, arguments, _RIGHT)
@@ -233,13 +237,17 @@ def lmpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from _pop_first(session, *_keys_end_and_count(arguments[1:]))) or NULL_ARRAY
 
 
-@_taking("BLPOP", -3, keys=_KEYS_AND_TIMEOUT, differences=f"{_FAIRNESS} {_IN_DOUBT}")
+@_taking(
+    "BLPOP", -3, keys=_KEYS_AND_TIMEOUT, order=Order.POP, differences=f"{_FAIRNESS} {_IN_DOUBT}"
+)
 def blpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the first item of the first list that has one, or wait for an item."""
     return _await_item(session, arguments, _LEFT)
 
 
-@_taking("BRPOP", -3, keys=_KEYS_AND_TIMEOUT, differences=f"{_FAIRNESS} {_IN_DOUBT}")
+@_taking(
+    "BRPOP", -3, keys=_KEYS_AND_TIMEOUT, order=Order.POP, differences=f"{_FAIRNESS} {_IN_DOUBT}"
+)
 def brpop(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove and return the last item of the first list that has one, or wait for an item."""
     return _await_item(session, arguments, _RIGHT)

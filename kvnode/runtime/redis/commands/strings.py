@@ -161,7 +161,7 @@ def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 def _order_of_set(arguments: list[bytes]) -> Order:
     is_plain = len(arguments) == 3 or (len(arguments) == 5 and arguments[3].upper() in UNITS)
-    return Order.WRITE if is_plain else Order.ALONE
+    return Order.PUT if is_plain else Order.ALONE
 
 
 @command(
@@ -183,15 +183,13 @@ def set_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _set_conditionally(session, arguments[1], arguments[2], options, expires_ms)
 
 
-@command("SETEX", 4, keys=ONE_KEY, roles=WRITES, order=Order.WRITE, availability=Availability.WRITE)
+@command("SETEX", 4, keys=ONE_KEY, roles=WRITES, order=Order.PUT, availability=Availability.WRITE)
 def setex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's value, and its TTL in seconds."""
     return _put_with_ttl(session, arguments, SECONDS)
 
 
-@command(
-    "PSETEX", 4, keys=ONE_KEY, roles=WRITES, order=Order.WRITE, availability=Availability.WRITE
-)
+@command("PSETEX", 4, keys=ONE_KEY, roles=WRITES, order=Order.PUT, availability=Availability.WRITE)
 def psetex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's value, and its TTL in milliseconds."""
     return _put_with_ttl(session, arguments, MILLISECONDS)

@@ -1,6 +1,7 @@
-"""MULTI, EXEC and WATCH. A transaction is a pipeline whose commands are all checked first.
+"""MULTI, EXEC and WATCH.
 
-After WATCH it is also isolated (kvnode.runtime.redis.isolation.watching).
+A transaction is a pipeline whose commands are all checked first, and whose keys are latched
+together. kvnode.runtime.redis.isolation.watching adds the checks that follow WATCH.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from time import monotonic
 
 from kvnode.runtime.redis.dispatch import waves_of
 from kvnode.runtime.redis.isolation.locks import Locks
+from kvnode.runtime.redis.isolation.queued_keys import queued_keys
 from kvnode.runtime.redis.isolation.watching import run_watched, watch_keys
+from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import OK, CommandError, Encoded, Reply, encode
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.steps import Steps, sleep
@@ -36,10 +39,7 @@ def multi(session: Session, _: list[bytes]) -> Reply:
     1,
     allowed=Allowed.IN_MULTI,
     availability=Availability.AS_QUEUED,
-    differences="Without WATCH the commands are neither atomic nor isolated. They run as a "
-    "pipeline does, so other clients can see some of their effects first, and a node that dies may "
-    "have run only some of them. The commands, and their replies, are each limited to "
-    "`client_bytes`.",
+    differences="The commands, and their replies, are each limited to `client_bytes`.",
 )
 def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Run the queued commands, unless one of them was refused."""
@@ -49,10 +49,12 @@ def exec_(session: Session, _: list[bytes]) -> Steps[Reply]:
     watch, session.watch = session.watch, None
     if transaction.has_error:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
+    queued = yield from queued_keys(session, transaction.commands, watch)
+    yield from take_latches(session, queued.latches)
     run = partial(_run, transaction)
     if watch is None:
         return (yield from run(session, None))
-    return (yield from run_watched(session, watch, transaction.commands, run))
+    return (yield from run_watched(session, watch, transaction.commands, queued.written, run))
 
 
 @command("DISCARD", 1, allowed=Allowed.IN_MULTI)
@@ -104,7 +106,7 @@ def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) 
         session.client.hold(transaction.size + size)
         if locks is not None:
             yield from _keep(locks, has_begun=size > 0)
-        for reply in (yield from wave.run(session)):
+        for reply in (yield from wave.run_latched(session)):
             data = _encoded(reply, session.protocol)
             if size + len(data) > limit and len(data) > _KEPT_REPLY_BYTES:
                 text = f"the command ran, but the replies of EXEC must be at most {limit:,} bytes"

@@ -64,7 +64,7 @@ def run_atomically(session: Session, key: bytes, run: Callable[[Session], Steps[
         NeedsLocks: The key is a typed key, or the run has used another key.
         CommandError: `run` raised it, the commit failed, or its outcome is unknown.
     """
-    inner = replace(session, is_buffered=True, may_block=False, watch=None)
+    inner = replace(session, may_block=False, watch=None)
     last: tuple[object, T, Update | None] | None = None
 
     def plan(seen: Decision) -> Steps[Update | None]:

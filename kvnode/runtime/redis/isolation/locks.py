@@ -1,4 +1,4 @@
-"""Isolates a run from other runs by a lock on each of its keys.
+"""Keeps runs from overlapping even if a latch is lost, by a stored lock on each of their keys.
 
 A lock is a lease (kvnode.runtime.redis.values.leases) with a name of its own, so the commands of
 the run can still take the key's ordinary lease.
@@ -8,25 +8,24 @@ Invariants:
 - A run starts commands only while at least half of each lease is left, and reports success only if
   it has held every lock until its last command has ended.
 
-The runs of one node queue for a key in their order of arrival, so only one run per node competes
-for its lease. That run polls about as often as a lease can change hands.
+A run has its latches first, so it finds a lock taken only after a failure, or if latches do not
+reach beyond its node. It then polls about as often as a lease can change hands.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
 from typing import TypeVar
 
 from kvnode.core.users.rights import Role
 from kvnode.runtime.clock import now_us
+from kvnode.runtime.redis.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import is_usable
 from kvnode.runtime.redis.values.leases import Lease, Name
-from kvnode.runtime.redis.values.rewrites import await_turn, contended
 
 T = TypeVar("T")
 
@@ -60,22 +59,16 @@ def run_locked(
     if len(wanted) > LOCKS_MAX:
         what = "a script or a watched transaction"
         raise CommandError(f"{what} can lock at most {LOCKS_MAX:,} keys, got {len(wanted):,}")
-    # A run must be able to outlast the locks of a node that has died.
-    deadline_us = now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
     locks = Locks(session)
-    with ExitStack() as turns:
-        for name in wanted:
-            turn = turns.enter_context(session.host.key_queues.join((_PURPOSE, name)))
-            yield from await_turn(turn, deadline_us)
-        try:
-            yield from locks.acquire(wanted, deadline_us)
-            result = yield from run(locks)
-        except Exception:
-            yield from locks.release()
-            raise
-        if not (yield from locks.release()):
-            text = "the commands ran, but a lock ended first, so another run may have overlapped"
-            raise CommandError(text, "UNCERTAIN")
+    try:
+        yield from locks.acquire(wanted, now_us() + 1_000 * longest_wait_ms(session))
+        result = yield from run(locks)
+    except Exception:
+        yield from locks.release()
+        raise
+    if not (yield from locks.release()):
+        text = "the commands ran, but a lock ended first, so another run may have overlapped"
+        raise CommandError(text, "UNCERTAIN")
     return result
 
 
@@ -115,7 +108,7 @@ class Locks:
             # Only a slow holder lengthens the pause, so a run that has waited is not put behind.
             pause_s = _PAUSE_GROWTH * pause_s if results[0] == holder else _FIRST_PAUSE_S
             holder, pause_s = results[0], min(pause_s, _LONGEST_PAUSE_S)
-            yield from sleep(session.host.random.uniform(0, pause_s))
+            yield from without_latches(session, sleep(session.host.random.uniform(0, pause_s)))
 
     def keep(self) -> Steps[None]:
         """Renew the locks if half of their lifetime has passed.

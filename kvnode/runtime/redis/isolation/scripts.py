@@ -11,9 +11,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from kvnode.core.users.rights import Role
-from kvnode.runtime.redis.dispatch import find_command, require_rights, run_alone
+from kvnode.runtime.redis.dispatch import find_command, is_permitted, run_alone
 from kvnode.runtime.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.runtime.redis.isolation.locks import Locks, require_allowed, run_locked
+from kvnode.runtime.redis.latch_modes import modes_of_keys
+from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import CommandError, Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
@@ -57,6 +59,7 @@ class Calls:
         if self._locks is None and not fits(self._key, command, command.keys.of(arguments)):
             raise NeedsLocks
         if self._locks is not None:
+            yield from self._latch(command, command.keys.of(arguments))
             yield from self._locks.keep()
             if _is_write(command):
                 self.has_written = True
@@ -69,11 +72,14 @@ class Calls:
             command = find_command(arguments)
         except CommandError:
             return CommandError("Invalid command passed to redis.acl_check_cmd()")
-        try:
-            require_rights(self.session, command, command.keys.of(arguments))
-        except CommandError:
-            return False
-        return True
+        return is_permitted(self.session, command, command.keys.of(arguments))
+
+    def _latch(self, command: Command, keys: list[bytes]) -> Steps[None]:
+        """Take the latches of keys that the script has not declared."""
+        session = self.session
+        if is_permitted(session, command, keys):
+            modes = modes_of_keys(session.keyspace, keys, is_read_only=self._is_read_only)
+            yield from take_latches(session, {session.keyspace: modes})
 
     def _check(self, arguments: list[bytes]) -> Command:
         try:

@@ -12,11 +12,9 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.dispatch import find_command, run_alone
 from kvnode.runtime.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.runtime.redis.isolation.locks import Locks, run_locked
-from kvnode.runtime.redis.keyspaces import keyspace_name
 from kvnode.runtime.redis.replies import NULL_ARRAY, CommandError, Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, together
@@ -54,7 +52,11 @@ def watch_keys(session: Session, keys: Sequence[bytes]) -> Steps[None]:
 
 
 def run_watched(
-    session: Session, watch: Watch, commands: Sequence[list[bytes]], run_queued: RunQueued
+    session: Session,
+    watch: Watch,
+    commands: Sequence[list[bytes]],
+    written: list[Name],
+    run_queued: RunQueued,
 ) -> Steps[Reply]:
     """Run a transaction unless a watched key has changed, and return the reply of EXEC.
 
@@ -78,20 +80,7 @@ def run_watched(
     if _is_on_one_key(session, watched, [*commands, *(list(each) for _, each in watch.reads)]):
         with suppress(NeedsLocks):  # The attempt has had no effect, and locks follow.
             return (yield from run_atomically(session, watched[0].key, run))
-    names = watched + written_keys(session, commands)
-    return (yield from run_locked(session, names, partial(run, session)))
-
-
-def written_keys(session: Session, commands: Sequence[list[bytes]]) -> list[Name]:
-    """Return the keys that a transaction's commands may write, or that its scripts declare."""
-    keyspace, names = session.keyspace, []
-    for arguments in commands:
-        command = find_command(arguments)
-        if command.name == "SELECT":
-            keyspace = _selected(session, arguments[1]) or keyspace
-        elif Role.WRITE in command.roles or command.group == "scripts":
-            names += [Name(keyspace, key) for key in command.keys.of(arguments)]
-    return names
+    return (yield from run_locked(session, watched + written, partial(run, session)))
 
 
 def records_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
@@ -122,15 +111,6 @@ def _is_on_one_key(session: Session, watched: list[Name], commands: list[list[by
         return False
     found = ((find_command(each), each) for each in commands)
     return all(fits(watched[0].key, command, command.keys.of(each)) for command, each in found)
-
-
-def _selected(session: Session, argument: bytes) -> str | None:
-    """Return the keyspace that a SELECT will choose, or None if it will fail."""
-    try:
-        name = keyspace_name(argument)
-    except CommandError:
-        return None
-    return name if argument.isdigit() or session.host.node.topology.keyspace(name) else None
 
 
 def _in(session: Session, keyspace: str) -> Session:

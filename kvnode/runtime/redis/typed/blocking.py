@@ -1,6 +1,6 @@
 """Lets a command wait until one of its keys has something to take.
 
-A blocked command holds no item. It repeats its whole attempt when it is woken
+A blocked command holds no item and no latch. It repeats its whole attempt when it is woken
 (kvnode.runtime.redis.waiters), and the first command for each key also does so every second.
 
 Invariants:
@@ -16,8 +16,10 @@ from collections.abc import Callable, Sequence
 from time import monotonic_ns
 from typing import TypeVar
 
+from kvnode.core.latches.requester import Wanted
 from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import real
+from kvnode.runtime.redis.latching import suspend_latches, take_latches
 from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
@@ -55,7 +57,7 @@ def block(
 ) -> Steps[T | None]:
     """Repeat `attempt` until it returns something, and return that, or None after the timeout.
 
-    Inside a transaction or a script there is only one attempt. The command must be `Order.ALONE`.
+    Inside a transaction or a script there is only one attempt. The command must run alone.
 
     Args:
         session: The command's session.
@@ -76,10 +78,14 @@ def block(
     session.waiter = waiter = Waiter([topic_of(session.keyspace, key) for key in keys], takes=takes)
     waiters.add(waiter)  # This comes first, so that no announcement during an attempt is missed.
     may_have_more, was_empty = True, False
+    suspended: Wanted = {}
     try:
         while True:
             waiter.is_woken, error = False, None
             try:
+                yield from take_latches(session, suspended)
+                if suspended and not wait.goes_on(waiter):
+                    return None
                 if (result := (yield from attempt())) is not None:
                     _give_back_if_gone(session, waiter)
                     return result
@@ -92,7 +98,7 @@ def block(
                 if failure.code not in _TRANSIENT:
                     raise
                 error = failure
-            waiter.is_blocked = True
+            waiter.is_blocked, suspended = True, suspend_latches(session) or suspended
             if not (yield from wait.until_next_attempt(waiter, error)):
                 may_have_more = waiter.is_woken
                 return None
@@ -135,7 +141,7 @@ class _Wait:
         self._backoff_ms = _FIRST_BACKOFF_MS if error is None else min(2 * pause_ms, RETRY_MS)
         due_ms = host.wall_ms() + pause_ms
         try:
-            while self._goes_on(waiter):
+            while self.goes_on(waiter):
                 if (now_ms := host.wall_ms()) >= self._ends_ms:
                     if error is not None:
                         raise error
@@ -152,7 +158,8 @@ class _Wait:
         finally:
             session.blocked_ns += monotonic_ns() - began_ns
 
-    def _goes_on(self, waiter: Waiter) -> bool:
+    def goes_on(self, waiter: Waiter) -> bool:
+        """Return whether another attempt may begin, or raise the error that ends the wait."""
         session = self._session
         if has_left(session):
             session.client.hang_up()

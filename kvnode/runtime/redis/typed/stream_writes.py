@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from kvnode.runtime.redis.key_queues import await_turn
 from kvnode.runtime.redis.replies import CommandError, Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, write_all
@@ -32,7 +33,6 @@ from kvnode.runtime.redis.typed.stream_entries import (
     id_of,
     id_text,
 )
-from kvnode.runtime.redis.values.rewrites import await_turn, turn_deadline_us
 
 SEQUENCES_PER_HOME = 1_000_000
 """The distance between the sequence numbers of different homes of a stream."""
@@ -156,7 +156,7 @@ def _in_turn(
     session: Session, name: bytes, change: Callable[[Stream], Steps[Reply]]
 ) -> Steps[Reply]:
     with session.host.key_queues.join((session.keyspace, name, _TURN)) as turn:
-        yield from await_turn(turn, turn_deadline_us(session))
+        yield from await_turn(turn)
         stream = Stream(session, name, writes=True)
         yield from stream.open()
         return (yield from change(stream))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvnode.core.keys import StorageKey, decode_key, keyspace_of
+from kvnode.runtime.redis.latching import release_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session, node_session
 from kvnode.runtime.redis.steps import Steps
@@ -58,10 +59,12 @@ class Sweeper:
             return None
         keyspace, name, _ = decode_key(key)
         self._running.add(key)
+        session = node_session(self._host, keyspace)
         try:
-            return (yield from job(node_session(self._host, keyspace), name, cutoff_ms))
+            return (yield from job(session, name, cutoff_ms))
         except CommandError as error:
             log.debug("typed_key_cleanup_postponed why=%s", error)
             return None
         finally:
+            release_latches(session)
             self._running.discard(key)

@@ -1,6 +1,7 @@
 """The cleanup of one typed key: removes the members that do not count, and corrects its header.
 
-See docs/internals/data-types.md for the reason behind each rule.
+See docs/internals/data-types.md for the reason behind each rule. `sweep` and `check` take a latch
+before they retire a key, and their caller releases it.
 
 Invariants:
 - A sweep's tombstones are stamped at the watermark, so a member that is added meanwhile survives.
@@ -18,6 +19,8 @@ from kvnode.core.versions.resolve import Confidence
 from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete
 from kvnode.runtime.clients.requests import ScanResult, Write
+from kvnode.runtime.redis.latch_modes import modes_of_keys
+from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, execute, sleep, write_all
@@ -149,6 +152,11 @@ def _corrected(session: Session, key: bytes, header: Header, cutoff_ms: int) -> 
         stamp = max(stray[1], header.least_stamp(cutoff_ms) + 1)
         return header._replace(cleared=watermark, created=stamp, key_type=int(stray[0]))
     if key_type is None:
+        return header
+    # No member may be added between this last look and the header's write.
+    modes = modes_of_keys(session.keyspace, [key], is_read_only=True)
+    yield from take_latches(session, {session.keyspace: modes})
+    if (yield from has_members(session, key, key_type, watermark)):
         return header
     return header.retire(session.host.clock.tick(session.host.wall_ms()), cutoff_ms)
 

@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,9 +25,10 @@ from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.arguments import integer_or_none
+from kvnode.runtime.redis.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps, execute, sleep, wait
+from kvnode.runtime.redis.steps import Steps, execute, sleep
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import require
 from kvnode.runtime.redis.values.headers import retire_if_empty
@@ -89,7 +89,7 @@ def write_if(session: Session, key: bytes, condition: Condition, update: Update)
         if seen.verdict is not Verdict.UNSUITABLE:
             return seen.verdict is Verdict.WON
         if not holds(condition, seen.value):
-            return False  # SET NX on a live counter needs neither a turn nor a lease.
+            return False  # SET NX on a live counter needs no lease.
 
     def plan(stored: bytes | None) -> Steps[Update | None]:
         yield []
@@ -123,38 +123,31 @@ def rewrite_record(
 ) -> Steps[bool]:
     """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
     require(session, Role.READ, target.key)
-    deadline_us = turn_deadline_us(session)
-    # The commands of a buffered run must not wait for the turn that the run itself has.
-    name = session.keyspace, target.key, target.member, session.is_buffered
-    with session.host.key_queues.join(name) as turn:
-        yield from await_turn(turn, deadline_us)
-        seen, backoff_s = None, _FIRST_BACKOFF_S
-        while now_us() < deadline_us:
-            seen = seen or (yield from read_latest(session, target))
-            if (update := (yield from plan(seen))) is None:
-                return False
-            if _changes_nothing(seen, update):
+    deadline_us = now_us() + 1_000 * longest_wait_ms(session)
+    seen, backoff_s = None, _FIRST_BACKOFF_S
+    while now_us() < deadline_us:
+        seen = seen or (yield from read_latest(session, target))
+        if (update := (yield from plan(seen))) is None:
+            return False
+        if _changes_nothing(seen, update):
+            return True
+        if seen.verdict is not Verdict.UNSUITABLE:
+            seen = yield from _compare_and_set(session, target, seen, update)
+            if seen.verdict is Verdict.WON:
+                if on_won is not None:
+                    on_won(seen.version)
                 return True
-            if seen.verdict is not Verdict.UNSUITABLE:
-                seen = yield from _compare_and_set(session, target, seen, update)
-                if seen.verdict is Verdict.WON:
-                    if on_won is not None:
-                        on_won(seen.version)
-                    return True
-                if seen.value is None and seen.version:
-                    seen = None  # A failure that is answered from its receipt has no value.
-            elif (lease := (yield from leases.acquire(session, target.key))) is None:
-                yield from sleep(session.host.random.uniform(0, backoff_s))
-                seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
-            elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
-                return True
+            if seen.value is None and seen.version:
+                seen = None  # A failure that is answered from its receipt has no value.
+        elif (lease := (yield from leases.acquire(session, target.key))) is None:
+            pause = sleep(session.host.random.uniform(0, backoff_s))
+            # A header or another key that the command has read must stay as it is.
+            is_only_read = not target.member and len(session.latches.names) == 1
+            yield from without_latches(session, pause) if is_only_read else pause
+            seen, backoff_s = None, min(2 * backoff_s, _LONGEST_BACKOFF_S)
+        elif (seen := (yield from _with_lease(session, target, plan, lease))) is None:
+            return True
     raise contended()
-
-
-def turn_deadline_us(session: Session) -> int:
-    """Return the time at which a command that begins now stops waiting for its key."""
-    # A command must be able to outlast the lease of a node that has died.
-    return now_us() + 1_000 * (leases.lease_ms(session) + session.host.limits.timeout_ms)
 
 
 def _remembering(plan: Plan) -> Plan:
@@ -168,24 +161,6 @@ def _remembering(plan: Plan) -> Plan:
         return last[1]
 
     return remembering
-
-
-def await_turn(turn: asyncio.Event, deadline_us: int) -> Steps[None]:
-    """Wait to be first in one of the `KeyQueues`, or raise CommandError at the deadline."""
-    if not turn.is_set():
-        yield from wait(_await_turn(turn, deadline_us))
-
-
-async def _await_turn(turn: asyncio.Event, deadline_us: int) -> None:
-    try:
-        await asyncio.wait_for(turn.wait(), (deadline_us - now_us()) / 1e6)
-    except TimeoutError:
-        raise contended() from None
-
-
-def contended() -> CommandError:
-    """Return the error of a command that has waited for its key in vain."""
-    return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
 
 
 def _changes_nothing(seen: Decision, update: Update) -> bool:

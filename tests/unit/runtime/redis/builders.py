@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from argon2 import PasswordHasher
 
+from kvnode.core.latches.table import LatchTable
 from kvnode.core.ring.topology import Topology
 from kvnode.core.users.rights import User
 from kvnode.runtime.access.certificates import NODE_URI, USER_URI
@@ -150,6 +151,11 @@ class RedisSite(Site):
     def connect(self, holder: Any = None, host: str = "127.0.0.1") -> FakeConnection:
         """Open a connection. `holder` is the client's certificate."""
         return FakeConnection(self, holder, host)
+
+
+def lose_latches(monkeypatch) -> None:
+    """Let commands overlap from now on, as those of different nodes do after a latch is lost."""
+    monkeypatch.setattr(LatchTable, "_is_grantable", lambda self, request: True)
 
 
 def on_a_node(test: Callable[[RedisSite], Awaitable[None]], *arguments: Any, **limits: Any) -> None:

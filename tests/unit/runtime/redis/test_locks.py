@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.runtime.redis.isolation import locks
 from kvnode.runtime.redis.isolation.scripts import run_script
+from kvnode.runtime.redis.latching import release_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.steps import wait
@@ -18,17 +19,26 @@ from tests.unit.runtime.redis.test_string_rights import READ, WRITE, as_user
 
 
 def take(site, *keys):
-    """Try to take the locks of keys as another node would, past this node's queues."""
+    """Try to take the locks of keys as another node would, past the latches."""
     session = node_session(site.redis.host, "default")
     names = [Name("default", key) for key in keys]
     return site.run_steps(leases.acquire_all(session, names, locks._PURPOSE))
 
 
-def test_a_run_that_waits_for_another_node_leaves_later_keys_free():
+def waits_for_lease(monkeypatch):
+    """Return a list that gets an entry whenever a run has found a lock taken."""
+    pauses, sleep = [], locks.sleep
+    monkeypatch.setattr(locks, "sleep", lambda seconds: pauses.append(seconds) or sleep(seconds))
+    return pauses
+
+
+def test_a_run_that_waits_for_another_node_leaves_later_keys_free(monkeypatch):
+    pauses = waits_for_lease(monkeypatch)
+
     async def test(site):
         held = await take(site, b"b")
         script = asyncio.ensure_future(site.connect()("EVAL", INCREMENT, 3, "c", "b", "a"))
-        await until(lambda: len(site.redis.host.key_queues) == 3)
+        await until(lambda: pauses)
         while not isinstance((last := await take(site, b"c"))[0], leases.Lease):
             assert not script.done()
         assert await site.connect()("GET", "c") is None
@@ -39,12 +49,14 @@ def test_a_run_that_waits_for_another_node_leaves_later_keys_free():
     on_a_node(test, **PATIENT)
 
 
-def test_exec_locks_the_keys_that_it_writes():
+def test_exec_locks_the_keys_that_it_writes(monkeypatch):
+    pauses = waits_for_lease(monkeypatch)
+
     async def test(site):
         redis, held = site.connect(), await take(site, b"written")
         await redis.pipeline("WATCH k", "MULTI", "GET read", "SET written 1")
         done = asyncio.ensure_future(redis("EXEC"))
-        await until(lambda: len(site.redis.host.key_queues) == 2)
+        await until(lambda: pauses)
         await site.connect()("SET", "k", 1)
         await site.run_steps(leases.release_all(held))
         assert await done is None
@@ -64,14 +76,14 @@ def test_a_long_run_renews_its_locks_and_stops_if_one_is_lost(is_lost):
             yield from calls.run([b"SET", b"b", b"1"])
             return (yield from wait(take(site, b"a", b"b")))
 
-        run = site.run_steps(
-            run_script(node_session(site.redis.host, "default"), [b"a", b"b"], body)
-        )
+        session = node_session(site.redis.host, "default")
+        run = site.run_steps(run_script(session, [b"a", b"b"], body))
         if is_lost:
             with pytest.raises(CommandError, match=r"^UNCERTAIN.*could not be renewed"):
                 await run
         else:
             assert all(isinstance(holder, int) for holder in await run)
+        release_latches(session)
         assert await site.connect()("EXISTS", "b") == (not is_lost)
         assert all(isinstance(each, leases.Lease) for each in await take(site, b"a", b"b"))
 

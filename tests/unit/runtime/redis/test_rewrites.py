@@ -12,12 +12,11 @@ from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.scan_messages import ScanDetail
 from kvnode.core.writes.put import Put
 from kvnode.runtime.clients.requests import ConditionalCall, Read, ScanRequest, Write
-from kvnode.runtime.redis.key_queues import KeyQueues
 from kvnode.runtime.redis.values import leases, rewrites
 from kvproto.conditional import Action, ConditionalRequest
 from kvproto.parts import is_card_key
 from tests.unit.core.builders import topology
-from tests.unit.runtime.redis.builders import on_a_node
+from tests.unit.runtime.redis.builders import lose_latches, on_a_node
 
 HISTORIES = {
     "new key": [],
@@ -28,10 +27,9 @@ HISTORIES = {
 
 @pytest.fixture(params=["one node", "competing nodes"])
 def contention(request, monkeypatch):
-    """Let the commands take turns, or else compete as those of different nodes do."""
+    """Let the commands take turns, or else compete as they do without latches."""
     if request.param == "competing nodes":
-        join = KeyQueues.join
-        monkeypatch.setattr(KeyQueues, "join", lambda self, key: join(self, object()))
+        lose_latches(monkeypatch)
 
 
 async def absent_after(site, history):
@@ -44,7 +42,7 @@ async def absent_after(site, history):
 
 async def at_once(site, commands):
     replies = await asyncio.gather(*(site.connect()(command) for command in commands))
-    assert len(site.redis.host.key_queues) == 0
+    assert site.node.latches.table.is_empty
     return replies
 
 
@@ -126,7 +124,7 @@ def test_a_holder_that_outlives_its_lease_is_no_winner_and_does_not_undo_the_nex
     async def test(site):
         async def be_overtaken():
             monkeypatch.undo()
-            site.redis.host.key_queues = KeyQueues()
+            lose_latches(monkeypatch)
             await on_lease(site, Action.DELETE)
             assert await site.connect()("SET k second NX") == b"OK"
 

@@ -151,7 +151,7 @@ def test_concurrent_scripts_lose_no_update():
         add = "local n = redis.call('scard', KEYS[1]) return redis.call('sadd', KEYS[1], n)"
         runs = [site.connect()("EVAL", add, 1, "set") for _ in range(12)]
         assert await asyncio.gather(*runs) == 12 * [1]
-        assert not site.redis.host.key_queues
+        assert site.node.latches.table.is_empty
 
     on_a_node(test, **PATIENT)
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from kvnode.core.messages import Failure, Outcome
 from kvnode.runtime.clients.requests import ConditionalCall, Decision
 from kvnode.runtime.redis import list_entries
+from kvnode.runtime.redis.key_queues import await_turn
 from kvnode.runtime.redis.list_entries import Claim, Destination, claim_in, item_in
 from kvnode.runtime.redis.list_memory import Taker
 from kvnode.runtime.redis.replies import CommandError, Reply, WrongType
@@ -28,7 +29,7 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, error_of, execute, together
 from kvnode.runtime.redis.typed.homes import call_home, home_procedure
 from kvnode.runtime.redis.typed.keys import Member, member_key
-from kvnode.runtime.redis.typed.lists.home import HomeList, await_turn
+from kvnode.runtime.redis.typed.lists.home import HomeList
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.expiry import NEVER
 from kvproto.timestamps import ms_of_hlc

@@ -309,12 +309,6 @@ class Walk:
             self._home.memory.cut(after(left), right, self._watch)
 
 
-def await_turn(turn: asyncio.Event) -> Steps[None]:
-    """Wait for a turn. The commands ahead wait only for requests, which have timeouts."""
-    if not turn.is_set():
-        yield from wait(turn.wait())
-
-
 async def _await_briefly(event: asyncio.Event) -> None:
     with suppress(TimeoutError):
         await asyncio.wait_for(event.wait(), _PASS_POLL_S)

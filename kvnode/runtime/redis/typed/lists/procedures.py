@@ -13,6 +13,7 @@ from typing import NamedTuple
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import Failure, Outcome
 from kvnode.runtime.redis import list_entries
+from kvnode.runtime.redis.key_queues import await_turn
 from kvnode.runtime.redis.list_entries import item_in
 from kvnode.runtime.redis.replies import CommandError, Reply, WrongType
 from kvnode.runtime.redis.session import Session
@@ -20,7 +21,7 @@ from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, error_of, execu
 from kvnode.runtime.redis.typed.homes import Procedure, call_home, home_procedure
 from kvnode.runtime.redis.typed.keys import REPLY_MEMBERS_MAX, Member
 from kvnode.runtime.redis.typed.lists import claims
-from kvnode.runtime.redis.typed.lists.home import HomeList, Walk, await_turn
+from kvnode.runtime.redis.typed.lists.home import HomeList, Walk
 from kvnode.runtime.redis.typed.lists.passes import PAGE_ITEMS
 from kvnode.runtime.redis.values.headers import MEMBER_PROBES, scan_for_member
 from kvproto.conditional import Verdict

@@ -8,8 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, together
@@ -17,12 +15,9 @@ from kvnode.runtime.redis.typed.keys import TypedKey
 from kvnode.runtime.redis.typed.zsets.layout import Interval, Scored
 from kvnode.runtime.redis.typed.zsets.reads import IndexReader, Selection
 from kvnode.runtime.redis.typed.zsets.writes import after_removal, rescore
-from kvnode.runtime.redis.values.rewrites import await_turn, turn_deadline_us
 
 POPS_AT_ONCE = 16
 """The number of members that one pop from a sorted set removes at the same time."""
-_TURN: Final = b"pop"
-"""Names the queue in which a node's pops from one key wait. It differs from every entry key."""
 
 
 def pop(session: Session, name: bytes, count: int, *, is_from_top: bool) -> Steps[list[Scored]]:
@@ -32,25 +27,22 @@ def pop(session: Session, name: bytes, count: int, *, is_from_top: bool) -> Step
         CommandError: The key has another type, the members do not fit into one reply, or a request
             failed before any member was removed.
     """
-    # Without turns, all pops of this node would compete for the same member.
-    with session.host.key_queues.join((session.keyspace, name, _TURN)) as turn:
-        yield from await_turn(turn, turn_deadline_us(session))
-        reader = IndexReader(session, name, writes=True)
-        yield from reader.open()
-        whole = Interval(is_reverse=is_from_top)
-        candidates = yield from reader.select(Selection(whole, 0, count))
-        key, popped = reader.key, list[Scored]()
-        try:
-            while candidates:
-                yield from _take_all(key, candidates, popped)
-                if len(popped) == count or _is_full(key, popped):
-                    break
-                # Other nodes may have been faster, or the scores may have changed.
-                rest = whole.after(candidates[-1])
-                candidates = yield from reader.select(Selection(rest, 0, count - len(popped)))
-        except CommandError:
-            if not popped:
-                raise
+    reader = IndexReader(session, name, writes=True)
+    yield from reader.open()
+    whole = Interval(is_reverse=is_from_top)
+    candidates = yield from reader.select(Selection(whole, 0, count))
+    key, popped = reader.key, list[Scored]()
+    try:
+        while candidates:
+            yield from _take_all(key, candidates, popped)
+            if len(popped) == count or _is_full(key, popped):
+                break
+            # Other nodes may have been faster, or the scores may have changed.
+            rest = whole.after(candidates[-1])
+            candidates = yield from reader.select(Selection(rest, 0, count - len(popped)))
+    except CommandError:
+        if not popped:
+            raise
     if popped:
         yield from after_removal(key, len(popped), popped[-1].entry, is_from_top=is_from_top)
     return popped

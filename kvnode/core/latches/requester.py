@@ -1,0 +1,244 @@
+"""Takes and releases the latches of this node's commands.
+
+The latches of one command form a *hold*, which has a *part* for each chosen replica. The parts are
+ordered by node number. All are first tried at once, and after a refusal they are taken in order.
+
+Invariants:
+- A part waits only while no later part is requested or granted, which rules out deadlock.
+- A hold is granted only under the current topology, and with no part at a node that is down.
+- A hold that reaches no majority is granted all the same, so both sides of a partition can write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Protocol, TypeAlias
+
+from kvnode.core.features import FeatureLevel, PeerLevels
+from kvnode.core.latches.quorums import LatchQuorum, choose_quorum
+from kvnode.core.latches.table import LatchRequest, LatchTable, Modes
+from kvnode.core.ring.changes import DEFAULT_KEYSPACE
+from kvnode.core.ring.topology import Topology
+from kvproto.token import TOKEN_BITS
+
+PART_LATCHES_MAX = 4_096
+"""The most latches in one request. More are divided into parts in the order of their names."""
+
+Wanted: TypeAlias = dict[str, Modes]
+"""Latches by keyspace. The top bits of a latch's name are those of its key's token."""
+
+
+class Grantor(Protocol):
+    """A replica's table, or the link to it."""
+
+    def request(self, request: LatchRequest) -> bool | None:
+        """Return whether the request is granted, or None if the response comes later."""
+
+    def release(self, request: LatchRequest) -> None:
+        """Release or cancel a request."""
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    node: int
+    modes: Modes
+    continues: bool = False
+    """Whether the previous part is at the same node."""
+    sent: tuple[Grantor, LatchRequest] | None = None
+    is_granted: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """The latches that one command holds or waits for."""
+
+    wanted: Wanted
+    overtakes: bool
+    parts: list[_Part]
+    on_granted: Callable[[], None] | None = None
+    """The caller sets this if it has to wait. It must only schedule work."""
+    is_granted: bool = False
+    lacks_majority: bool = False
+    is_outdated: bool = False
+    """Whether the topology or a peer's state has changed since the parts were chosen."""
+
+
+class Latches:
+    """A node's latch table, and the holds of its commands.
+
+    Args:
+        number: This node.
+        topology: Returns the current topology.
+        levels: The peers' feature levels. Latches stay on this node until all peers know them.
+    """
+
+    def __init__(self, number: int, topology: Callable[[], Topology], levels: PeerLevels) -> None:
+        self.table = LatchTable()
+        self.holds: dict[Hold, None] = {}
+        self.without_majority = 0
+        """The number of holds that were granted by fewer than a majority of some key's replicas."""
+        self._number, self._current_topology, self._levels = number, topology, levels
+        self._grantors: dict[int, Grantor] = {number: self.table}
+        self._is_suspect = {number: False}
+        self._unanswered: dict[int, tuple[Hold, _Part]] = {}
+        self._quorums: dict[tuple[str, int], LatchQuorum] = {}
+        self._last_id = 0
+        self.refresh()
+
+    def acquire(self, wanted: Wanted, *, overtakes: bool = False) -> Hold:
+        """Begin to take latches. Pass `overtakes` if the command holds others already."""
+        if self._topology is not self._current_topology():
+            self.refresh()
+        hold = Hold(wanted, overtakes, [])
+        self.holds[hold] = None
+        hold.parts = parts = self._plan(hold, ())
+        for part in parts:
+            if part.continues or self._request(hold, part, waits=part is parts[-1]) is False:
+                break
+        self._advance(hold)
+        return hold
+
+    def release(self, hold: Hold) -> None:
+        """Release a hold's latches, or stop waiting for them."""
+        del self.holds[hold]
+        self._withdraw(hold.parts)
+
+    # ---- events ----------------------------------------------------------------------------
+
+    def on_granted(self, request_id: int) -> None:
+        """Handle a replica's grant. That of a request which was withdrawn is ignored."""
+        if (found := self._unanswered.pop(request_id, None)) is not None:
+            hold, part = found
+            part.is_granted = True
+            self._advance(hold)
+
+    def on_refused(self, request_id: int) -> None:
+        """Handle a replica's refusal of a request that does not wait."""
+        if (found := self._unanswered.pop(request_id, None)) is not None:
+            hold, part = found
+            part.sent = None
+            self._withdraw(hold.parts[hold.parts.index(part) :])
+            self._advance(hold)
+
+    def on_peer_reachable(self, node: int, link: Grantor, *, is_suspect: bool) -> None:
+        """Handle a peer that has come up, has become suspect, or is no longer suspect."""
+        self._grantors[node], self._is_suspect[node] = link, is_suspect
+        self.refresh()
+
+    def on_peer_down(self, node: int) -> None:
+        """Replace the latches at a peer, which may have dropped them."""
+        self._grantors.pop(node, None)
+        self._is_suspect.pop(node, None)
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Choose the replicas of all holds again, because the topology or a peer has changed."""
+        self._topology = topology = self._current_topology()
+        self._shift = TOKEN_BITS - topology.partition_bits
+        self._is_supported = not self._levels.lacking(FeatureLevel.LATCHES, topology.members)
+        self._quorums.clear()
+        for hold in self.holds:  # This comes first, because changing one hold can advance another.
+            hold.is_outdated = True
+        for hold in sorted(self.holds, key=lambda hold: not hold.is_granted):
+            self._advance(hold)
+
+    # ---- taking the parts ------------------------------------------------------------------
+
+    def _advance(self, hold: Hold) -> None:
+        """Wait for the first part that is missing, or grant the hold."""
+        if hold.is_outdated:
+            hold.is_outdated = False
+            parts = self._plan(hold, {part.node for part in hold.parts})
+            (self._supplement if hold.is_granted else self._switch)(hold, parts)
+        if hold.is_granted:
+            return
+        for part in hold.parts:
+            if part.sent is None:
+                self._request(hold, part, waits=True)
+            if not part.is_granted:
+                return
+        hold.is_granted = True
+        self.without_majority += hold.lacks_majority
+        if hold.on_granted is not None:
+            hold.on_granted()
+
+    def _switch(self, hold: Hold, parts: list[_Part]) -> None:
+        """Give a waiting hold new parts, and keep those before the first difference."""
+        kept = 0
+        for old, new in zip(hold.parts, parts, strict=False):
+            if (old.node, old.modes) != (new.node, new.modes):
+                break
+            kept += 1
+        dropped, hold.parts = hold.parts[kept:], hold.parts[:kept] + parts[kept:]
+        self._withdraw(dropped)
+
+    def _supplement(self, hold: Hold, parts: list[_Part]) -> None:
+        """Request the latches that a running command now lacks. It does not wait for them."""
+        self._withdraw([part for part in hold.parts if part.node not in self._grantors])
+        hold.parts = [part for part in hold.parts if part.sent is not None]
+        had = {(part.node, name) for part in hold.parts for name in part.modes}
+        for part in parts:
+            part.modes = {n: mode for n, mode in part.modes.items() if (part.node, n) not in had}
+            if part.modes:
+                hold.parts.append(part)
+                self._request(hold, part, waits=True)
+
+    def _request(self, hold: Hold, part: _Part, *, waits: bool) -> bool | None:
+        self._last_id += 1
+        overtakes = hold.overtakes or hold.is_granted or part.continues
+        request = LatchRequest(self._last_id, part.modes, waits, overtakes, self.on_granted)
+        grantor = self._grantors[part.node]
+        if is_granted := grantor.request(request):
+            part.sent, part.is_granted = (grantor, request), True
+        elif waits or is_granted is None:
+            part.sent = grantor, request
+            self._unanswered[request.id] = hold, part
+        return is_granted
+
+    def _withdraw(self, parts: list[_Part]) -> None:
+        sent = []
+        for part in parts:
+            if part.sent is not None:
+                sent.append(part.sent)
+                self._unanswered.pop(part.sent[1].id, None)
+                part.sent, part.is_granted = None, False
+        for grantor, request in reversed(sent):  # A release can call back, so these come last.
+            grantor.release(request)
+
+    # ---- choosing the parts ----------------------------------------------------------------
+
+    def _plan(self, hold: Hold, in_use: Collection[int]) -> list[_Part]:
+        by_node: dict[int, Modes] = {}
+        quorums = {} if in_use else self._quorums
+        hold.lacks_majority = False
+        for keyspace, modes in hold.wanted.items():
+            for name, mode in modes.items():
+                place = keyspace, name >> self._shift
+                if (quorum := quorums.get(place)) is None:
+                    quorum = quorums[place] = self._quorum(*place, in_use)
+                hold.lacks_majority |= quorum.lacks_majority
+                for node in quorum.nodes:
+                    by_node.setdefault(node, {})[name] = mode
+        return _in_order(by_node)
+
+    def _quorum(self, name: str, partition: int, in_use: Collection[int]) -> LatchQuorum:
+        # A transaction can create a keyspace by SELECT, which copies the settings of the default.
+        topology = self._topology
+        keyspace = topology.keyspace(name) or topology.keyspace(DEFAULT_KEYSPACE)
+        if keyspace is None or not (keyspace.isolate_commands and self._is_supported):
+            return LatchQuorum((self._number,))
+        return choose_quorum(topology, keyspace, partition, self._number, self._is_suspect, in_use)
+
+
+def _in_order(by_node: dict[int, Modes]) -> list[_Part]:
+    """Return the parts in the one order that all nodes use."""
+    parts = []
+    for node in sorted(by_node):
+        if len(modes := by_node[node]) <= PART_LATCHES_MAX:
+            parts.append(_Part(node, modes))
+            continue
+        items = sorted(modes.items())
+        for at in range(0, len(items), PART_LATCHES_MAX):
+            parts.append(_Part(node, dict(items[at : at + PART_LATCHES_MAX]), continues=at > 0))  # noqa: PERF401
+    return parts

@@ -1,0 +1,104 @@
+"""The steps by which commands take and release latches (kvnode.core.latches).
+
+The outermost wave of a session owns all latches that are taken during it, and releases them when it
+ends. The commands inside a transaction or a script therefore find most of theirs taken already.
+
+Invariants:
+- No latch is held while the node waits for a client, or while a command is blocked.
+- A session that holds latches waits only briefly for further ones, because that can deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from kvnode.core.latches.requester import Hold, Wanted
+from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.session import Session
+from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.values.leases import lease_ms
+
+LATE_WAIT_MS = 1_000
+"""How long a script waits for the latch of an undeclared key, before it goes on without."""
+
+
+def take_latches(session: Session, wanted: Wanted) -> Steps[None]:
+    """Take those of the latches that the session has not requested yet.
+
+    Raises:
+        CommandError: The session's first latches stayed busy for too long.
+    """
+    host, held = session.host, session.latches
+    if is_late := bool(held.holds):
+        wanted = {
+            keyspace: {name: mode for name, mode in modes.items() if name not in held.names}
+            for keyspace, modes in wanted.items()
+        }
+    if not any(wanted.values()):
+        return
+    hold = host.node.latches.acquire(wanted, overtakes=is_late)
+    if not hold.is_granted:
+        yield from _await_grant(hold, LATE_WAIT_MS if is_late else longest_wait_ms(session))
+    if not hold.is_granted:
+        if not is_late:
+            host.node.latches.release(hold)
+            raise contended()
+        host.totals.skipped_latches += 1
+    held.holds.append(hold)
+    held.names.update(*wanted.values())
+
+
+def release_latches(session: Session) -> None:
+    """Release all latches of the session."""
+    held = session.latches
+    while held.holds:
+        session.host.node.latches.release(held.holds.pop())
+    held.names.clear()
+
+
+def suspend_latches(session: Session) -> Wanted:
+    """Release the latches of a command that is about to wait, and return them for `take_latches`.
+
+    The command must be alone in the outermost wave, and must afterwards rely on no earlier read.
+    """
+    wanted = session.latches.holds[0].wanted if session.latches.holds else {}
+    release_latches(session)
+    return wanted
+
+
+def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
+    """Wait for a lease, and let other commands use the keys meanwhile if that is safe.
+
+    The lease may be a dead node's, and commands that do not need it must not wait until it ends.
+
+    Raises:
+        CommandError: The latches could not be taken again.
+    """
+    wanted = suspend_latches(session) if session.may_block and session.latches.is_alone else {}
+    yield from pause
+    yield from take_latches(session, wanted)
+
+
+def longest_wait_ms(session: Session) -> int:
+    """Return how long a command waits for its keys. It outlasts the lease of a dead node."""
+    return lease_ms(session) + session.host.limits.timeout_ms
+
+
+def contended() -> CommandError:
+    """Return the error of a command that has waited for its key in vain."""
+    return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
+
+
+def _await_grant(hold: Hold, timeout_ms: int) -> Steps[None]:
+    loop = asyncio.get_running_loop()
+    woken = loop.create_future()
+    hold.on_granted = wake = partial(_resolve, woken)
+    timer = loop.call_later(timeout_ms / 1_000, wake)
+    yield woken
+    timer.cancel()
+
+
+def _resolve(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)
