@@ -116,6 +116,7 @@ class Network:
         arrival: Arrival,
         *,
         is_once: bool = False,
+        is_reliable: bool = False,
     ) -> None:
         """Schedule a frame's arrival, unless the link drops it. The link may also duplicate it.
 
@@ -125,18 +126,19 @@ class Network:
             lane: The lane whose order the frame keeps.
             arrival: The callback and its arguments.
             is_once: Whether the frame must not be duplicated.
+            is_reliable: Whether the frame arrives once and in order unless the link is cut.
         """
         link = self.links[slots]
         chance = link.chance.random
-        if link.is_cut or (link.drops and chance() < link.drops):
+        if link.is_cut or (link.drops and not is_reliable and chance() < link.drops):
             link.has_lost = True
             return
         now = self._world.now_us
-        is_duplicated = link.duplicates and not is_once and chance() < link.duplicates
+        is_duplicated = link.duplicates and not (is_once or is_reliable) and chance() < link.duplicates
         for _ in range(2 if is_duplicated else 1):
             low, high = link.delay_us
             at = now + low + int((high - low) * chance())
-            if link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders):
+            if is_reliable or (link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders)):
                 at = latest_us[lane] = max(at, latest_us[lane])
             self._world.after(at - now, self._arrive, link, arrival)
 

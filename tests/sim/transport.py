@@ -8,6 +8,7 @@ the accepting side. kvnode.runtime.peers.links and kvnode.runtime.peers.inbound 
 Invariants:
 - A message sent without an open stream is dropped.
 - A broken stream loses its frames in flight.
+- Frames with latches arrive once and in order, as over TCP, unless the link is cut.
 - A stream that is not open is redialled until it opens.
 - The same seed produces the same changes of peer state.
 
@@ -124,6 +125,9 @@ class SendQueue:
     def force_frame(self) -> None:
         """Send a frame without messages."""
         stream, link = self._stream, self._link
+        if not link.is_bulk and link._peer.latches.is_due:
+            stream.dialled_by.send_frame(stream, 0, link.encode([]), is_reliable=True)
+            return
         # Calls to a key's home use the bulk stream, and rely on TCP to arrive at most once.
         has_calls = link.is_bulk and stream.dialled_by.host.redis is not None
         stream.dialled_by.send_frame(stream, 2 * has_calls, link.encode([]), is_once=has_calls)
@@ -477,6 +481,8 @@ class Transport:
         stream = accepted.stream
         if not messages and is_bulk and self.host.redis is not None:
             self.send_frame(stream, 3, encode(()))
+        elif not messages and accepted.links[is_bulk].latches.is_due:
+            self.send_frame(stream, 1, encode(()), is_reliable=True)
         elif not messages:
             there = stream.dialled_by
             handler = there.on_echo_frame if accepted.links[0].echo else there.on_reply_frame
@@ -490,22 +496,22 @@ class Transport:
         """Return the messages that the test does not hold back on this network link."""
         return messages if link.holds is None else link.hold(messages)
 
-    def send_frame(self, stream: Stream, lane: int, data: bytes, *, is_once: bool = False) -> None:
+    def send_frame(self, stream: Stream, lane: int, data: bytes, **promises: bool) -> None:
         """Send a frame of requests (on an even lane) or of replies (on an odd one)."""
         check_message_size(len(data))
         if lane & 1:
-            self._transmit(stream, lane, stream.dialled_by.on_reply_frame, stream, data)
+            self._transmit(stream, lane, stream.dialled_by.on_reply_frame, stream, data, **promises)
         else:
             handler = stream.accepted_by.on_request_frame
-            self._transmit(stream, lane, handler, stream, lane > 1, data, is_once=is_once)
+            self._transmit(stream, lane, handler, stream, lane > 1, data, **promises)
 
     def _transmit(
-        self, stream: Stream, lane: int, handler: Any, *args: object, is_once: bool = False
+        self, stream: Stream, lane: int, handler: Any, *args: object, **promises: bool
     ) -> None:
         there = stream.dialled_by if lane & 1 else stream.accepted_by
         slots = self.host.slot, there.host.slot
         self._network.transmit(
-            slots, stream.latest_us, lane, (there.host.take, there, handler, *args), is_once=is_once
+            slots, stream.latest_us, lane, (there.host.take, there, handler, *args), **promises
         )
 
     def on_request_frame(self, stream: Stream, is_bulk: bool, data: bytes) -> None:

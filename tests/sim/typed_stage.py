@@ -45,11 +45,14 @@ def is_member_write(request: Request) -> bool:
 
 
 class Stage:
-    """A cluster with a sloppy keyspace. `nodes` begins with the three replicas of `KEY`."""
+    """A cluster with a sloppy keyspace. `nodes` begins with the three replicas of `KEY`.
 
-    def __init__(self, *, nodes: int = 3, **limits: int) -> None:
+    Commands are not isolated by default, so a history can overlap them as a lost latch would.
+    """
+
+    def __init__(self, *, nodes: int = 3, isolates: bool = False, **limits: int) -> None:
         settings = Limits(**SHORT_LIMITS | {"settle_after_ms": 1_000} | limits)
-        keyspace = Keyspace(name="default", sloppy=True)
+        keyspace = Keyspace(name="default", sloppy=True, isolate_commands=isolates)
         self.world = Cluster(1, nodes=nodes, keyspace=keyspace, limits=settings)
         self.world.serve_redis()
         self.nodes = tuple(dict.fromkeys((*self.world.owners(NAME), *self.world.hosts)))
