@@ -24,6 +24,7 @@ from bench import (
     driver,
     failover,
     growth,
+    isolation,
     own,
     page,
     profiler,
@@ -229,6 +230,16 @@ def compare_and_set(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def isolation_cost(arguments: argparse.Namespace) -> int:
+    """Print the rates of redis-benchmark with and without isolation, relative to a baseline."""
+    rows = isolation.measure(
+        arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir
+    )
+    print(report.aligned([[*rows[0]], *([*map(str, row.values())] for row in rows)]))
+    _keep(arguments.json, {"kind": "isolation", "machine": _machine(arguments.dir), "rows": rows})
+    return 0
+
+
 def redis_protocol(arguments: argparse.Namespace) -> int:
     """Print the rates of redis-benchmark on kvnode, beside those of kvclient and of Redis."""
     where = _machine(arguments.dir)
@@ -287,6 +298,7 @@ _DOES = {
     "start": start,
     "single": single_operations,
     "cas": compare_and_set,
+    "isolation": isolation_cost,
     "resp": redis_protocol,
     "types": typed_keys,
     "page": draw,

@@ -95,6 +95,11 @@ def _add_resp(parser: argparse.ArgumentParser) -> None:
     _add_folder(parser)
 
 
+def _add_isolation(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--baseline", metavar="PATH", help="the kvnode command of another version")
+    _add_resp(parser)
+
+
 def _add_types(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--members",
@@ -337,6 +342,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "start": ("measure the time from `kvnode up` to the first put", _add_start),
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
+    "isolation": ("measure what isolation costs Redis commands", _add_isolation),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),

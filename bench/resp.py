@@ -68,7 +68,7 @@ def _replicated_redis(parent: Path | None) -> Iterator[str]:
         yield f"127.0.0.1:{ports[0]}"
 
 
-def _tool_rate(address: str, load: Load, operations: int) -> float:
+def tool_rate(address: str, load: Load, operations: int) -> float:
     """Run redis-benchmark, and return its operations per second. An error reply fails the run."""
     host, _, port = address.rpartition(":")
     in_flight = load.connections * load.pipeline
@@ -111,7 +111,7 @@ async def _measure(
     }
     async with kvclient.AsyncClient(where, timeout=_TOOL_TIMEOUT_S) as db:
         await db.put_many({b"key:%012d" % key: _VALUE for key in range(_KEYS)})
-        await asyncio.to_thread(_tool_rate, redis, Load("SET", 50, 16), 5 * _KEYS)
+        await asyncio.to_thread(tool_rate, redis, Load("SET", 50, 16), 5 * _KEYS)
         # The first round is the warm-up. Its rates size the runs of the tool, which needs a count.
         for round_number in range(1 + rounds):
             for load, of_side in rates.items():
@@ -120,7 +120,7 @@ async def _measure(
                         rate = await _client_rate(db, load, seconds)
                     else:
                         count = int(seconds * (of_side[side] or of_side["kvclient"])[-1])
-                        rate = await asyncio.to_thread(_tool_rate, addresses[side], load, count)
+                        rate = await asyncio.to_thread(tool_rate, addresses[side], load, count)
                     of_side[side].append(rate)
                 figures = "  ".join(f"{side} {each[-1]:,.0f}" for side, each in of_side.items())
                 report(f"round {round_number}  {' '.join(map(str, load))}  {figures}")

@@ -51,6 +51,15 @@ def test_replies_and_errors_become_python_values(db):
         db.keyspace("nowhere").run_commands([("GET", "k")])
 
 
+def test_only_one_of_concurrent_pops_gets_a_field_or_a_member(db):
+    with ThreadPoolExecutor(6) as pool:
+        for container, value in ((db.hash("taken"), b"v"), (db.sorted_set("ranked"), 1.0)):
+            for _ in range(10):
+                container["m"] = value
+                taken = pool.map(container.pop, ["m"] * 6, [None] * 6)
+                assert Counter(taken) == {value: 1, None: 5}
+
+
 def test_commands_have_the_rights_of_their_caller(secured):
     with client_of(secured, "ann") as ann:
         assert ann.run_commands([("SADD", "ann:s", "a")]) == [1]

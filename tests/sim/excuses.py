@@ -42,6 +42,7 @@ class Excuse(StrEnum):
     COUNT_RACES_DELETE = "count-races-delete"
     TYPED_CLOCK_SKEW = "typed-clock-skew"
     TYPED_ROLLBACK = "typed-rollback"
+    LOST_LATCH = "lost-latch"
     POP_IN_DOUBT = "pop-in-doubt"
 
 

@@ -134,11 +134,15 @@ class Network:
             link.has_lost = True
             return
         now = self._world.now_us
-        is_duplicated = link.duplicates and not (is_once or is_reliable) and chance() < link.duplicates
+        is_duplicated = (
+            link.duplicates and not (is_once or is_reliable) and chance() < link.duplicates
+        )
         for _ in range(2 if is_duplicated else 1):
             low, high = link.delay_us
             at = now + low + int((high - low) * chance())
-            if is_reliable or (link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders)):
+            if is_reliable or (
+                link.reorders < 1.0 and (not link.reorders or chance() >= link.reorders)
+            ):
                 at = latest_us[lane] = max(at, latest_us[lane])
             self._world.after(at - now, self._arrive, link, arrival)
 

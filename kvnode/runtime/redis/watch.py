@@ -48,7 +48,6 @@ class Watch:
         self.has_changed = False
         """Whether EXEC must fail, because a change has been seen or cannot be ruled out."""
         self.size = 0
-        self._is_only_read: dict[tuple[str, bytes], bool] = {}
 
     @property
     def is_full(self) -> bool:
@@ -60,10 +59,6 @@ class Watch:
         self.states[keyspace, key] = state
         self.size += len(key) + _ENTRY_BYTES
 
-    def is_judged_by_reads(self, keyspace: str, key: bytes) -> bool:
-        """Return whether the client has used a key's members, and only in reads that are kept."""
-        return self._is_only_read.get((keyspace, key), False)
-
     def note(
         self, keyspace: str, name: str, arguments: list[bytes], keys: Sequence[bytes],
         reply: Reply, *, is_read: bool,
@@ -73,10 +68,7 @@ class Watch:
         if not watched or name in _WITHOUT_MEMBERS or self.is_full:
             return
         # Repeating a read of other keys too would make a change of those keys fail the EXEC.
-        is_kept = is_read and name not in _NOT_REPEATABLE and len(watched) == len(keys)
-        for each in watched:
-            self._is_only_read[each] = is_kept and self._is_only_read.get(each, True)
-        if is_kept:
+        if is_read and name not in _NOT_REPEATABLE and len(watched) == len(keys):
             read, digest = (keyspace, tuple(arguments)), digest_of(reply)
             if read not in self.reads:
                 self.size += sum(map(len, arguments)) + ARGUMENT_COST * len(arguments)

@@ -107,8 +107,8 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
     async def incr(self, field: Key, by: float = 1, *, timeout: float | None = None) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
-        Increments by an int add up even across a network partition, but concurrent callers can get
-        the same result. An increment by a float needs a majority of the key's replicas.
+        Increments by an int add up even across a network partition. An increment by a float needs
+        a majority of the key's replicas.
 
         Args:
             field: The field.
@@ -144,7 +144,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         return sum(await self._run_groups("HDEL", groups, timeout))
 
     async def pop(self, field: Key, default: Any = MISSING, *, timeout: float | None = None) -> Any:
-        """Read a field and then remove it. Concurrent callers can get the same value.
+        """Remove a field and return its value. Only one of concurrent callers gets it.
 
         Args:
             field: The field.
@@ -159,9 +159,11 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (value := await self.get(field, MISSING, timeout=timeout)) is not MISSING:
-            await self.discard(field, timeout=timeout)
-            return value
+        # The first read raises if the value cannot be decoded, and the field then stays.
+        if await self.get(field, MISSING, timeout=timeout) is not MISSING:
+            stored = await self._take("HGET", "HDEL", name_bytes(field), timeout)
+            if stored is not None:
+                return self._codec.value(self._key, stored)
         if default is MISSING:
             raise KeyError(field)
         return default

@@ -60,7 +60,7 @@ class AsyncRemoteSet(AsyncContainer[K, Any], AsyncSetAccess[K]):
         await self._run("SREM", name_bytes(member), timeout=timeout)
 
     async def remove(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
-        """Remove a member that the set has. Concurrent callers can both succeed.
+        """Remove a member that the set has.
 
         Args:
             member: The member.

@@ -172,7 +172,7 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     async def discard_between(
         self, low: float, high: float, *, timeout: float | None = None
     ) -> int:
-        """Remove the members whose scores lie in a range. This is not atomic.
+        """Remove the members whose scores lie in a range.
 
         Args:
             low: The lowest score, inclusive.
@@ -191,12 +191,12 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
     async def pop(
         self, member: Key, default: Any = MISSING, *, timeout: float | None = None
     ) -> Any:
-        """Read a member's score and then remove it. Concurrent callers can both succeed.
+        """Remove a member and return its score. Only one of concurrent callers gets it.
 
         Args:
             member: The member.
             default: The result if the member is absent.
-            timeout: Seconds for each of the two requests.
+            timeout: Seconds for the whole call.
 
         Returns:
             The score, or `default`.
@@ -206,9 +206,8 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (score := await self.get(member, timeout=timeout)) is not None:
-            await self.discard(member, timeout=timeout)
-            return score
+        if (score := await self._take("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
+            return float(score)
         if default is MISSING:
             raise KeyError(member)
         return default

@@ -135,6 +135,18 @@ class Container(Generic[K, V]):
                 ) from error
             raise error from None
 
+    def _take(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
+        """Read and remove a member in one request, which the node runs under one latch."""
+        commands = [(name, self._key, member) for name in (read, remove)]
+        try:
+            replies = self._keyspace.run_commands(commands, repeat_writes=False, timeout=timeout)
+        except PartialFailure as failure:
+            if 1 in failure.errors:
+                raise failure.errors[1] from None
+            text = f"the member was removed, but could not be read: {failure.errors[0]}"
+            raise Uncertain(text) from failure
+        return replies[0]
+
     def _run_groups(
         self, name: str, groups: Iterable[list[bytes]], timeout: float | None
     ) -> list[int]:

@@ -104,8 +104,8 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
     def incr(self, field: Key, by: float = 1, *, timeout: float | None = None) -> Any:
         """Add to the number in a field. An absent field counts as 0.
 
-        Increments by an int add up even across a network partition, but concurrent callers can get
-        the same result. An increment by a float needs a majority of the key's replicas.
+        Increments by an int add up even across a network partition. An increment by a float needs
+        a majority of the key's replicas.
 
         Args:
             field: The field.
@@ -141,7 +141,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         return sum(self._run_groups("HDEL", groups, timeout))
 
     def pop(self, field: Key, default: Any = MISSING, *, timeout: float | None = None) -> Any:
-        """Read a field and then remove it. Concurrent callers can get the same value.
+        """Remove a field and return its value. Only one of concurrent callers gets it.
 
         Args:
             field: The field.
@@ -156,9 +156,11 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (value := self.get(field, MISSING, timeout=timeout)) is not MISSING:
-            self.discard(field, timeout=timeout)
-            return value
+        # The first read raises if the value cannot be decoded, and the field then stays.
+        if self.get(field, MISSING, timeout=timeout) is not MISSING:
+            stored = self._take("HGET", "HDEL", name_bytes(field), timeout)
+            if stored is not None:
+                return self._codec.value(self._key, stored)
         if default is MISSING:
             raise KeyError(field)
         return default

@@ -61,7 +61,7 @@ class RemoteSet(Container[K, Any], SetAccess[K]):
         self._run("SREM", name_bytes(member), timeout=timeout)
 
     def remove(self, member: Key, *, timeout: float | None = None) -> None:  # type: ignore[override,unused-ignore]
-        """Remove a member that the set has. Concurrent callers can both succeed.
+        """Remove a member that the set has.
 
         Args:
             member: The member.

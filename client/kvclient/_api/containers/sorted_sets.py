@@ -167,7 +167,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         return sum(self._run_groups("ZREM", groups, timeout))
 
     def discard_between(self, low: float, high: float, *, timeout: float | None = None) -> int:
-        """Remove the members whose scores lie in a range. This is not atomic.
+        """Remove the members whose scores lie in a range.
 
         Args:
             low: The lowest score, inclusive.
@@ -184,12 +184,12 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
         return int(self._run("ZREMRANGEBYSCORE", *_bounds(low, high), timeout=timeout))
 
     def pop(self, member: Key, default: Any = MISSING, *, timeout: float | None = None) -> Any:
-        """Read a member's score and then remove it. Concurrent callers can both succeed.
+        """Remove a member and return its score. Only one of concurrent callers gets it.
 
         Args:
             member: The member.
             default: The result if the member is absent.
-            timeout: Seconds for each of the two requests.
+            timeout: Seconds for the whole call.
 
         Returns:
             The score, or `default`.
@@ -199,9 +199,8 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (score := self.get(member, timeout=timeout)) is not None:
-            self.discard(member, timeout=timeout)
-            return score
+        if (score := self._take("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
+            return float(score)
         if default is MISSING:
             raise KeyError(member)
         return default

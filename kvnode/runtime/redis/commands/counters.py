@@ -18,10 +18,6 @@ from kvproto.counter_writers import TOTAL_MAX
 
 _TOTAL_DIGITS = len(str(TOTAL_MAX))
 _AS_INCR = "The differences of INCR apply."
-_AS_INCRBY = (
-    f"{_AS_INCR} An amount of 2^62 or more is added in two or three steps, which other clients "
-    "can see."
-)
 
 
 def _order_of_amount(arguments: list[bytes]) -> Order:
@@ -31,12 +27,10 @@ def _order_of_amount(arguments: list[bytes]) -> Order:
 @command(
     "INCR", 2, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.ADD,
     availability=Availability.COUNTER,
-    differences="No increment is lost. While a node fails or rejoins, two clients can get the same "
-    "number and another number can be skipped, so it is not a unique id. "
-    "Values such as `+1` and `007` count as integers. An increment that "
-    "overflows 64 bits is applied and then undone, so concurrent commands, also those of the same "
-    "pipeline, can see it and fail too. A counter without a TTL gets its keyspace's default TTL, "
-    "if there is one.",
+    differences="Values such as `+1` and `007` count as integers. An increment that overflows 64 "
+    "bits is applied and then undone, so concurrent commands, also those of the same pipeline, "
+    "can see it and fail too. A counter without a TTL gets its keyspace's default TTL, if there "
+    "is one.",
 )  # fmt: skip
 def incr(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add 1 to a counter, and return its new value."""
@@ -54,7 +48,7 @@ def decr(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "INCRBY", 3, keys=ONE_KEY, roles=READS_AND_WRITES, order=_order_of_amount,
-    availability=Availability.COUNTER, differences=_AS_INCRBY,
+    availability=Availability.COUNTER, differences=_AS_INCR,
 )  # fmt: skip
 def incrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add an integer to a counter, and return its new value."""
@@ -63,7 +57,7 @@ def incrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "DECRBY", 3, keys=ONE_KEY, roles=READS_AND_WRITES, order=_order_of_amount,
-    availability=Availability.COUNTER, differences=_AS_INCRBY,
+    availability=Availability.COUNTER, differences=_AS_INCR,
 )  # fmt: skip
 def decrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Subtract an integer from a counter, and return its new value."""
@@ -74,8 +68,8 @@ def decrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "INCRBYFLOAT", 3, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="It is a conditional write, because counters hold only integers. An INCR of the "
-    "same key at the same moment can be lost. The digits are those of Redis on x86-64.",
+    differences="It is a conditional write, because counters hold only integers. The digits are "
+    "those of Redis on x86-64.",
 )  # fmt: skip
 def incrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add a floating-point number to a key's value, and return the sum."""

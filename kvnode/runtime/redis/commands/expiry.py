@@ -45,9 +45,7 @@ def _reads_ttl(name: str) -> Callable[[Handler], Handler]:
 
 @_sets_ttl(
     "EXPIRE",
-    "NX, XX, GT and LT are checked by a read before the write, so two concurrent commands can both "
-    "succeed, and the later one wins. These options need the right to read as well. Without them, "
-    "the right to write is enough.",
+    "NX, XX, GT and LT need the right to read as well. Without them, the right to write is enough.",
 )
 def expire(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's TTL in seconds."""
@@ -75,7 +73,6 @@ def pexpireat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "PERSIST", 2, keys=ONE_KEY, roles=WRITES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="Two concurrent commands can both return 1.",
 )  # fmt: skip
 def persist(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove a key's TTL."""

@@ -40,7 +40,7 @@ from kvnode.runtime.redis.typed.member_scans import (
     random_options,
     scan_members,
 )
-from kvnode.runtime.redis.typed.member_writes import AS_READ_BEFORE, write_members
+from kvnode.runtime.redis.typed.member_writes import write_members
 from kvnode.runtime.redis.typed.summaries import SIZE_COST, count_members
 from kvnode.runtime.redis.values import floats, increments
 from kvnode.runtime.redis.values.rewrites import Target
@@ -52,9 +52,7 @@ _ALL = Span(KeyType.HASH.letter)
 _FIELD_AT = len(_ALL.prefix) + ID_BYTES
 KEY_AND_FIELD_BYTES_MAX = KEY_BYTES_MAX - len(MEMBER_MARK) - _FIELD_AT
 """The most bytes of a hash's key and one of its fields together."""
-_AS_HSET = (
-    f"{AS_READ_BEFORE} The key and a field together have at most {KEY_AND_FIELD_BYTES_MAX:,} bytes."
-)
+_AS_HSET = f"The key and a field together have at most {KEY_AND_FIELD_BYTES_MAX:,} bytes."
 _ORDER = "A field that is changed moves to the end, and a large hash has no particular order."
 
 
@@ -95,7 +93,7 @@ def hmset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "HDEL", -3, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None),
-    availability=Availability.MERGE, differences=AS_READ_BEFORE,
+    availability=Availability.MERGE,
 )  # fmt: skip
 def hdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove fields from a hash, and return how many of them it had."""
@@ -165,8 +163,8 @@ def restart_field(key: TypedKey, name: bytes) -> Steps[None]:
 
 @command(
     "HINCRBYFLOAT", 4, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="It is a conditional write, because counters hold only integers. An HINCRBY of the "
-    "same field at the same moment can be lost. The digits are those of Redis on x86-64.",
+    differences="It is a conditional write, because counters hold only integers. The digits are "
+    "those of Redis on x86-64.",
 )  # fmt: skip
 def hincrbyfloat(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add a decimal number to a field of a hash, and return the field's new value."""

@@ -66,8 +66,7 @@ def pfcount(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "PFMERGE", -2, keys=ALL_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="Other clients can see a part of the merge. It can be repeated safely, and "
-    "concurrent adds to the destination are kept. All keys need both rights.",
+    differences="All keys need both rights.",
 )  # fmt: skip
 def pfmerge(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add the elements of other HyperLogLogs to one."""

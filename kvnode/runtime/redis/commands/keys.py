@@ -49,9 +49,7 @@ def _deletes(name: str) -> Callable[[Handler], Handler]:
     return command(
         name, -2, keys=ALL_KEYS, roles=WRITES, order=Order.WRITE,
         availability=Availability.READ_AND_WRITE,
-        differences="The reply counts the keys that a read found just before the deletion, so two "
-        "concurrent commands can both return 1. Use GETDEL to choose a winner. The keys are "
-        "deleted one by one. The right to write is enough, although the reply shows whether the "
+        differences="The right to write is enough, although the reply shows whether the "
         "keys existed.",
     )  # fmt: skip
 
@@ -91,9 +89,7 @@ def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "RENAME", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="It reads the source, writes the destination and deletes the source, which is not "
-    "atomic. Other clients can see both keys, two concurrent commands can both succeed, and a "
-    "write to the source in between is lost. After an UNCERTAIN error both keys may exist. "
+    differences="After an UNCERTAIN error both keys may exist."
     + _COPIES_MEMBERS,
 )  # fmt: skip
 def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -114,9 +110,8 @@ def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "COPY", -3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="Reading the source and writing the destination are separate steps. With REPLACE, "
-    "the write is a plain one and needs no majority. Both keys need both rights. DB takes what "
-    "SELECT takes. For a type other than string, two concurrent commands can both succeed. "
+    differences="With REPLACE, the write is a plain one and needs no majority. Both keys need "
+    "both rights. DB takes what SELECT takes."
     + _COPIES_MEMBERS,
 )  # fmt: skip
 def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:

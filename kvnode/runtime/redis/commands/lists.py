@@ -39,9 +39,8 @@ _ENDS = {b"LEFT": _LEFT, b"RIGHT": _RIGHT}
 _KEYS_AND_TIMEOUT = Keys(1, -2, 1)
 
 _PUSH = (
-    f"An item must be {CLAIM_BYTES} bytes smaller than `value_bytes`. Several items are not "
-    "written atomically. Items that were pushed on both sides of a partition merge in the order "
-    "of their timestamps."
+    f"An item must be {CLAIM_BYTES} bytes smaller than `value_bytes`. Items that were pushed on "
+    "both sides of a partition merge in the order of their timestamps."
 )
 _IN_DOUBT = (
     "If the client's node fails around the time of the reply, the item is offered again later "
@@ -55,10 +54,7 @@ _FAIRNESS = (
     "A waiting client is served shortly after the push, so another command can see or take the "
     "item first. Clients that wait on different nodes are served in no particular order."
 )
-_MOVE = (
-    "The item leaves one list shortly before it appears in the other. A move that a failure has "
-    "interrupted is completed later."
-)
+_MOVE = "A move that a failure has interrupted is completed later."
 _SEARCH = "Its time grows with the number of items that it compares."
 
 _read = partial(
@@ -198,14 +194,14 @@ def _rank(argument: bytes) -> int:
 # ---- removing --------------------------------------------------------------------------------
 
 
-@_deciding("LREM", 4, differences=f"{_SEARCH} Several items are not removed atomically.")
+@_deciding("LREM", 4, differences=_SEARCH)
 def lrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove copies of an item from a list, and return their number."""
     count = b"%d" % integer(arguments[2])
     return _call(session, arguments[1], procedures.list_remove, count, arguments[3])
 
 
-@_merging("LTRIM", 4, differences="It removes the items one by one, which is not atomic.")
+@_merging("LTRIM", 4)
 def ltrim(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove the items of a list that lie outside a range of indexes."""
     yield from _call(session, arguments[1], procedures.list_trim, *_integers(arguments[2:]))

@@ -50,11 +50,9 @@ def _evaluates(name: str, differences: str) -> Callable[[Handler], Handler]:
 @_evaluates("EVAL_RO", f"{_AS_EVAL} The script cannot write.")
 @_evaluates(
     "EVAL",
-    "A script on one string key is atomic. Any other script locks its declared keys, which "
-    "isolates it from other such scripts and watched transactions, but not from plain commands; a "
-    "node that dies may have made only some of its writes. A script is stopped after `script_ms`. "
-    "The libraries `cmsgpack` and `struct`, and `loadstring`, are missing. The error of a "
-    "tail call, such as `return redis.call(…)`, names no line.",
+    "A script is stopped after `script_ms`. The libraries `cmsgpack` and `struct`, and "
+    "`loadstring`, are missing. The error of a tail call, such as `return redis.call(…)`, names "
+    "no line.",
 )
 def eval_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Run a Lua script."""

@@ -42,7 +42,6 @@ from kvnode.runtime.redis.typed.member_scans import (
     scan_members,
 )
 from kvnode.runtime.redis.typed.member_writes import (
-    AS_READ_BEFORE,
     STORE_DIFFERENCES,
     STORED_MEMBERS_MAX,
     after_write,
@@ -60,7 +59,6 @@ _POP_AMONG = 16
 """SPOP chooses among this many neighbours."""
 _POP_LOSSES_MAX = 64
 """SPOP gives up after this many rounds in which other commands took all members that it chose."""
-_NO_SNAPSHOT = "The sets are read page by page, so the result is no snapshot."
 
 
 def _name(member: bytes) -> bytes:
@@ -77,7 +75,7 @@ def _add(session: Session, key: bytes, members: Iterable[bytes]) -> Steps[int]:
 
 @command(
     "SADD", -3, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None),
-    availability=Availability.MERGE, differences=AS_READ_BEFORE,
+    availability=Availability.MERGE,
 )  # fmt: skip
 def sadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add members to a set, and return how many of them are new."""
@@ -86,7 +84,7 @@ def sadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "SREM", -3, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None),
-    availability=Availability.MERGE, differences=AS_READ_BEFORE,
+    availability=Availability.MERGE,
 )  # fmt: skip
 def srem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove members from a set, and return how many of them it had."""
@@ -97,8 +95,6 @@ def srem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "SMOVE", 4, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
     availability=Availability.MERGE,
-    differences="It adds the member to the destination and then removes it from the source, which "
-    "is not atomic. Other clients can see it in both, and concurrent commands can both move it.",
 )  # fmt: skip
 def smove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Move a member from one set to another."""
@@ -238,7 +234,6 @@ def srandmember(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 def _combines(name: str) -> Callable[[Handler], Handler]:
     return command(
         name, -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
-        differences=_NO_SNAPSHOT,
     )  # fmt: skip
 
 
@@ -287,7 +282,7 @@ def sdiffstore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "SINTERCARD", -3, keys=counted_keys(1), roles=READS, order=Order.READ,
-    availability=Availability.READ, differences=_NO_SNAPSHOT,
+    availability=Availability.READ,
 )  # fmt: skip
 def sintercard(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the number of members that are in all of the sets."""

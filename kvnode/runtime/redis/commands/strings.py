@@ -82,8 +82,7 @@ def get(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "MGET", -2, keys=ALL_KEYS, roles=READS, order=Order.READ, availability=Availability.READ,
-    differences="The keys are read one by one, not as a snapshot. The values together can have at "
-    "most `client_bytes` bytes.",
+    differences="The values together can have at most `client_bytes` bytes.",
 )  # fmt: skip
 def mget(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return the values of several keys."""
@@ -136,8 +135,6 @@ def getrange(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "GETEX", -2, keys=ONE_KEY, roles=READS_AND_WRITES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="Reading the value and changing the TTL are separate steps, so a value that "
-    "another client writes between them can get the TTL.",
 )  # fmt: skip
 def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Return a key's value, and set or remove its TTL."""
@@ -198,8 +195,6 @@ def psetex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "MSET", -3, keys=KEYS_AND_VALUES, roles=WRITES, order=Order.WRITE,
     availability=Availability.WRITE,
-    differences="The keys are written one by one. Other clients can see some of the new values "
-    "before the others, and after an UNCERTAIN error only some may have been written.",
 )  # fmt: skip
 def mset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set the values of several keys."""
@@ -301,9 +296,7 @@ def _parse_options(arguments: list[bytes], *, is_set: bool) -> _Options:
 
 @command(
     "GETSET", 3, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences=f"{_DEFAULT_TTL} A counter without a TTL that is set to an integer is changed by "
-    "the difference, so that concurrent increments are kept; a SET or DEL at the same moment can "
-    "leave that difference as the value. On other counters, a concurrent increment can be lost.",
+    differences=_DEFAULT_TTL,
 )  # fmt: skip
 def getset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Set a key's value, and return the previous one."""
@@ -312,7 +305,6 @@ def getset(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 @command(
     "GETDEL", 2, keys=ONE_KEY, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="On a counter, a concurrent increment can be deleted without being returned.",
 )  # fmt: skip
 def getdel(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete a key, and return its value."""

@@ -69,11 +69,9 @@ def discard(session: Session, _: list[bytes]) -> Reply:
 @command(
     "WATCH", -2, keys=ALL_KEYS, roles=READS, allowed=Allowed.IN_MULTI,
     availability=Availability.MAJORITY,
-    differences="A transaction on one watched string key is atomic. Any other locks its watched "
-    "and written keys, which isolates it from other such transactions and scripts, but not from "
-    "plain commands. EXEC finds changes by comparing, so it misses a key that was created and "
-    "deleted again. Of a hash, set, list or other typed key it compares the members that the "
-    "connection has read since WATCH, or if it has read none, the first and the last 256.",
+    differences="EXEC finds changes by comparing, so it misses a key that was created and "
+    "deleted again. Of a hash, set, list or other typed key it compares the first and the last "
+    "256 members, and those that the connection has read since WATCH.",
 )  # fmt: skip
 def watch_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Make the next EXEC fail if one of the keys changes."""

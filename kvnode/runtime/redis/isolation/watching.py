@@ -44,7 +44,7 @@ def watch_keys(session: Session, keys: Sequence[bytes]) -> Steps[None]:
         names = [name for name in names if name not in watch.states]
         if len(watch.states) + len(names) > WATCHED_KEYS_MAX:
             raise CommandError(f"a connection can watch at most {WATCHED_KEYS_MAX:,} keys")
-        for name, state in zip(names, (yield from _states(session, names, None)), strict=True):
+        for name, state in zip(names, (yield from _states(session, names)), strict=True):
             watch.add(*name, state)
     except CommandError:
         watch.has_changed = True  # A client that pipelines has already sent its EXEC.
@@ -85,11 +85,8 @@ def run_watched(
 
 def records_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
     """Return whether each watched key has the state that it had at WATCH."""
-    states = yield from _states(session, [Name(*each) for each in watch.states], watch)
-    return all(
-        now.record == then.record if watch.is_judged_by_reads(*name) else now == then
-        for now, (name, then) in zip(states, watch.states.items(), strict=True)
-    )
+    states = yield from _states(session, [Name(*each) for each in watch.states])
+    return states == list(watch.states.values())
 
 
 def reads_are_unchanged(session: Session, watch: Watch) -> Steps[bool]:
@@ -117,28 +114,25 @@ def _in(session: Session, keyspace: str) -> Session:
     return session if keyspace == session.keyspace else replace(session, keyspace=keyspace)
 
 
-def _states(session: Session, names: list[Name], watch: Watch | None) -> Steps[list[KeyState]]:
-    """Read keys. With `watch`, leave out the members of those that their reads stand for."""
+def _states(session: Session, names: list[Name]) -> Steps[list[KeyState]]:
     states: list[KeyState] = []
     for start in range(0, len(names), PROBES_AT_ONCE):
         states += yield from together(
             [
-                _state(_in(session, keyspace), key, watch)
+                _state(_in(session, keyspace), key)
                 for keyspace, key in names[start : start + PROBES_AT_ONCE]
             ]
         )
     return states
 
 
-def _state(session: Session, key: bytes, watch: Watch | None) -> Steps[KeyState]:
+def _state(session: Session, key: bytes) -> Steps[KeyState]:
     seen = yield from read_latest(session, Target(key))
     if seen.value is None:
         return KeyState()
     if (key_type := type_in(seen.value)) is None:
         return KeyState(digest_of([seen.value, seen.version, seen.expires_ms]))
     record = digest_of([seen.value, seen.expires_ms])
-    if watch is not None and watch.is_judged_by_reads(session.keyspace, key):
-        return KeyState(record)
     return KeyState(record, (yield from _ends(session, key, key_type)))
 
 

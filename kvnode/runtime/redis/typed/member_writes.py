@@ -25,14 +25,8 @@ R = TypeVar("R")
 STORED_MEMBERS_MAX = 10_000
 """The most members that a command such as SUNIONSTORE stores."""
 
-AS_READ_BEFORE: Final = (
-    "The reply describes what a read found just before the write, so two concurrent commands can "
-    "both count the same member. Several members are not written atomically."
-)
 STORE_DIFFERENCES: Final = (
-    f"The result can have at most {STORED_MEMBERS_MAX:,} members. The command reads the sources, "
-    "deletes the destination and writes the members, which is not atomic. All keys need both "
-    "rights."
+    f"The result can have at most {STORED_MEMBERS_MAX:,} members. All keys need both rights."
 )
 
 

@@ -26,11 +26,11 @@ CHANGES = [
     (["SADD k a"], ["SMEMBERS k"], [], True),
     (["SADD k a"], ["SMEMBERS k"], ["SADD k b"], False),
     (["SADD k a"], ["SCARD k"], ["EXPIRE k 1000"], False),
-    (["SADD k a"], ["SCARD k"], ["SADD k b", "SREM k a"], True),
+    (["SADD k a"], ["SCARD k"], ["SADD k b", "SREM k a"], False),
     (["SADD k a"], ["SCARD k", "SADD k b", "SREM k a"], [], False),
     (["SADD k a", "SREM k a"], ["SCARD k"], [], True),
     (["HSET k a 1 b 1"], ["HGET k a"], ["HSET k a 2"], False),
-    (["HSET k a 1 b 1"], ["HGET k a"], ["HSET k b 2"], True),
+    (["HSET k a 1 b 1"], ["HGET k a"], ["HSET k b 2"], False),
     (["HSET k a 1 b 1"], [], ["HINCRBY k b 1"], False),
     (["HSET k a 1 b 1"], ["HRANDFIELD k"], [], True),
     (["RPUSH k a b"], ["LLEN k", "LRANGE k 0 -1"], [], True),
@@ -64,7 +64,7 @@ def test_exec_runs_only_if_the_watched_key_is_unchanged():
     on_a_node(test, **PATIENT)
 
 
-def test_a_change_at_either_end_of_a_large_key_is_found(monkeypatch):
+def test_a_change_of_a_large_key_is_found_at_either_end_and_where_it_was_read(monkeypatch):
     monkeypatch.setattr(watching, "COMPARED_MEMBERS", 2)
 
     async def test(site):
@@ -74,6 +74,10 @@ def test_a_change_at_either_end_of_a_large_key_is_found(monkeypatch):
             await site.connect()("SREM", "k", member)
             found += await commit(redis, "PING") is None
         assert found == 4
+        for member in "abcdef":
+            await redis.pipeline("SADD k a b c d e f", "WATCH k", f"SISMEMBER k {member}")
+            await site.connect()("SREM", "k", member)
+            assert await commit(redis, "PING") is None
 
     on_a_node(test, **PATIENT)
 

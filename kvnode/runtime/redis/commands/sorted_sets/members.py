@@ -30,7 +30,7 @@ from kvnode.runtime.redis.typed.member_scans import (
     random_options,
     scan_members,
 )
-from kvnode.runtime.redis.typed.member_writes import AS_READ_BEFORE, after_write
+from kvnode.runtime.redis.typed.member_writes import after_write
 from kvnode.runtime.redis.typed.summaries import SIZE_COST
 from kvnode.runtime.redis.typed.zsets import writes
 from kvnode.runtime.redis.typed.zsets.layout import Scored, member_name, score_in, scored
@@ -57,9 +57,9 @@ def _order_of_zadd(arguments: list[bytes]) -> Order:
 @command(
     "ZADD", -4, keys=ONE_KEY, roles=WRITES, order=_order_of_zadd, members=slice(3, None, 2),
     availability=Availability.MERGE,
-    differences=f"{AS_READ_BEFORE} With NX, XX, GT, LT or INCR, each member takes one conditional "
-    "write, which needs a majority of the key's replicas and both rights. A score of -0 is stored "
-    "as 0, and hexadecimal scores are refused.",
+    differences="With NX, XX, GT, LT or INCR, each member takes one conditional write, which "
+    "needs a majority of the key's replicas and both rights. A score of -0 is stored as 0, and "
+    "hexadecimal scores are refused.",
 )  # fmt: skip
 def zadd(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add members to a sorted set or change their scores, and return how many of them are new."""
@@ -93,7 +93,6 @@ def zincrby(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "ZREM", -3, keys=ONE_KEY, roles=WRITES, order=Order.MEMBERS, members=slice(2, None),
     availability=Availability.MERGE,
-    differences=f"{AS_READ_BEFORE} Use ZPOPMIN to give a member to only one taker.",
 )  # fmt: skip
 def zrem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Remove members from a sorted set, and return how many of them it had."""

@@ -47,10 +47,7 @@ _COUNTS: Final = (
     f"{SIZE_COST} Without one, a result above {CHECKED_ENTRIES} can count a member twice during, "
     "or after, a failed or concurrent change of its score."
 )
-_REMOVES: Final = (
-    "It reads the members and then removes them, which is not atomic: two concurrent commands can "
-    "both count the same member. It needs both rights."
-)
+_REMOVES: Final = "It needs both rights."
 
 _reading = partial(
     command, keys=ONE_KEY, roles=READS, order=Order.READ, availability=Availability.READ
