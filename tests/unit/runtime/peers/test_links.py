@@ -175,6 +175,7 @@ class Rig:
         self.driven = Driven(self.cluster, **limits)
         self.limits = self.driven.node.limits
         self.events = Events()
+        self.events.latches = self.driven.node.latches
         self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
         self.identity.start_incarnation()
         self.other = OtherNode(self.port, self.cluster)

@@ -90,6 +90,7 @@ def test_getset_keeps_an_increment_that_arrives_between_its_read_and_its_write(m
     async def test(site):
         redis = site.connect()
         await redis("INCRBY k 10")
+        lose_latches(monkeypatch)
         before_the_write(monkeypatch, lambda: site.connect()("INCR k"))
         assert await redis.pipeline("GETSET k 0", "GET k") == [b"10", b"1"]
 

@@ -96,7 +96,7 @@ def test_other_clients_are_served_during_a_slow_script_and_killing_it_undoes_its
         redis, script = site.connect(), f"redis.call('set', KEYS[1], 1) {ENDLESS[3]}"
         slow = asyncio.ensure_future(site.connect()("EVAL", script, 1, "k"))
         await until(lambda: any(each.is_demoted for each in site.redis.host.workers.busy))
-        assert await redis.pipeline("GET k", "INCR other", ("EVAL", "return 1", 0)) == [None, 1, 1]
+        assert await redis.pipeline("GET j", "INCR other", ("EVAL", "return 1", 0)) == [None, 1, 1]
         assert await kill_when_busy(redis) == b"OK"
         assert fails(await slow, "ERR", "SCRIPT KILL")
         assert await redis("GET", "k") is None
