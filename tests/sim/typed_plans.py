@@ -55,6 +55,7 @@ def with_typed_keys(plan: Plan) -> Plan:
     pauses_us = [_SECOND_US * chance.choice(_PAUSES_S) for _ in range(chance.choice((1, 2, 3)))]
     bursts_us = [*accumulate(pauses_us, initial=_FIRST_US)]
     keyspace = replace(plan.keyspaces[0], ttl_s=None, sloppy=chance.random() < 0.7)
+    keyspace = replace(keyspace, isolate_commands=plan.seed % 3 > 0)
     if chance.random() < 0.6:
         keyspace = replace(keyspace, n=3, r=2, w=2)
     limits = {name: value for name, value in plan.limits.items() if name not in _UNUSED_LIMITS}

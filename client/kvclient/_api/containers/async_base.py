@@ -138,7 +138,9 @@ class AsyncContainer(Generic[K, V]):
                 ) from error
             raise error from None
 
-    async def _take(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
+    async def _pop_member(
+        self, read: str, remove: str, member: bytes, timeout: float | None
+    ) -> Any:
         """Read and remove a member in one request, which the node runs under one latch."""
         commands = [(name, self._key, member) for name in (read, remove)]
         try:

@@ -161,7 +161,7 @@ class AsyncRemoteHash(AsyncContainer[K, V], AsyncMappingAccess[K, V]):
         """
         # The first read raises if the value cannot be decoded, and the field then stays.
         if await self.get(field, MISSING, timeout=timeout) is not MISSING:
-            stored = await self._take("HGET", "HDEL", name_bytes(field), timeout)
+            stored = await self._pop_member("HGET", "HDEL", name_bytes(field), timeout)
             if stored is not None:
                 return self._codec.value(self._key, stored)
         if default is MISSING:

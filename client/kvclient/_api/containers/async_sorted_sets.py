@@ -206,7 +206,9 @@ class AsyncRemoteSortedSet(AsyncContainer[K, Any], AsyncMappingAccess[K, float])
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (score := await self._take("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
+        if (
+            score := await self._pop_member("ZSCORE", "ZREM", name_bytes(member), timeout)
+        ) is not None:
             return float(score)
         if default is MISSING:
             raise KeyError(member)

@@ -135,7 +135,7 @@ class Container(Generic[K, V]):
                 ) from error
             raise error from None
 
-    def _take(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
+    def _pop_member(self, read: str, remove: str, member: bytes, timeout: float | None) -> Any:
         """Read and remove a member in one request, which the node runs under one latch."""
         commands = [(name, self._key, member) for name in (read, remove)]
         try:

@@ -158,7 +158,7 @@ class RemoteHash(Container[K, V], MappingAccess[K, V]):
         """
         # The first read raises if the value cannot be decoded, and the field then stays.
         if self.get(field, MISSING, timeout=timeout) is not MISSING:
-            stored = self._take("HGET", "HDEL", name_bytes(field), timeout)
+            stored = self._pop_member("HGET", "HDEL", name_bytes(field), timeout)
             if stored is not None:
                 return self._codec.value(self._key, stored)
         if default is MISSING:

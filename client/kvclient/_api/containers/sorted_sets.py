@@ -199,7 +199,7 @@ class RemoteSortedSet(Container[K, Any], MappingAccess[K, float]):
             Uncertain: The write may or may not have been applied.
             KVError: Any other failure. Nothing was written.
         """
-        if (score := self._take("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
+        if (score := self._pop_member("ZSCORE", "ZREM", name_bytes(member), timeout)) is not None:
             return float(score)
         if default is MISSING:
             raise KeyError(member)
