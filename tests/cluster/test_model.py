@@ -191,7 +191,9 @@ def test_typed_keys_agree_with_the_model_through_a_kill_an_export_and_a_restore(
         f"""
         CreateKeyspace(keyspace='red', settings={{'ttl': 3600, 'resolve': 'siblings'}})
         {adds}
+        ConcurrentAdds(keyspace='red', key='typed:set0', first=290, count=20)
         Kill(node='n1')
+        ConcurrentRemovals(keyspace='red', key='typed:hash0', first=100, count=20)
         TypedIncrement(keyspace='red', by=7)
         TypedRemove(keyspace='red', key='typed:list0', count=4)
         TypedRemove(keyspace='red', key='typed:zset0', count=40)

@@ -100,7 +100,7 @@ JOBS = (
     )),
     Job("hint kills", (f"{HINTS}::test_acknowledged_hint_survives_a_power_cut_during_any_sync",)),
     Job("same replies as Redis", ("tests/cluster/test_redis_differential.py",)),
-    Job("same results as Redis with concurrent clients", ("tests/cluster/test_redis_concurrent.py",)),
+    Job("concurrent Redis clients", ("tests/cluster/test_redis_concurrent.py",)),
     Job("chords of Celery 5.5", module="tests.outside.celery_chords"),
     Job("Django's cache tests", outside=("django",)),
     Job("Django's cache tests with a node killed", outside=("django", "--kill")),

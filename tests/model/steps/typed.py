@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 
+import kvclient
 from tests.model import values
 from tests.model.reference.failure import Failure
 from tests.model.reference.typed import UNWRITTEN, TypedKey, after_write, type_of
@@ -36,6 +38,13 @@ class TypedWrite(RedisKeyStep):
     def known(self, world):
         """Return the model's key. Even a write that fails may create it without members."""
         return world.model.typed[self.keyspace].setdefault(self.key_bytes, UNWRITTEN)
+
+    def may_decide(self, world):
+        """Pops and latches need a majority of the replicas, whatever the keyspace's quorums are."""
+        return not world.layout.impaired or not (
+            world.layout.is_moving
+            or any(each.n < 3 for each in world.layout.recent_settings(self.keyspace))
+        )
 
     def change(self, world, node, command, changes, *, reply=None, is_idempotent=True):
         """Send a command. `reply` is what it must return if the key is known and nothing fails."""
@@ -114,12 +123,42 @@ class TypedRemove(TypedWrite):
             command, changes = ("LPOP", key, self.count), dict.fromkeys(items)
             self.change(world, node, command, changes, reply=items or None, is_idempotent=False)
 
-    def may_decide(self, world):
-        """A pop needs a majority of the replicas, whatever the keyspace's quorums are."""
-        return not world.layout.impaired or not (
-            world.layout.is_moving
-            or any(each.n < 3 for each in world.layout.recent_settings(self.keyspace))
-        )
+
+class _ThroughAllNodes:
+    """Sends a step's command through all healthy nodes at once, and adds up the replies.
+
+    Only one of the commands may count each member, so the sum is the reply of a single command.
+    """
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return replace(super().draw(rng, layout), key=rng.choice(KEYS[:3]))
+
+    def write(self, world, node, command, rule):
+        layout = world.layout
+        unfit = {*layout.impaired, layout.leaving, *world.may_be_behind}
+        nodes = [each for each in layout.members if each not in unfit]
+        nodes = nodes if self.may_decide(world) else [node]
+
+        def race(*_):
+            senders = [world.redis_clients.get(each).keyspace(self.keyspace) for each in nodes]
+            try:
+                with ThreadPoolExecutor(len(senders)) as threads:
+                    return sum(threads.map(lambda send: send(*command), senders))
+            except kvclient.Unavailable as error:  # The other commands may have been applied.
+                raise kvclient.Uncertain(str(error)) from error
+
+        world.redis.write(node, self.place, race, rule)
+
+
+@step(per_round=4, is_interleaved=True)
+class ConcurrentAdds(_ThroughAllNodes, TypedAdd):
+    """Adds the same members to a hash, a set or a sorted set through several nodes."""
+
+
+@step(per_round=3, is_interleaved=True)
+class ConcurrentRemovals(_ThroughAllNodes, TypedRemove):
+    """Removes the same members through several nodes."""
 
 
 @step(per_round=3, is_interleaved=True)
