@@ -113,6 +113,8 @@ class ListMemory:
     newest: int = 0
     """The highest timestamp among the items and their positions."""
     length: int = 0
+    pushing: int = 0
+    """The number of items that pushes have given positions, and that are not yet counted."""
     stretches: Stretches = field(default_factory=Stretches)
     last_pushed: dict[bool, bytes] = field(default_factory=dict)
     """For each end, the last pushed name, as long as its stretch has no tombstone."""

@@ -46,7 +46,7 @@ KINDS = (
     ("ZREM key member [member]",),
     ("PFADD key member [member] [unique]",),
     ("SET key unique [EX seconds]",),
-    ("INCR key", "PFADD key member"),
+    ("INCR key", "SADD key member"),
     ("SADD key unique", "HSET key unique value", "ZADD key 1 unique", "RPUSH key unique"),
     ("COPY key key DB database REPLACE", "INCR key", "GETDEL key"),
 )
@@ -204,8 +204,8 @@ class Rounds(Generator):
         rng, chance = self._rng, self._rng.random()
         if chance < 0.35 and subject != "WATCH":
             return _TEMPLATES[subject]
-        if chance > 0.97:
-            return rng.choice(_FILLS[:-1])
+        if chance > 0.97:  # Most commands on strings refuse a HyperLogLog, as the manual says.
+            return rng.choice(_FILLS[2 if self._fill.startswith("PF") else 0 : -1])
         if chance > 0.85:
             return rng.choice((self._fill, "DEL key", _READS[_name(self._fill)]))
         family = _ON_ANY_TYPE if chance > 0.75 else FAMILY_OF[_name(self._fill)]

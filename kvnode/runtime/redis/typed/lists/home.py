@@ -177,18 +177,25 @@ class HomeList:
         Raises:
             CommandError: A write failed.
         """
-        stamps, random = self.new_stamps(len(items)), self.host.random
-        for start in range(0, len(items), REQUESTS_PER_STEP):
-            end = start + REQUESTS_PER_STEP
-            names = [list_entries.position(stamp, is_right, random) for stamp in stamps[start:end]]
-            try:
-                yield from self.add(dict(zip(names, items[start:end], strict=True)), is_pushed=True)
-            except CommandError as error:
-                if not start:
-                    raise
-                text = f"only the first {start:,} items are confirmed: {error}"
-                raise CommandError(text, "UNCERTAIN") from None
-        return self.memory.length
+        memory, stamps, random = self.memory, self.new_stamps(len(items)), self.host.random
+        # Concurrent pushes can end in any order, so the length is fixed with the positions.
+        memory.pushing += len(items)
+        length, done = memory.length + memory.pushing, 0
+        try:
+            while some := stamps[done : done + REQUESTS_PER_STEP]:
+                names = [list_entries.position(stamp, is_right, random) for stamp in some]
+                named = dict(zip(names, items[done : done + len(some)], strict=True))
+                yield from self.add(named, is_pushed=True)
+                memory.pushing -= len(some)
+                done += len(some)
+        except CommandError as error:
+            if not done:
+                raise
+            text = f"only the first {done:,} items are confirmed: {error}"
+            raise CommandError(text, "UNCERTAIN") from None
+        finally:
+            memory.pushing -= len(items) - done
+        return length
 
     def add(self, items: dict[bytes, bytes], *, is_pushed: bool = False) -> Steps[None]:
         """Store new items under their names.

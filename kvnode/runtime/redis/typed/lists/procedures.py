@@ -195,7 +195,7 @@ def list_push(home: HomeList, arguments: list[bytes]) -> Steps[Reply]:
         home.require_counted()
         if not home.memory.length:
             return 0
-    return max(len(items), (yield from home.push(items, bool(is_right))))
+    return (yield from home.push(items, bool(is_right)))
 
 
 @_on_list(writes=True)
