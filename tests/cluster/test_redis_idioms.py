@@ -78,3 +78,16 @@ def test_an_increment_keeps_the_ttl_that_another_client_sets_at_the_same_time(cl
         assert [each.result() for each in both] == [1, 1]
         assert third("GET", key) == b"1"
         assert third("TTL", key) > 0
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_copies_between_two_databases_have_one_winner(clients, threads, is_queued):
+    def copy(client, command):
+        return client.pipeline(["MULTI", command, "EXEC"])[-1][0] if is_queued else client(command)
+
+    for number, client in enumerate(clients):
+        assert client.pipeline(["SELECT 1", f"SELECT {number % 2}"]) == [b"OK"] * 2
+        client("SADD source a")
+    for number in range(10):
+        commands = [f"COPY source copy:{is_queued}:{number} DB 1"] * len(clients)
+        assert sum(threads.map(copy, clients, commands)) == 1

@@ -276,8 +276,10 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
             if type(reply) is GeneratorType:
                 reply = yield from reply
         except WrongType:
-            if not (yield from _retire_empty_keys(session, call.keys)):
-                raise
+            # A key without members has no type. A command that shares the latch may have retired
+            # the key first, so the second attempt does not depend on what this one finds.
+            for key in dict.fromkeys(call.keys):
+                yield from retire_if_empty(session, key)
             reply = command.handler(session, call.arguments)
             if type(reply) is GeneratorType:
                 reply = yield from reply
@@ -298,14 +300,6 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
         )
     result: Reply = reply
     return result
-
-
-def _retire_empty_keys(session: Session, keys: Sequence[bytes]) -> Steps[bool]:
-    """Make the typed keys without members absent. Return whether there was one."""
-    has_retired = False
-    for key in dict.fromkeys(keys):
-        has_retired |= yield from retire_if_empty(session, key)
-    return has_retired
 
 
 def find_command(arguments: list[bytes]) -> Command:

@@ -36,7 +36,9 @@ def modes_of_call(
     if order is Order.PUT:
         return {name: _mode("put", node) if _is_replica(session, name) else EXCLUSIVE}
     assert command.members is not None
-    if len(members := arguments[command.members]) > LATCHED_MEMBERS_MAX:
+    which = command.members
+    members = arguments[which] if isinstance(which, slice) else which(arguments)
+    if len(members) > LATCHED_MEMBERS_MAX:
         return {name: EXCLUSIVE}
     # A member's latch differs from its key's only in the low bits, so it has the same replicas.
     own = {name ^ mmh3.hash(member, signed=False): EXCLUSIVE for member in members}

@@ -14,6 +14,7 @@ import asyncio
 from functools import partial
 
 from kvnode.core.latches.requester import Hold, Wanted
+from kvnode.core.latches.table import Modes
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
@@ -67,6 +68,17 @@ def suspend_latches(session: Session) -> Wanted:
     return wanted
 
 
+def widen_latches(session: Session, keyspace: str, modes: Modes) -> Steps[None]:
+    """Add latches in another keyspace to those of a command that has not used its keys yet.
+
+    Outside a transaction or a script, all latches are taken again at once, which cannot deadlock.
+
+    Raises:
+        CommandError: The latches stayed busy for too long.
+    """
+    yield from take_latches(session, {**_suspend_if_alone(session), keyspace: modes})
+
+
 def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
     """Wait for a lease, and let other commands use the keys meanwhile if that is safe.
 
@@ -75,7 +87,7 @@ def without_latches(session: Session, pause: Steps[None]) -> Steps[None]:
     Raises:
         CommandError: The latches could not be taken again.
     """
-    wanted = suspend_latches(session) if session.may_block and session.latches.is_alone else {}
+    wanted = _suspend_if_alone(session)
     yield from pause
     yield from take_latches(session, wanted)
 
@@ -88,6 +100,10 @@ def longest_wait_ms(session: Session) -> int:
 def contended() -> CommandError:
     """Return the error of a command that has waited for its key in vain."""
     return CommandError("other commands kept the key busy, and nothing was changed", "TRYAGAIN")
+
+
+def _suspend_if_alone(session: Session) -> Wanted:
+    return suspend_latches(session) if session.may_block and session.latches.is_alone else {}
 
 
 def _await_grant(hold: Hold, timeout_ms: int) -> Steps[None]:

@@ -130,8 +130,8 @@ class Command:
     """The roles that the caller needs for each of the keys."""
     order: Order | Callable[[list[bytes]], Order]
     """A function of the arguments, if options change the order."""
-    members: slice | None
-    """With `Order.MEMBERS`, the arguments that name the members which the command writes."""
+    members: slice | Callable[[list[bytes]], list[bytes]] | None
+    """With `Order.MEMBERS`, the arguments that name the written members, or a function of all."""
     allowed: Allowed
     availability: Availability
     differences: str
@@ -156,7 +156,7 @@ def command(
     keys: Keys = NO_KEYS,
     roles: tuple[Role, ...] = (),
     order: Order | Callable[[list[bytes]], Order] = Order.ALONE,
-    members: slice | None = None,
+    members: slice | Callable[[list[bytes]], list[bytes]] | None = None,
     allowed: Allowed = Allowed.NORMALLY,
     availability: Availability = Availability.LOCAL,
     differences: str = "",

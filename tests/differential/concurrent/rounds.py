@@ -191,9 +191,7 @@ class Rounds(Generator):
         commands = [self._command(self._template_around(subject), key) for _ in range(size)]
         if form is Form.WATCHED:
             commands[0] = self._command(_READS[_name(self._fill)], key)
-        if form is Form.SCRIPT and any(
-            c[0].startswith((b"B", b"EVAL", b"XREAD")) for c in commands
-        ):
+        if form is Form.SCRIPT and not all(map(_suits_a_script, commands)):
             form = Form.MULTI
         if form is Form.MULTI and len(self._databases) > 1:
             commands.insert(1, (b"SELECT", self.database()))
@@ -232,6 +230,11 @@ class Rounds(Generator):
 
     def database(self) -> bytes:
         return self._rng.choice(self._databases)
+
+
+def _suits_a_script(command: Command) -> bool:
+    """A script cannot block, run another script, or declare a key of another database."""
+    return not (command[0].startswith((b"B", b"EVAL", b"XREAD")) or b"DB" in command)
 
 
 def _name(template: str) -> str:

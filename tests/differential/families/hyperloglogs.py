@@ -41,11 +41,6 @@ def _has_the_same_registers(case: Case) -> bool:
     return from_string(values[0]) == from_string(values[1])
 
 
-def _races_for_a_register(case: Case) -> bool:
-    adds = [c for c, _ in case.batch if c[0].upper() == b"PFADD" and c[1:2] == case.command[1:2]]
-    return case.name == b"PFADD" and len(adds) > 1 and case.kvnode.kind == case.redis.kind == ":"
-
-
 FAMILY = Family(
     templates={
         "PFADD": (4, "key [member] [elements]"),
@@ -57,7 +52,6 @@ FAMILY = Family(
     contents=("PFCOUNT key",),
     differences=(
         Difference("PFADD", "not always in the same bytes", Effect.REPLY, _has_the_same_registers),
-        Difference("PFADD", "can both return 1", Effect.REPLY, _races_for_a_register),
         Difference("PFADD", "only GET can read a HyperLogLog", Effect.DATA, _uses_one_as_a_string),
     ),
 )

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.versions.types import sketch
+from kvnode.runtime.redis.latch_modes import LATCHED_MEMBERS_MAX
 from kvnode.runtime.redis.replies import OK, CommandError, Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, sleep, together
@@ -37,14 +38,21 @@ _ELEMENT_WORK = 64
 
 
 def _order_of_add(arguments: list[bytes]) -> Order:
-    return Order.MEMBERS if len(arguments) > 2 else Order.WRITE
+    """Let only small commands share a key, because their latches are computed without a pause."""
+    if not 0 < len(arguments) - 2 <= LATCHED_MEMBERS_MAX:
+        return Order.WRITE
+    is_small = sum(map(len, arguments[2:])) <= LATCHED_MEMBERS_MAX * _ELEMENT_WORK
+    return Order.MEMBERS if is_small else Order.WRITE
+
+
+def _registers_of_add(arguments: list[bytes]) -> list[bytes]:
+    return [b"%d" % hyperloglog.register_of(each)[0] for each in arguments[2:]]
 
 
 @command(
-    "PFADD", -2, keys=ONE_KEY, roles=WRITES, order=_order_of_add, members=slice(2, None),
+    "PFADD", -2, keys=ONE_KEY, roles=WRITES, order=_order_of_add, members=_registers_of_add,
     availability=Availability.MERGE,
-    differences="Concurrent commands, also those of one pipeline, can both return 1 for the same "
-    "register. If one side of a partition deletes the key, that can also cancel the other side's "
+    differences="If one side of a partition deletes the key, that can also cancel the other side's "
     "later adds. Of the commands on strings, only GET can read a HyperLogLog. It returns the same "
     "registers as Redis, in a form that Redis accepts, but not always in the same bytes.",
 )  # fmt: skip

@@ -11,6 +11,8 @@ from kvnode.runtime.clients.requests import Write
 from kvnode.runtime.redis.arguments import syntax_error
 from kvnode.runtime.redis.commands.databases import select
 from kvnode.runtime.redis.commands.key_copies import read_copy, write_copy
+from kvnode.runtime.redis.latch_modes import modes_of_keys
+from kvnode.runtime.redis.latching import widen_latches
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, Status
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, write_all
@@ -128,7 +130,10 @@ def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
         yield from select(destination, [b"SELECT", database])
         for role in READS_AND_WRITES:
             require(destination, role, target)
-    if (session.keyspace, source) == (destination.keyspace, target):
+    if destination.keyspace != session.keyspace:
+        modes = modes_of_keys(destination.keyspace, [target], is_read_only=False)
+        yield from widen_latches(session, destination.keyspace, modes)
+    elif source == target:
         raise CommandError("source and destination objects are the same")
     if (contents := (yield from read_copy(session, source))) is None:
         return 0

@@ -44,6 +44,10 @@ def queued_keys(
             selecting.keyspace = _selected(session, arguments[1]) or keyspace
         elif is_permitted(selecting, command, keys := command.keys.of(arguments)):
             used.setdefault(keyspace, []).extend(keys)
+            if command.name == "COPY":
+                destination = _destination_of_copy(selecting, arguments)
+                if is_permitted(destination, command, keys[1:]):
+                    used.setdefault(destination.keyspace, []).append(keys[1])
             may_write |= Role.WRITE in command.roles
             if Role.WRITE in command.roles or command.group == "scripts":
                 written += [Name(keyspace, key) for key in keys]
@@ -52,6 +56,15 @@ def queued_keys(
         name: modes_of_keys(name, keys, is_read_only=not may_write) for name, keys in used.items()
     }
     return QueuedKeys(latches, written)
+
+
+def _destination_of_copy(session: Session, arguments: list[bytes]) -> Session:
+    """Return a session in the keyspace to which a COPY will write."""
+    words, keyspace = iter(arguments[3:]), None
+    for word in words:
+        if word.upper() == b"DB":
+            keyspace = _selected(session, next(words, b""))
+    return replace(session, keyspace=keyspace or session.keyspace)
 
 
 def _selected(session: Session, argument: bytes) -> str | None:

@@ -139,7 +139,7 @@ def test_a_command_that_meets_another_type_can_step_aside(queue):
 def test_a_key_that_was_never_found_empty_fails_with_its_wrong_type(queue):
     async def test(site):
         queue.options["outlasts_wrong_type"] = True
-        queue.items += [CommandError("busy", "TRYAGAIN"), WrongType()]
+        queue.items += [CommandError("busy", "TRYAGAIN"), WrongType(), WrongType()]
         assert (await site.connect()("TAKE", "k", 0)).text.startswith("WRONGTYPE")
 
     on_a_node(test)
