@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from kvnode.core.messages import ReplicaRead, ReplicaWrite, WriteKind
+from kvnode.runtime.redis.isolation import watching
 from tests.sim import typed_workloads
 from tests.sim.bugs.typed import TYPED_MUTANTS
 from tests.sim.conditional_stage import is_exchange
@@ -349,6 +351,7 @@ def job_is_written_slowly_and_then_queued():
 
 
 @finds("reads not repeated")
+@patch.object(watching, "COMPARED_MEMBERS", 0)  # All members are in the middle of the key.
 def two_transactions_watch_one_key():
     stage = Stage()
     stage.workloads.transact(1, "first", KEY, "&shared")

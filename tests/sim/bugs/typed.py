@@ -18,6 +18,7 @@ from kvnode.core.versions.types.header import Header
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.redis import dispatch
 from kvnode.runtime.redis.isolation import watching
+from kvnode.runtime.redis.isolation.queued_keys import QueuedKeys
 from kvnode.runtime.redis.steps import write_all
 from kvnode.runtime.redis.table import Order
 from kvnode.runtime.redis.typed import sweeps
@@ -226,7 +227,7 @@ def _push_does_not_wait():
 @_rule("written keys unlocked", breaks="14-runs-isolated")
 def _locks_only_watched_keys():
     """A transaction locks the keys that it watches, but not the others that it writes."""
-    return [(watching, "written_keys", lambda *_: [])]
+    return [(QueuedKeys, "written", [])]
 
 
 @_rule("reads not repeated", breaks="14-runs-isolated")
