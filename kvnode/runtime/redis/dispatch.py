@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 from kvnode.core.latches.table import EXCLUSIVE, Modes, can_share
 from kvnode.core.messages import ErrorCode
 from kvnode.runtime.redis.latch_modes import modes_of_call
-from kvnode.runtime.redis.latching import release_latches, take_latches
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
@@ -41,6 +40,7 @@ from kvnode.runtime.redis.table import (
 )
 from kvnode.runtime.redis.values.access import require_all
 from kvnode.runtime.redis.values.headers import retire_if_empty
+from kvnode.runtime.redis.values.latching import release_latches, take_latches
 from kvnode.runtime.redis.watch import Watch
 
 WAVE_COMMANDS_MAX = 256

@@ -1,8 +1,8 @@
 """Decides which commands may use a key at the same time.
 
-The same latch modes order the commands of all connections (kvnode.runtime.redis.latching) and those
-of one pipeline (kvnode.runtime.redis.dispatch). Nodes compare names and modes, so their numbers
-must not change between releases.
+The same latch modes order the commands of all connections, and those of one pipeline
+(kvnode.runtime.redis.dispatch). Nodes compare names and modes, so their numbers must not change
+between releases.
 """
 
 from __future__ import annotations

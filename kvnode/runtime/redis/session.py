@@ -183,7 +183,7 @@ class Transaction:
 
 @dataclass(slots=True)
 class HeldLatches:
-    """The latches of a session's outermost wave (kvnode.runtime.redis.latching)."""
+    """The latches of a session's outermost wave (kvnode.runtime.redis.values.latching)."""
 
     holds: list[Hold] = field(default_factory=list)
     names: set[int] = field(default_factory=set)

@@ -12,7 +12,6 @@ from kvnode.runtime.redis.arguments import syntax_error
 from kvnode.runtime.redis.commands.databases import select
 from kvnode.runtime.redis.commands.key_copies import read_copy, write_copy
 from kvnode.runtime.redis.latch_modes import modes_of_keys
-from kvnode.runtime.redis.latching import widen_latches
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, Status
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, write_all
@@ -31,6 +30,7 @@ from kvnode.runtime.redis.table import (
 from kvnode.runtime.redis.typed.member_writes import STORED_MEMBERS_MAX
 from kvnode.runtime.redis.values.access import checked, distinct, require
 from kvnode.runtime.redis.values.headers import find_keys
+from kvnode.runtime.redis.values.latching import widen_latches
 from kvproto.typed_keys import KeyType
 
 TYPE_NAMES: Final = {

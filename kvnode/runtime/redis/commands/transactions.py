@@ -13,11 +13,11 @@ from kvnode.runtime.redis.dispatch import waves_of
 from kvnode.runtime.redis.isolation.locks import Locks
 from kvnode.runtime.redis.isolation.queued_keys import queued_keys
 from kvnode.runtime.redis.isolation.watching import run_watched, watch_keys
-from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import OK, CommandError, Encoded, Reply, encode
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import ALL_KEYS, READS, Allowed, Availability, command
+from kvnode.runtime.redis.values.latching import take_latches
 
 _TURN_S = 0.003
 """How long EXEC runs commands that need no waiting, before it lets other connections run."""

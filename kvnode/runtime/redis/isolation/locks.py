@@ -19,12 +19,12 @@ from typing import TypeVar
 
 from kvnode.core.users.rights import Role
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.redis.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import is_usable
+from kvnode.runtime.redis.values.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.values.leases import Lease, Name
 
 T = TypeVar("T")

@@ -15,12 +15,12 @@ from kvnode.runtime.redis.dispatch import find_command, is_permitted, run_alone
 from kvnode.runtime.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.runtime.redis.isolation.locks import Locks, require_allowed, run_locked
 from kvnode.runtime.redis.latch_modes import modes_of_keys
-from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import CommandError, Reply
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import NO_KEYS, Command
 from kvnode.runtime.redis.values.access import is_usable
+from kvnode.runtime.redis.values.latching import take_latches
 from kvnode.runtime.redis.values.leases import Name
 
 _KEYLESS_WRITES = frozenset({"FLUSHALL", "FLUSHDB", "PUBLISH", "SPUBLISH"})

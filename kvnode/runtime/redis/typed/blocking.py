@@ -19,11 +19,11 @@ from typing import TypeVar
 from kvnode.core.latches.requester import Wanted
 from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import real
-from kvnode.runtime.redis.latching import suspend_latches, take_latches
 from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.values.access import require
+from kvnode.runtime.redis.values.latching import suspend_latches, take_latches
 from kvnode.runtime.redis.waiters import Waiter, topic_of
 
 T = TypeVar("T")

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from kvnode.core.keys import StorageKey, decode_key, keyspace_of
-from kvnode.runtime.redis.latching import release_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Host, Session, node_session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.typed.sweeps import check, sweep
+from kvnode.runtime.redis.values.latching import release_latches
 
 log = logging.getLogger(__name__)
 

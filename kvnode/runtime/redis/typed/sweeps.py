@@ -20,7 +20,6 @@ from kvnode.core.versions.types.header import Header
 from kvnode.core.writes.put import Delete
 from kvnode.runtime.clients.requests import ScanResult, Write
 from kvnode.runtime.redis.latch_modes import modes_of_keys
-from kvnode.runtime.redis.latching import take_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import REQUESTS_PER_STEP, Steps, execute, sleep, write_all
@@ -32,6 +31,7 @@ from kvnode.runtime.redis.values.headers import (
     header_write,
     member_scan,
 )
+from kvnode.runtime.redis.values.latching import take_latches
 from kvproto.typed_keys import KeyType, MemberKey, type_of_member
 
 _NO_QUORUM = (Confidence.PROVISIONAL, Confidence.STAND_INS)

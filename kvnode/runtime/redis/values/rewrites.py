@@ -25,13 +25,13 @@ from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.arguments import integer_or_none
-from kvnode.runtime.redis.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, sleep
 from kvnode.runtime.redis.values import leases
 from kvnode.runtime.redis.values.access import require
 from kvnode.runtime.redis.values.headers import retire_if_empty
+from kvnode.runtime.redis.values.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.values.stored import Update, generation_of
 from kvproto.conditional import Action, Condition, ConditionalRequest, Verdict
 from kvproto.counter_writers import TOTAL_MAX

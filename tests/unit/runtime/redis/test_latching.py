@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from kvnode.core.latches.requester import PART_LATCHES_MAX
-from kvnode.runtime.redis import latching
 from kvnode.runtime.redis.dispatch import prepare
 from kvnode.runtime.redis.latch_modes import LATCHED_MEMBERS_MAX
 from kvnode.runtime.redis.session import node_session
+from kvnode.runtime.redis.values import latching
 from tests.unit.runtime.redis.builders import on_a_node
 
 MANY_MEMBERS = " ".join(map(str, range(LATCHED_MEMBERS_MAX + 1)))

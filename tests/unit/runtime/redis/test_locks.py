@@ -6,11 +6,11 @@ import pytest
 
 from kvnode.runtime.redis.isolation import locks
 from kvnode.runtime.redis.isolation.scripts import run_script
-from kvnode.runtime.redis.latching import release_latches
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.steps import wait
 from kvnode.runtime.redis.values import leases
+from kvnode.runtime.redis.values.latching import release_latches
 from kvnode.runtime.redis.values.leases import Name
 from tests.unit.runtime.redis.builders import on_a_node
 from tests.unit.runtime.redis.test_sandbox import until
