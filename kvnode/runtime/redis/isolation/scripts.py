@@ -8,9 +8,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from kvnode.core.users.rights import Role
+from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.dispatch import find_command, is_permitted, run_alone
 from kvnode.runtime.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.runtime.redis.isolation.locks import Locks, require_allowed, run_locked
@@ -20,7 +22,13 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import NO_KEYS, Command
 from kvnode.runtime.redis.values.access import is_usable
-from kvnode.runtime.redis.values.latching import take_latches
+from kvnode.runtime.redis.values.latching import (
+    contended,
+    longest_wait_ms,
+    request_latches,
+    suspend_latches,
+    take_latches,
+)
 from kvnode.runtime.redis.values.leases import Name
 
 _KEYLESS_WRITES = frozenset({"FLUSHALL", "FLUSHDB", "PUBLISH", "SPUBLISH"})
@@ -29,6 +37,12 @@ _KEYLESS_READS = frozenset(
 )
 _NOT_APPLIED = ("NOREPLICAS", "OOM", "TRYAGAIN")
 """The codes after which a client may repeat a command, because it has had no effect."""
+_RESTART_AFTER_MS = 50
+"""How long a script that has not written waits for an undeclared key, before it starts again."""
+
+
+class _KeyIsBusy(NeedsLocks):
+    """The script has had no effect, and must start again with the latches of all keys it used."""
 
 
 class Calls:
@@ -40,6 +54,7 @@ class Calls:
         self.session = replace(session, may_block=False, watch=None)
         """A copy, so that the script's SELECT does not outlast it."""
         self._is_read_only, self._locks, self._key = is_read_only, locks, key
+        self._may_restart = session.may_block  # A transaction around it may have written.
         self.has_written = False
         """Whether a write has begun that stays if the script is stopped."""
 
@@ -77,9 +92,14 @@ class Calls:
     def _latch(self, command: Command, keys: list[bytes]) -> Steps[None]:
         """Take the latches of keys that the script has not declared."""
         session = self.session
-        if is_permitted(session, command, keys):
-            modes = modes_of_keys(session.keyspace, keys, is_read_only=self._is_read_only)
-            yield from take_latches(session, {session.keyspace: modes})
+        if not is_permitted(session, command, keys):
+            return
+        modes = modes_of_keys(session.keyspace, keys, is_read_only=self._is_read_only)
+        wanted = {session.keyspace: modes}
+        if self.has_written or not self._may_restart:
+            yield from take_latches(session, wanted)
+        elif not (yield from request_latches(session, wanted, _RESTART_AFTER_MS)):
+            raise _KeyIsBusy
 
     def _check(self, arguments: list[bytes]) -> Command:
         try:
@@ -137,7 +157,13 @@ def run_script(
         require_allowed(session)
     if isinstance(session.locks, Locks):  # The EXEC around the script has locked its keys.
         return _raising((yield from locked(session.locks)))
-    return _raising((yield from run_locked(session, names, locked)))
+    deadline_us = now_us() + 1_000 * longest_wait_ms(session)
+    while True:
+        with suppress(_KeyIsBusy):
+            return _raising((yield from run_locked(session, names, locked)))
+        if now_us() >= deadline_us:
+            raise contended()
+        yield from take_latches(session, suspend_latches(session))
 
 
 def is_allowed_in_scripts(command: Command) -> bool:

@@ -13,15 +13,17 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from kvnode.core.latches.requester import Hold, Wanted
+from kvnode.core.latches.requester import Wanted
 from kvnode.core.latches.table import Modes
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.values.leases import lease_ms
 
-LATE_WAIT_MS = 1_000
-"""How long a script waits for the latch of an undeclared key, before it goes on without."""
+LATE_WAIT_MS = 2_000
+"""How long a script that has written waits for an undeclared key, before it assumes a deadlock and
+goes on without the latch.
+"""
 
 
 def take_latches(session: Session, wanted: Wanted) -> Steps[None]:
@@ -30,24 +32,35 @@ def take_latches(session: Session, wanted: Wanted) -> Steps[None]:
     Raises:
         CommandError: The session's first latches stayed busy for too long.
     """
-    host, held = session.host, session.latches
-    if is_late := bool(held.holds):
+    if session.latches.holds:
+        is_granted = yield from request_latches(session, wanted, LATE_WAIT_MS)
+        session.host.totals.skipped_latches += not is_granted
+    elif not (yield from request_latches(session, wanted, longest_wait_ms(session))):
+        release_latches(session)
+        raise contended()
+
+
+def request_latches(session: Session, wanted: Wanted, timeout_ms: int) -> Steps[bool]:
+    """Add latches to those of the session, and return whether they were granted in time."""
+    held = session.latches
+    if held.holds:
         wanted = {
             keyspace: {name: mode for name, mode in modes.items() if name not in held.names}
             for keyspace, modes in wanted.items()
         }
     if not any(wanted.values()):
-        return
-    hold = host.node.latches.acquire(wanted, overtakes=is_late)
-    if not hold.is_granted:
-        yield from _await_grant(hold, LATE_WAIT_MS if is_late else longest_wait_ms(session))
-    if not hold.is_granted:
-        if not is_late:
-            host.node.latches.release(hold)
-            raise contended()
-        host.totals.skipped_latches += 1
+        return True
+    hold = session.host.node.latches.acquire(wanted, overtakes=bool(held.holds))
     held.holds.append(hold)
     held.names.update(*wanted.values())
+    if not hold.is_granted:
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+        hold.on_granted = wake = partial(_resolve, woken)
+        timer = loop.call_later(timeout_ms / 1_000, wake)
+        yield woken
+        timer.cancel()
+    return hold.is_granted
 
 
 def release_latches(session: Session) -> None:
@@ -63,7 +76,10 @@ def suspend_latches(session: Session) -> Wanted:
 
     The command must be alone in the outermost wave, and must afterwards rely on no earlier read.
     """
-    wanted = session.latches.holds[0].wanted if session.latches.holds else {}
+    wanted: Wanted = {}
+    for hold in session.latches.holds:
+        for keyspace, modes in hold.wanted.items():
+            wanted.setdefault(keyspace, {}).update(modes)
     release_latches(session)
     return wanted
 
@@ -104,15 +120,6 @@ def contended() -> CommandError:
 
 def _suspend_if_alone(session: Session) -> Wanted:
     return suspend_latches(session) if session.may_block and session.latches.is_alone else {}
-
-
-def _await_grant(hold: Hold, timeout_ms: int) -> Steps[None]:
-    loop = asyncio.get_running_loop()
-    woken = loop.create_future()
-    hold.on_granted = wake = partial(_resolve, woken)
-    timer = loop.call_later(timeout_ms / 1_000, wake)
-    yield woken
-    timer.cancel()
 
 
 def _resolve(woken: asyncio.Future[None]) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.core.latches.requester import PART_LATCHES_MAX
 from kvnode.runtime.redis.dispatch import prepare
+from kvnode.runtime.redis.isolation import scripts
 from kvnode.runtime.redis.latch_modes import LATCHED_MEMBERS_MAX
 from kvnode.runtime.redis.session import node_session
 from kvnode.runtime.redis.values import latching
@@ -81,12 +82,29 @@ def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
     on_a_node(test)
 
 
-def test_script_goes_on_without_the_latch_of_a_busy_undeclared_key(monkeypatch):
+def test_scripts_that_compete_for_undeclared_keys_start_again_and_lose_no_update(monkeypatch):
+    monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
+    monkeypatch.setattr(scripts, "_RESTART_AFTER_MS", 1)
+    script = """
+        local count = (redis.call('get', ARGV[1]) or redis.call('get', ARGV[2]) or 0) + 1
+        redis.call('mset', 'a', count, 'b', count)
+        return count
+    """
+
+    async def test(site):
+        runs = [site.connect()("EVAL", script, 1, n, *("ab", "ba")[n % 2]) for n in range(12)]
+        assert sorted(await asyncio.gather(*runs)) == [*range(1, 13)]
+        assert site.node.latches.table.is_empty
+
+    on_a_node(test, script_workers=3, timeout_ms=60_000)
+
+
+def test_script_that_has_written_goes_on_without_the_latch_of_a_busy_undeclared_key(monkeypatch):
     monkeypatch.setattr(latching, "LATE_WAIT_MS", 1)
 
     async def test(site):
-        held, script = hold(site, "DEL k"), "redis.call('incr', 'k') return redis.call('incr', 'k')"
-        assert await site.connect()("EVAL", script, 1, "declared") == 2
+        held, script = hold(site, "DEL k"), "redis.call('incr', 'j') return redis.call('incr', 'k')"
+        assert await site.connect()("EVAL", script, 1, "declared") == 1
         assert site.redis.host.totals.skipped_latches == 1
         site.node.latches.release(held)
         assert site.node.latches.table.is_empty
@@ -97,7 +115,8 @@ def test_script_goes_on_without_the_latch_of_a_busy_undeclared_key(monkeypatch):
 def test_undeclared_key_is_granted_before_a_command_that_waits_for_the_script():
     async def test(site):
         held = hold(site, "DEL declared")
-        script = await start(site, ("EVAL", "return redis.call('incr', 'k')", 1, "declared"))
+        source = "redis.call('del', KEYS[1]) return redis.call('incr', 'k')"
+        script = await start(site, ("EVAL", source, 1, "declared"))
         reader = await start(site, "MGET declared k")
         site.node.latches.release(held)
         assert (await script, await reader) == ([1], [[None, b"1"]])
