@@ -207,7 +207,34 @@ def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> list
     if len(arguments) == 3:
         _require_size("a pattern", arguments[2], PATTERN_BYTES_MAX)
         channels = [*filter(Pattern(arguments[2]).matches, channels)]
-    return [channel for channel in channels if _may_read(user, channel)]
+    if user.may(Role.READ):
+        return list(channels)
+    visible = {
+        channel
+        for subscriber in session.host.sessions.values()
+        for channel in session.host.broker.names_of(subscriber, kind)
+        if _may_see(user, subscriber, channel)
+    }
+    return [channel for channel in channels if channel in visible]
+
+
+def _may_see(user: User, subscriber: Session, channel: bytes) -> bool:
+    """Return whether a user may read a channel in the keyspace that a subscription belongs to.
+
+    That is the subscriber's selected keyspace. Many subscribers never select one, so if the
+    subscriber may not read the channel there, the keyspaces in which it may do so count instead.
+    """
+    if channel in SENTINEL_CHANNELS:
+        return True
+    if (owner := subscriber.caller.principal.find()) is None:
+        return False
+    if owner.may(Role.READ, subscriber.keyspace, channel):
+        return user.may(Role.READ, subscriber.keyspace, channel)
+    return any(
+        user.may(Role.READ, right.keyspace, channel)
+        for right in owner.rights
+        if right.covers(Role.READ, right.keyspace, channel)
+    )
 
 
 def _count_subscribers(session: Session, kind: Kind, channels: list[bytes]) -> list[bytes | int]:

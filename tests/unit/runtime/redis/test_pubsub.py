@@ -184,6 +184,23 @@ def test_rights_are_checked_when_publishing_subscribing_and_listing():
     on_a_node(test)
 
 
+def test_a_user_is_not_shown_the_channels_of_other_keyspaces():
+    async def test(site):
+        users = user("shop", Right(Role.READ, "default")) | user("bank", Right(Role.READ, "db1"))
+        shop, bank = connect_as(site, users, "shop"), connect_as(site, users, "bank")
+        for subscribe, listing in (("SUBSCRIBE", "CHANNELS"), ("SSUBSCRIBE", "SHARDCHANNELS")):
+            await site.connect().pipeline("SELECT 1", (subscribe, "loans"))
+            await connect_as(site, users, "bank")(subscribe, "unselected")
+            await connect_as(site, users, "shop")(subscribe, "orders")
+            for database in (0, 1):
+                commands = ("SELECT", database), ("PUBSUB", listing)
+                assert await shop.pipeline(*commands) == [b"OK", [b"orders"]]
+                assert await bank.pipeline(*commands) == [b"OK", [b"loans", b"unselected"]]
+            assert len(await site.connect()("PUBSUB", listing)) == 3
+
+    on_a_node(test)
+
+
 def test_delivery_needs_the_current_right_in_the_publishers_keyspace():
     async def test(site):
         users = user("shop", Right(Role.READ, "default", b"r:"))
