@@ -22,6 +22,7 @@ from operator import countOf
 from kvnode.core.messages import ClientOps, DigestResult, Instant, Result, SessionId
 from kvnode.core.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.settings import Limits
+from kvnode.runtime.clients.large_keys import LargeKeys
 
 _BULK_WAITING_EACH = 64
 """The queue length for writes of large values (bulk writes), per such write that may run at
@@ -71,6 +72,7 @@ class AdmissionGate:
             target_ms=target_ms,
         )
         self._bulk_bytes = limits.bulk_bytes
+        self._large_keys = LargeKeys(limits.bulk_bytes)
         self._target_wait_us = 1_000 * target_ms
         """How long queued large writes give way to small operations before more may run, in
         microseconds.
@@ -108,7 +110,7 @@ class AdmissionGate:
             size: The size of their frame in bytes.
         """
         now = self._now_us()
-        if size > self._bulk_bytes:
+        if size > self._bulk_bytes or self._large_keys:
             ops = self._enter_bulk(share, ops, now)
         if ops.gets or ops.puts:
             self._small_at = now
@@ -132,6 +134,7 @@ class AdmissionGate:
 
     def on_answered(self, session: SessionId, results: Sequence[Result]) -> None:
         """Release the slots of completed operations, and start queued operations in their place."""
+        self._large_keys.on_answered(session, results)
         # Digest reads bypass admission control, so they hold no slot.
         count = len(results) - countOf(map(type, results), DigestResult)
         if self._running_bulk:
@@ -156,10 +159,10 @@ class AdmissionGate:
 
     def _enter_bulk(self, share: Hashable, ops: ClientOps, now: Instant) -> ClientOps:
         """Queue a request frame's writes of large values, and return its other operations."""
-        large = [put for put in ops.puts if len(put.operation.value) > self._bulk_bytes]
+        large = [put for put in ops.puts if self._large_keys.is_bulk(put)]
         if not large:
             return ops
-        small = [put for put in ops.puts if len(put.operation.value) <= self._bulk_bytes]
+        small = [put for put in ops.puts if not self._large_keys.is_bulk(put)]
         self._resize_bulk(now)
         self._apply_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)
@@ -167,6 +170,7 @@ class AdmissionGate:
     def _apply(self, decision: AdmissionDecision) -> None:
         self.waiting = self._small.waiting + self._bulk.waiting
         for ops in decision.run:
+            self._large_keys.on_started(ops)
             self._submit(ops)
         for session, failure in decision.refused:
             self._refuse(session, [failure])

@@ -15,7 +15,9 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.settings import Limits
+from kvnode.core.writes.conditional import Conditional
 from kvnode.runtime.clients.admission import AdmissionGate
+from kvproto.conditional import Action, ConditionalRequest
 from tests.unit.core.builders import NOW, at, get, put
 
 ME = SessionId(1)
@@ -85,6 +87,23 @@ def test_bulk_writes_queue_separately_and_do_not_delay_small_operations() -> Non
     assert bench.begun == [1, 4, 5, 6, 7, 2]
     bench.gets(8)
     assert bench.begun[-1] == 8, "nor did the large one's answer count as a small one's"
+
+
+def test_small_conditional_calls_are_bulk_writes_while_their_key_has_a_large_value() -> None:
+    bench, read = Bench(bulk_running=1), Conditional.of(ConditionalRequest(Action.READ))
+
+    def call(key: bytes, *ids: int) -> None:
+        puts = [put()._replace(id=i, key=key, operation=read, deadline_us=TIMELY) for i in ids]
+        bench.gate.enter(ME, ClientOps(ME, [], puts), size=100)
+
+    call(b"large", 1)
+    bench.gate.on_answered(ME, [PutResult(1, b"", (), 0, number=bytes(LARGE))])
+    call(b"large", 2, 3)
+    call(b"small", 4, 5)
+    assert bench.begun == [1, 2, 4, 5]
+    bench.put_done(2)  # The value has become small.
+    call(b"large", 6, 7)
+    assert bench.begun[4:] == [3, 6, 7]
 
 
 def test_bulk_writes_run_concurrently_without_small_operations() -> None:
