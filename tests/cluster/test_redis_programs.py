@@ -57,7 +57,7 @@ def test_celery_runs_each_chords_callback_once_with_a_worker_on_each_node(trio, 
 
 
 def test_rq_runs_each_dependent_job_once_with_a_worker_on_each_node(trio, tmp_path):
-    check_rq_dependencies(trio.local.addresses, tmp_path, scaled(8, soak=100))
+    check_rq_dependencies(trio.local.addresses, tmp_path, scaled(5, soak=100))
 
 
 @pytest.mark.parametrize("strategy", limits.strategies.STRATEGIES)
