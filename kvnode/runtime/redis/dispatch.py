@@ -286,6 +286,8 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
     except CommandError as error:
         stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
         _note_denial(session, command.name, error)
+        if session.watch is not None and isinstance(error, WrongType):
+            _note_watched(session, call, error)
         return error.with_traceback(None)
     except Exception as bug:  # noqa: BLE001 (passed on: it is logged as an alarm)
         session.host.on_bug(command.name, bug)
@@ -294,12 +296,15 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
         return CommandError(text, "UNCERTAIN", ErrorCode.INTERNAL)
     stats.note(command.name, began_ns + session.blocked_ns)
     if session.watch is not None:
-        is_read = command.roles == READS
-        session.watch.note(
-            session.keyspace, command.name, call.arguments, call.keys, reply, is_read=is_read
-        )
+        _note_watched(session, call, reply)
     result: Reply = reply
     return result
+
+
+def _note_watched(session: Session, call: Call, reply: Reply) -> None:
+    assert session.watch is not None and call.command is not None
+    name, is_read = call.command.name, call.command.roles == READS
+    session.watch.note(session.keyspace, name, call.arguments, call.keys, reply, is_read=is_read)
 
 
 def find_command(arguments: list[bytes]) -> Command:

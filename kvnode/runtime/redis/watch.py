@@ -63,7 +63,7 @@ class Watch:
         self, keyspace: str, name: str, arguments: list[bytes], keys: Sequence[bytes],
         reply: Reply, *, is_read: bool,
     ) -> None:  # fmt: skip
-        """Remember a command that has succeeded, if it has used a watched key."""
+        """Remember a command that has succeeded or met another type, if it used a watched key."""
         watched = [(keyspace, key) for key in keys if (keyspace, key) in self.states]
         if not watched or name in _WITHOUT_MEMBERS or self.is_full:
             return

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from kvnode.runtime.redis import watch
 from kvnode.runtime.redis.isolation import watching
 from tests.unit.runtime.redis.builders import on_a_node
@@ -147,3 +149,24 @@ def test_a_script_in_a_watched_transaction_uses_the_locks_of_that_transaction():
         assert await commit(redis, *scripts) == [1, 2]
 
     on_a_node(test, **PATIENT)
+
+
+@pytest.mark.parametrize(
+    ("before", "between", "after", "result"),
+    [
+        ("PING", "SADD k a", "DEL k", None),
+        ("SADD k a", "PING", "SADD k b", None),
+        ("SADD k a", "PING", "PING", [b"OK"]),
+    ],
+)
+def test_a_read_that_met_another_type_hides_no_change(before, between, after, result) -> None:
+    async def test(site) -> None:
+        client, other = site.connect(), site.connect()
+        await other(before)
+        await client("WATCH k")
+        await other(between)
+        assert (await client("GET k")).code == "WRONGTYPE"
+        await other(after)
+        assert (await client.pipeline("MULTI", "SET k 1", "EXEC"))[-1] == result
+
+    on_a_node(test)
