@@ -1,6 +1,6 @@
 -- The `bit` library: operations on 32-bit integers, with signed results.
 
-local floor, abs, min = math.floor, math.abs, math.min
+local floor, frexp, abs, min = math.floor, math.frexp, math.abs, math.min
 local format, sub, upper = string.format, string.sub, string.upper
 local error, select, tonumber, type = error, select, tonumber, type
 
@@ -9,7 +9,9 @@ local bit = {}
 local function unsigned(value)
   local number = tonumber(value)
   if not number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
-  number = ((number + 2 ^ 52 + 2 ^ 51) - (2 ^ 52 + 2 ^ 51)) % 2 ^ 32 -- Rounds to the nearest.
+  -- As in Redis, the result is the low 32 bits of this sum's mantissa. The addition rounds to the
+  -- nearest integer.
+  number = frexp(abs(number + (2 ^ 52 + 2 ^ 51))) * 2 ^ 53 % 2 ^ 32
   return number == number and number or 0
 end
 
@@ -62,8 +64,8 @@ function bit.bswap(x)
   return signed(result)
 end
 
-function bit.tohex(x, n)
-  local count = signed(unsigned(n or 8))
+function bit.tohex(x, ...)
+  local count = select("#", ...) == 0 and 8 or signed(unsigned((...)))
   local text = sub(format("%08x", unsigned(x)), 9 - min(abs(count), 8))
   return count < 0 and upper(text) or text
 end

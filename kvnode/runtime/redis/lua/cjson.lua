@@ -3,7 +3,7 @@
 
 local char, find, format, gsub = string.char, string.find, string.format, string.gsub
 local match, sub, concat, floor, huge = string.match, string.sub, table.concat, math.floor, math.huge
-local error, next, rawget, tonumber, type = error, next, rawget, tonumber, type
+local error, next, rawget, select, tonumber, type = error, next, rawget, select, tonumber, type
 
 local DEPTH_MAX = 1000
 local null = newproxy()
@@ -15,6 +15,13 @@ local UNESCAPED = {
 local ESCAPED = { ["\127"] = "\\u007f" }
 for code = 0, 31 do ESCAPED[char(code)] = format("\\u%04x", code) end
 for letter, character in next, UNESCAPED do ESCAPED[character] = "\\" .. letter end
+
+local function only_argument(name, ...)
+  if select("#", ...) ~= 1 then
+    error("bad argument #1 to '" .. name .. "' (expected 1 argument)", 3)
+  end
+  return ...
+end
 
 -- ---- encoding ---------------------------------------------------------------------------------
 
@@ -37,7 +44,7 @@ end
 local function array_length(value)
   local highest, count = 0, 0
   for key in next, value do
-    if type(key) ~= "number" or key < 1 or key ~= floor(key) then return 0 end
+    if type(key) ~= "number" or key < 1 or key >= 2 ^ 31 or key ~= floor(key) then return 0 end
     highest, count = key > highest and key or highest, count + 1
   end
   if highest > 10 and highest > 2 * count then refuse(value, "excessively sparse array") end
@@ -67,8 +74,8 @@ local function encode(value, depth)
   return "{" .. concat(items, ",") .. "}"
 end
 
-function cjson.encode(value)
-  return (encode(value, 1))
+function cjson.encode(...)
+  return (encode(only_argument("encode", ...), 1))
 end
 
 -- ---- decoding ---------------------------------------------------------------------------------
@@ -127,7 +134,7 @@ local function decode(text, start, depth)
   if mark == '"' then return decode_string(text, at + 1) end
   local closing = CLOSING[mark]
   if not closing then
-    local word = match(text, "^[%w.+-]*", at)
+    local word = match(text, "^[%w+-][%w.()+-]*", at) or ""
     local value = WORDS[word]
     if value == nil then value = tonumber(word) or expected("value", text, at) end
     return value, at + #word
@@ -157,11 +164,17 @@ local function decode(text, start, depth)
   return items, at + 1
 end
 
-function cjson.decode(text)
-  if type(text) == "number" then return text end
+function cjson.decode(...)
+  local text = only_argument("decode", ...)
+  if type(text) == "number" then text = text .. "" end
   if type(text) ~= "string" then
     error("bad argument #1 to 'decode' (string expected, got " .. type(text) .. ")", 2)
   end
+  local zero = find(text, "\0", 1, true) -- Redis reads the text as a C string.
+  if zero and zero <= 2 and #text >= 2 then
+    error("JSON parser does not support UTF-16 or UTF-32", 0)
+  end
+  if zero then text = sub(text, 1, zero - 1) end
   local value, stop = decode(text, 1, 1)
   local rest, at = peek(text, stop)
   if rest ~= "" then expected("the end", text, at) end

@@ -1,23 +1,38 @@
 -- Converts between RESP and Lua values, by the rules that Redis documents for scripts.
 
 local byte, find, format, gsub, sub = string.byte, string.find, string.format, string.gsub, string.sub
-local concat, floor, huge = table.concat, math.floor, math.huge
+local match, rep = string.match, string.rep
+local concat, abs, floor, huge = table.concat, math.abs, math.floor, math.huge
 local next, rawget, tonumber, type = next, rawget, tonumber, type
 
 local DEPTH_MAX = 100
 local resp = {}
 
--- Returns the shortest text from which the same number is read back.
+-- Returns the fewest digits that identify a positive number, and the exponent of the first digit.
+local function significant(number)
+  local text
+  for decimals = number < 2 ^ -1022 and 0 or 14, 16 do -- A subnormal number has less precision.
+    text = format("%." .. decimals .. "e", number)
+    if tonumber(text) == number then break end
+  end
+  local first, others, exponent = match(text, "^(%d)%.?(%d-)0*e(.*)")
+  return first .. others, tonumber(exponent)
+end
+
+-- Returns a number in the notation of Redis 7.2, as `float_text` in replies.py does.
 local function digits(number)
   if number ~= number then return "nan" end
-  if number == floor(number) and number > -2 ^ 63 and number < 2 ^ 63 then
-    return format("%.0f", number)
+  if number == floor(number) and abs(number) <= 2 ^ 62 then return format("%.0f", number) end
+  if number < 0 then return "-" .. digits(-number) end
+  if number == huge then return "inf" end
+  local text, exponent = significant(number)
+  local last = exponent + 1 - #text -- The exponent of the last digit.
+  if last > 7 or last <= -7 and abs(exponent) >= 4 then
+    return format("%s%s%se%+d", sub(text, 1, 1), #text > 1 and "." or "", sub(text, 2), exponent)
   end
-  for precision = 15, 16 do
-    local text = format("%." .. precision .. "g", number)
-    if tonumber(text) == number then return text end
-  end
-  return format("%.17g", number)
+  if last >= 0 then return text .. rep("0", last) end
+  if exponent < 0 then return "0." .. rep("0", -exponent - 1) .. text end
+  return sub(text, 1, exponent + 1) .. "." .. sub(text, exponent + 2)
 end
 
 local function bulk(text)
@@ -69,7 +84,7 @@ function resp.command(arguments, count)
   for index = 1, count do
     local argument = arguments[index]
     if type(argument) == "number" then
-      argument = digits(argument)
+      argument = argument == 0 and "0" or digits(argument) -- Commands refuse -0 as an integer.
     elseif type(argument) ~= "string" then
       return nil
     end

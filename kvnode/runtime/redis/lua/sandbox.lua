@@ -5,8 +5,9 @@
 -- - A script reaches only what `new_environment` lists. No Python object is among it, and nothing
 --   that loads code, inspects a function, or sets a finalizer.
 -- - Every table that a script can reach is created for its run, so runs share no state.
+-- - A script cannot catch a failed allocation, which it would mistake for a fault in its data.
 
-local load_bit, load_cjson, load_resp = ...
+local load_bit, load_cjson, load_random, load_resp = ...
 local resp = load_resp()
 local input, output, exit, getinfo = io.stdin, io.stdout, os.exit, debug.getinfo
 
@@ -132,6 +133,13 @@ local function unless_read_only(change)
   end
 end
 
+-- Passes on the results of a function that catches errors, unless it has caught the memory limit.
+-- Lua calls no error handler for that error, so a script cannot change its text.
+local function within_memory(is_done, ...)
+  if not is_done and ... == "not enough memory" then exit(OUT_OF_MEMORY) end
+  return is_done, ...
+end
+
 local function with_error_text(is_done, ...)
   local problem = ...
   if not is_done and type(problem) == "table" and type(rawget(problem, "err")) == "string" then
@@ -143,12 +151,33 @@ end
 local functions = {
   assert = assert, error = error, gcinfo = gcinfo, getmetatable = getmetatable, ipairs = ipairs,
   next = next, pairs = pairs, rawequal = rawequal, rawget = rawget, select = select,
-  tonumber = tonumber, tostring = tostring, type = type, xpcall = xpcall, _VERSION = _VERSION,
+  tonumber = tonumber, tostring = tostring, type = type, _VERSION = _VERSION,
   rawset = unless_read_only(rawset), setmetatable = unless_read_only(setmetatable),
 }
 
 function functions.pcall(...)
-  return with_error_text(pcall(...))
+  return with_error_text(within_memory(pcall(...)))
+end
+
+function functions.xpcall(...)
+  return within_memory(xpcall(...))
+end
+
+local resume = coroutine.resume
+
+function coroutine.resume(...)
+  return within_memory(resume(...))
+end
+
+local function results_of(is_done, ...)
+  if not is_done then error(..., 3) end
+  return ...
+end
+
+-- The library's own function would raise the memory limit again as an ordinary error.
+function coroutine.wrap(body)
+  local thread = coroutine.create(body)
+  return function(...) return results_of(coroutine.resume(thread, ...)) end
 end
 
 -- The library's own check of the range overflows.
@@ -178,6 +207,7 @@ setmetatable(functions, {
   end,
 })
 
+math.random, math.randomseed = load_random()
 string.dump = nil
 getmetatable("").__metatable = false
 
@@ -206,7 +236,7 @@ end
 local function compile(source)
   if source:byte(1) == 27 then return nil, "user_script:1: bytecode is not accepted" end
   collectgarbage("stop") -- The parser does not protect the chunk's name from the collector.
-  local script, problem = loadstring(source, "@user_script")
+  local script, problem = within_memory(loadstring(source, "@user_script"))
   collectgarbage("restart")
   return script, problem
 end
@@ -227,13 +257,12 @@ local function run(source, sha, client_version, seed, keys, arguments)
   math.randomseed(seed)
   setfenv(script, new_environment(keys, arguments))
   local line
-  local is_done, result = xpcall(script, function(raised)
+  local is_done, result = functions.xpcall(script, function(raised)
     line = current_line()
     if type(raised) ~= "table" then return "ERR " .. tostring(raised) end
     return type(rawget(raised, "err")) == "string" and raised.err or "ERR unknown error"
   end)
   if not is_done then
-    if result == "not enough memory" then exit(OUT_OF_MEMORY) end
     return "E", result .. " script: " .. sha .. (line and ", on @user_script:" .. line .. "." or "")
   end
   if type(result) == "table" and type(rawget(result, "err")) == "string" then

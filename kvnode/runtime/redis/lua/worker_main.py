@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 
-_LIBRARIES = ("bit", "cjson", "resp")
+_LIBRARIES = ("bit", "cjson", "random", "resp")
 _OUT_OF_MEMORY = 3
 """The exit status after an allocation has failed. sandbox.lua uses it too."""
 

@@ -142,6 +142,50 @@ def test_memory_and_depth_are_limited():
     on_a_node(test, script_bytes=4 << 20, **PATIENT)
 
 
+def test_a_script_cannot_catch_the_memory_limit():
+    functions = """
+        local function greedy() return string.rep('x', 7e7) end
+        local function delete() redis.call('del', 'k') end
+    """
+    attempts = (
+        "pcall(greedy)",
+        "xpcall(greedy, delete)",
+        "xpcall(error, greedy)",
+        "coroutine.resume(coroutine.create(greedy))",
+        "xpcall(coroutine.wrap(greedy), delete)",
+        "pcall(table.sort, {1, 2}, greedy)",
+        "pcall(cjson.decode, redis.call('get', 'k'))",
+    )
+
+    async def test(site):
+        redis = site.connect()
+        await redis("SET", "k", "[" + 100_000 * "[1]," + "1]")
+        for attempt in attempts:
+            reply = await redis("EVAL", f"{functions} {attempt} delete()", 0)
+            assert fails(reply, "ERR", "script_bytes"), attempt
+        assert await redis("EXISTS", "k") == 1
+        assert fails(await redis("SCRIPT", "LOAD", 60_000 * "f=function()end "), "script_bytes")
+
+    on_a_node(test, script_bytes=4 << 20, **PATIENT)
+
+
+def test_a_script_can_catch_its_own_errors():
+    cases = {
+        "return {xpcall(function() error('a', 0) end, string.upper)}": [None, b"A"],
+        "return {coroutine.resume(coroutine.create(function(x) error(x, 0) end), 'a')}": [
+            None, b"a",
+        ],
+        "local f = coroutine.wrap(function(x) error(coroutine.yield(x + 1), 0) end) "
+        "return {f(1), pcall(function() f('a') end)}": [2, None, b"user_script:1: a"],
+    }  # fmt: skip
+
+    async def test(site):
+        for script, reply in cases.items():
+            assert await site.connect()("EVAL", script, 0) == reply, script
+
+    on_a_node(test, **PATIENT)
+
+
 def test_a_pattern_that_can_crash_the_interpreter_fails_only_its_script():
     async def test(site):
         redis = site.connect()
