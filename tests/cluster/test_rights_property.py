@@ -550,9 +550,7 @@ class RedisUser:
         keyspace = self._rng.choice(KEYSPACES)
         with self.connect("root", keyspace) as root, self.connect("root", keyspace) as listener:
             root("CLIENT", "SETNAME", self._world.marker("root's connections", b""))
-            listener("SUBSCRIBE", channel := b"z:" + self._world.marker(keyspace, b"z:"))
-            if any(self._model.may("read", each, channel) for each in KEYSPACES):
-                listener("UNSUBSCRIBE")  # Channels belong to no keyspace, so the user may see it.
+            listener("SUBSCRIBE", b"z:" + self._world.marker(keyspace, b"z:"))
             for space in KEYSPACES:
                 with self.connect("user", space) as user:
                     for command in all_commands():
@@ -586,6 +584,11 @@ class RedisUser:
         count = 1 if command.keys.first == command.keys.last else 2
         chosen = [rng.choice(rng.choice((items, own or items))) for _ in range(count)]
         arguments = self._arguments(command, [each.key for each in chosen])
+        if "DB" in arguments:  # The destination of COPY is an item of that database.
+            space = arguments[arguments.index("DB") + 1] or "default"
+            there = [i for i in self._world.items if i.keyspace == space and not i.collection]
+            chosen[1] = rng.choice(there)
+            arguments[2] = chosen[1].key
         if rng.random() < 0.25:
             _, queued, replies = user.pipeline(["MULTI", arguments, "EXEC"])
             reply = replies[0] if queued == b"QUEUED" else queued
@@ -595,7 +598,8 @@ class RedisUser:
         self._check_reply(arguments, reply)
         story, code = (arguments, model.rights, reply), getattr(reply, "code", "")
         assert command.roles, f"{command.name} has keys but needs no right"
-        if not all(model.may(role, keyspace, i.key) for role in command.roles for i in chosen):
+        needs = zip(command.key_roles, chosen, strict=False)
+        if not all(model.may(role, i.keyspace, i.key) for roles, i in needs for role in roles):
             assert code == "NOPERM", story
         elif all(model.has_all_of(each) for each in KEYSPACES):
             assert code != "NOPERM", story
@@ -757,7 +761,8 @@ class TypedUser:
         leaks = self._world.leaks(self._model, shown)
         assert not [each for each in leaks if each not in b" ".join(keys)], story
         assert b"765432" not in shown or any(may("read", key=key) for key in keys), story
-        if not all(may(role, key=key) for role in command.roles for key in keys):
+        needs = [(role, key) for at, key in enumerate(keys) for role in command.key_roles[at > 0]]
+        if not all(may(role, key=key) for role, key in needs):
             assert code == "NOPERM", story
         elif self._model.has_all_of(keyspace):
             assert code != "NOPERM", story

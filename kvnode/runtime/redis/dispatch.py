@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import accumulate
 from time import monotonic_ns
 from types import GeneratorType
@@ -25,6 +26,7 @@ from kvnode.runtime.redis.latch_modes import modes_of_call
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
+from kvnode.runtime.redis.rights import keyspace_after, note_denial, require_rights, selected_keys
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.spans import with_span
 from kvnode.runtime.redis.stats import UNKNOWN, outcome_of
@@ -38,7 +40,6 @@ from kvnode.runtime.redis.table import (
     Command,
     Order,
 )
-from kvnode.runtime.redis.values.access import require_all
 from kvnode.runtime.redis.values.headers import retire_if_empty
 from kvnode.runtime.redis.values.latching import release_latches, take_latches
 from kvnode.runtime.redis.watch import Watch
@@ -58,7 +59,6 @@ WAVE_ARGUMENTS_PER_KEY = 16
 A pipeline of such commands would otherwise have more requests in flight than a node queues.
 """
 _NAME_BYTES_MAX = 32
-_DENIALS = ("NOAUTH", "NOPERM", "WRONGPASS")
 _RUN_ALONE = (Order.ALONE, Order.POP)
 _QUEUED = Status("QUEUED")
 
@@ -221,17 +221,15 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
     try:
         command = find_command(arguments)
         name = session.last_command = command.name
-        keys = command.keys.of(arguments)
-        if session.login is not None and Allowed.BEFORE_AUTH not in command.allowed:
-            require_rights(session, command, keys)
+        if transaction is not None and Allowed.IN_MULTI not in command.allowed:
+            _queue(session, transaction, command, arguments)
+            return Call(None, arguments, reply=_QUEUED)
+        require_rights(session, command, arguments)
         if session.is_subscribed and session.protocol == 2:
             _require_allowed_while_subscribed(command)
-        if transaction is not None and Allowed.IN_MULTI not in command.allowed:
-            _queue(transaction, arguments, session.host.limits.client_bytes)
-            return Call(None, arguments, reply=_QUEUED)
     except CommandError as error:
         session.host.stats.note(name, monotonic_ns(), outcome_of(error))
-        _note_denial(session, session.last_command, error)
+        note_denial(session, session.last_command, error)
         if transaction is not None:
             transaction.has_error = True
         if arguments[0][:_NAME_BYTES_MAX].upper() == b"EXEC":
@@ -240,6 +238,7 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
             return Call(None, arguments, reply=CommandError(why, "EXECABORT"))
         return Call(None, arguments, reply=error.with_traceback(None))
     order = command.order if isinstance(command.order, Order) else command.order(arguments)
+    keys = selected_keys(session, command, arguments)
     latches = modes_of_call(session, command, order, arguments, keys)
     return Call(command, arguments, order, keys, latches)
 
@@ -285,7 +284,7 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
                 reply = yield from reply
     except CommandError as error:
         stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
-        _note_denial(session, command.name, error)
+        note_denial(session, command.name, error)
         if session.watch is not None and isinstance(error, WrongType):
             _note_watched(session, call, error)
         return error.with_traceback(None)
@@ -342,35 +341,17 @@ def _require_allowed_while_subscribed(command: Command) -> None:
         )
 
 
-def _note_denial(session: Session, name: str, error: CommandError) -> None:
-    if session.login is not None and error.code in _DENIALS:
-        session.login.note_denial(session.caller, name)
-
-
-def require_rights(session: Session, command: Command, keys: Sequence[bytes]) -> None:
-    """Check the rights for all keys first, so that a command is never denied halfway."""
-    if session.login is not None and not session.is_authenticated:
-        raise session.login.required()
-    try:
-        require_all(session, command.roles, keys)
-    except CommandError as error:
-        if error.code == "NOAUTH":  # The user has been removed.
-            session.client.close()
-        raise
-
-
-def is_permitted(session: Session, command: Command, keys: Sequence[bytes]) -> bool:
-    """Return whether `require_rights` passes. A command that will be denied gets no latches."""
-    try:
-        require_rights(session, command, keys)
-    except CommandError:
-        return False
-    return True
-
-
-def _queue(transaction: Transaction, arguments: list[bytes], max_bytes: int) -> None:
+def _queue(
+    session: Session, transaction: Transaction, command: Command, arguments: list[bytes]
+) -> None:
+    """Check a command in the keyspace in which it will run, and add it to the transaction."""
+    if transaction.keyspace != session.keyspace:
+        session = replace(session, keyspace=transaction.keyspace)
+    require_rights(session, command, arguments, in_advance=True)
+    max_bytes = session.host.limits.client_bytes
     size = sum(map(len, arguments)) + ARGUMENT_COST * len(arguments)
     if transaction.size + size > max_bytes:
         raise CommandError(f"the commands of a transaction must be at most {max_bytes:,} bytes")
     transaction.size += size
     transaction.commands.append(arguments)
+    transaction.keyspace = keyspace_after(session, command, arguments)

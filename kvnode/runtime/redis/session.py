@@ -174,6 +174,8 @@ class FollowUp(NamedTuple):
 class Transaction:
     """The commands that a connection has queued since MULTI."""
 
+    keyspace: str
+    """The keyspace that will be selected after these commands."""
     commands: list[list[bytes]] = field(default_factory=list)
     size: int = 0
     """The memory that the commands hold, in bytes."""

@@ -111,9 +111,22 @@ TWO_KEYS: Final = Keys(1, 2, 1)
 ALL_KEYS: Final = Keys(1, -1, 1)
 KEYS_AND_VALUES: Final = Keys(1, -1, 2)
 
+Roles = tuple[Role, ...]
+
+
+class KeyRoles(NamedTuple):
+    """The roles that the caller needs for a command's first key, and for each of its other keys."""
+
+    first: Roles
+    others: Roles
+
+
 READS: Final = (Role.READ,)
 WRITES: Final = (Role.WRITE,)
 READS_AND_WRITES: Final = (Role.WRITE, Role.READ)
+STORES: Final = KeyRoles(WRITES, READS)
+COPIES: Final = KeyRoles(READS, WRITES)
+MOVES: Final = KeyRoles(READS_AND_WRITES, WRITES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,8 +139,15 @@ class Command:
     arity: int
     """The number of arguments, including the name. A negative number is a minimum."""
     keys: Keys
-    roles: tuple[Role, ...]
-    """The roles that the caller needs for each of the keys."""
+    key_roles: KeyRoles
+    roles: Roles
+    """The roles that the caller always needs for at least one key."""
+    reads_if: Callable[[list[bytes]], bool] | None
+    """Returns whether the options of a write need the read role too. It must not raise."""
+    database: Callable[[list[bytes]], bytes | None] | None
+    """Returns the argument that names a database, in which any keys after the first one are."""
+    check: Callable[[Session, list[bytes]], None] | None
+    """Raises `Denied` if the caller lacks a right that concerns no key. It has no other effect."""
     order: Order | Callable[[list[bytes]], Order]
     """A function of the arguments, if options change the order."""
     members: slice | Callable[[list[bytes]], list[bytes]] | None
@@ -142,6 +162,12 @@ class Command:
         """The name of the module or package that defines the command, such as "strings"."""
         return self.handler.__module__.rpartition(".commands.")[2].partition(".")[0]
 
+    def roles_with(self, arguments: list[bytes]) -> KeyRoles:
+        """Return the roles that the caller needs with the options among these arguments."""
+        if self.reads_if is not None and self.reads_if(arguments):
+            return KeyRoles(READS_AND_WRITES, READS_AND_WRITES)
+        return self.key_roles
+
 
 COMMANDS: Final[dict[bytes, Command]] = {}
 """The commands without subcommands, by name."""
@@ -154,7 +180,10 @@ def command(
     arity: int,
     *,
     keys: Keys = NO_KEYS,
-    roles: tuple[Role, ...] = (),
+    roles: Roles | KeyRoles = (),
+    reads_if: Callable[[list[bytes]], bool] | None = None,
+    database: Callable[[list[bytes]], bytes | None] | None = None,
+    check: Callable[[Session, list[bytes]], None] | None = None,
     order: Order | Callable[[list[bytes]], Order] = Order.ALONE,
     members: slice | Callable[[list[bytes]], list[bytes]] | None = None,
     allowed: Allowed = Allowed.NORMALLY,
@@ -162,13 +191,16 @@ def command(
     differences: str = "",
 ) -> Callable[[HandlerT], HandlerT]:
     """Return a decorator that adds a function to the table. `Command` describes the arguments."""
+    key_roles = roles if isinstance(roles, KeyRoles) else KeyRoles(roles, roles)
+    any_roles = tuple(dict.fromkeys(key_roles.first + key_roles.others))
 
     def add(handler: HandlerT) -> HandlerT:
         first, _, second = name.encode().partition(b" ")
         table = SUBCOMMANDS.setdefault(first, {}) if second else COMMANDS
         assert (second or first) not in table, f"{name} is defined twice"
         table[second or first] = Command(
-            name=name, handler=handler, arity=arity, keys=keys, roles=roles, order=order,
+            name=name, handler=handler, arity=arity, keys=keys, roles=any_roles, order=order,
+            key_roles=key_roles, reads_if=reads_if, database=database, check=check,
             members=members, allowed=allowed, availability=availability, differences=differences,
         )  # fmt: skip
         return handler

@@ -12,11 +12,11 @@ from time import monotonic
 
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.users.rights import Role
-from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.arguments import integer, syntax_error
 from kvnode.runtime.redis.broker import Kind
 from kvnode.runtime.redis.logins import DEFAULT_USER
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, Text, shown
+from kvnode.runtime.redis.rights import Denied
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.table import command
 
@@ -94,9 +94,18 @@ def client_list(session: Session, arguments: list[bytes]) -> Reply:
     return Text("".join(map(_describe, sessions)))
 
 
+def _require_own_user(session: Session, arguments: list[bytes]) -> None:
+    """Deny any other name, because only an administrator may learn which users exist."""
+    if not (user := session.user()).may(Role.ADMIN):
+        for option, value in zip(arguments[2::2], arguments[3::2], strict=False):
+            if option.upper() == b"USER" and shown(value) != user_name(session):
+                raise Denied(user, "close the connections of other users")
+
+
 @command(
     "CLIENT KILL",
     -3,
+    check=_require_own_user,
     differences=_OWN_ONLY.format("closes") + " Commands that have begun are answered first, "
     "unless they are blocked.",
 )
@@ -223,12 +232,9 @@ def _filter(session: Session, option: bytes, value: bytes) -> _Filter:
 
 
 def _of_user(session: Session, name: str) -> _Filter:
-    if name != user_name(session):
-        # The right is checked first, because only an administrator may learn which users exist.
-        if not (user := session.user()).may(Role.ADMIN):
-            raise CommandError(denial(user, "close the connections of other users"), "NOPERM")
-        if session.login is None or session.host.node.topology.user(name) is None:
-            raise CommandError(f"No such user '{name}'")
+    exists = session.login is not None and session.host.node.topology.user(name) is not None
+    if name != user_name(session) and not exists:
+        raise CommandError(f"No such user '{name}'")
     return lambda each: user_name(each) == name
 
 

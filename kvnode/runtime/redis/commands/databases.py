@@ -6,10 +6,10 @@ from typing import Final
 
 from kvnode.core.users.rights import Role
 from kvnode.runtime.access.audit import note
-from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.arguments import NOT_AN_INTEGER, syntax_error
 from kvnode.runtime.redis.keyspaces import DATABASES, keyspace_name
 from kvnode.runtime.redis.replies import OK, CommandError, Reply, shown
+from kvnode.runtime.redis.rights import FlushDenied, require_database
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, wait
 from kvnode.runtime.redis.table import Availability, command
@@ -25,6 +25,7 @@ _FLUSH_DIFFERENCES: Final = (
 @command(
     "SELECT",
     2,
+    database=lambda arguments: arguments[1],
     differences="Database 0 is the keyspace `default`, and 1 to 15 are `db1` to `db15`. The first "
     "SELECT of one of those creates it, which needs a majority of the cluster's nodes and, with "
     "users, an administrator. The name of any keyspace can be given instead of a number.",
@@ -38,7 +39,13 @@ def select(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return OK
 
 
-@command("FLUSHDB", -1, availability=Availability.MEMBERS, differences=_FLUSH_DIFFERENCES)
+@command(
+    "FLUSHDB",
+    -1,
+    check=lambda session, _: _require_admin(session, (session.keyspace,)),
+    availability=Availability.MEMBERS,
+    differences=_FLUSH_DIFFERENCES,
+)
 def flushdb(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Delete all keys and collections of the selected keyspace."""
     _check_mode(arguments)
@@ -49,6 +56,7 @@ def flushdb(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "FLUSHALL",
     -1,
+    check=lambda session, _: _require_admin(session, DATABASES),
     availability=Availability.MEMBERS,
     differences="Keyspaces without a database number are not flushed, even if one is selected. "
     + _FLUSH_DIFFERENCES,
@@ -73,9 +81,7 @@ async def _find_or_create(session: Session, name: str, argument: bytes) -> None:
             note("change", str(error), request)
             raise
     elif not await keyspaces.exists(name):
-        if name in DATABASES:
-            action = f"create keyspace {name}, which does not exist yet"
-            raise CommandError(denial(user, action), "NOPERM")
+        require_database(session, name)
         raise CommandError(f"{NOT_AN_INTEGER}, and no keyspace is named '{shown(argument)}'")
 
 
@@ -84,17 +90,20 @@ def _check_mode(arguments: list[bytes]) -> None:
         raise syntax_error()
 
 
+def _existing(session: Session, names: tuple[str, ...]) -> list[str]:
+    return [name for name in names if session.host.node.topology.keyspace(name)] or [names[0]]
+
+
+def _require_admin(session: Session, names: tuple[str, ...]) -> None:
+    for name in _existing(session, names):
+        if not (user := session.user()).may(Role.ADMIN, name):
+            raise FlushDenied(user, name)
+
+
 async def _flush(session: Session, names: tuple[str, ...]) -> None:
-    """Flush those of these keyspaces that exist, if the user administers them all."""
-    user, node = session.user(), session.host.node
-
-    def existing() -> list[str]:
-        return [name for name in names if node.topology.keyspace(name)] or [names[0]]
-
-    for name in existing():
-        if not user.may(Role.ADMIN, name):
-            note("flush", "denied", kv_pb2.KeyspaceSettings(name=name))
-            raise CommandError(denial(user, f"administer keyspace {name}"), "NOPERM")
+    """Flush those of these keyspaces that exist."""
+    _require_admin(session, names)  # A right may have been revoked during the previous wave.
+    user = session.user()
     # The change may meet keyspaces that this node does not know yet.
     permitted = tuple(name for name in names if user.may(Role.ADMIN, name))
     outcome = "interrupted"
@@ -104,6 +113,6 @@ async def _flush(session: Session, names: tuple[str, ...]) -> None:
         outcome = str(error)
         raise
     finally:
-        for name in existing():
+        for name in _existing(session, names):
             if name in permitted:
                 note("flush", outcome, kv_pb2.KeyspaceSettings(name=name))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from kvnode.core.users.rights import Role
 from kvnode.core.writes.put import Delete
 from kvnode.core.writes.touch import NO_SUCH_KEY, TYPED_KEY, Touch
 from kvnode.runtime.clients.requests import Write
@@ -23,7 +22,7 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.values import times
-from kvnode.runtime.redis.values.access import checked, require
+from kvnode.runtime.redis.values.access import checked
 from kvnode.runtime.redis.values.headers import find_keys, retire_if_empty
 from kvproto.expiry import NEVER, stored_expiry
 
@@ -32,8 +31,8 @@ _AS_EXPIRE = "The differences of EXPIRE apply."
 
 def _sets_ttl(name: str, differences: str) -> Callable[[Handler], Handler]:
     return command(
-        name, -3, keys=ONE_KEY, roles=WRITES, order=Order.WRITE,
-        availability=Availability.READ_AND_WRITE, differences=differences,
+        name, -3, keys=ONE_KEY, roles=WRITES, reads_if=lambda arguments: len(arguments) > 3,
+        order=Order.WRITE, availability=Availability.READ_AND_WRITE, differences=differences,
     )  # fmt: skip
 
 
@@ -120,8 +119,6 @@ def _set_expiry(session: Session, arguments: list[bytes], unit: times.Unit) -> S
     key, options = checked(arguments[1]), _parse_options(arguments[3:])
     now_ms = session.host.wall_ms()
     expires_ms = times.expiry(arguments[0], arguments[2], unit, now_ms, least=INT64_MIN)
-    if options:
-        require(session, Role.READ, key)
     if options or expires_ms <= now_ms:
         old = (yield from find_keys(session, [key])).get(key)
         if old is None or not _allows(options, stored_expiry(old.expires_ms), expires_ms):

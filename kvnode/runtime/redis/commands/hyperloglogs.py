@@ -23,6 +23,7 @@ from kvnode.runtime.redis.table import (
     READS_AND_WRITES,
     WRITES,
     Availability,
+    KeyRoles,
     Order,
     command,
 )
@@ -72,9 +73,8 @@ def pfcount(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "PFMERGE", -2, keys=ALL_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    "PFMERGE", -2, keys=ALL_KEYS, roles=KeyRoles(READS_AND_WRITES, READS), order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="All keys need both rights.",
 )  # fmt: skip
 def pfmerge(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Add the elements of other HyperLogLogs to one."""

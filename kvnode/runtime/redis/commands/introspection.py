@@ -12,6 +12,7 @@ from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import syntax_error
 from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Members, Reply, Status
+from kvnode.runtime.redis.rights import key_uses
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.table import (
     COMMANDS,
@@ -20,6 +21,7 @@ from kvnode.runtime.redis.table import (
     Allowed,
     Availability,
     Command,
+    Roles,
     all_commands,
     command,
 )
@@ -103,14 +105,13 @@ def get_keys(_: Session, arguments: list[bytes]) -> Reply:
 @command(
     "COMMAND GETKEYSANDFLAGS",
     -3,
-    differences="The flags describe the rights that the command needs for all its keys, whatever "
-    "its options are.",
+    differences="The flags describe the rights that the command needs for each key.",
 )
-def get_keys_and_flags(_: Session, arguments: list[bytes]) -> Reply:
+def get_keys_and_flags(session: Session, arguments: list[bytes]) -> Reply:
     """Return the keys among a command's arguments, and how it uses them."""
     found = _with_keys(arguments[2:])
-    flags = _key_flags(found)
-    return [[key, flags] for key in found.keys.of(arguments[2:])]
+    uses = key_uses(session, found, arguments[2:])
+    return [[key, _key_flags(found, use.roles)] for use in uses for key in use.keys]
 
 
 @command("ACL HELP", 2)
@@ -215,18 +216,18 @@ def _statuses(words: Iterable[str]) -> Members:
     return Members(map(Status, words))
 
 
-def _key_flags(each: Command) -> Members:
+def _key_flags(each: Command, roles: Roles) -> Members:
     if _group(_name(each)) == "pubsub":
         return _statuses(["not_key"])
-    if Role.WRITE not in each.roles:
+    if Role.WRITE not in roles:
         return _statuses(["RO", "access"])
-    return _statuses(["RW", "access", "update"] if Role.READ in each.roles else ["RW", "update"])
+    return _statuses(["RW", "access", "update"] if Role.READ in roles else ["RW", "update"])
 
 
 def _key_specification(each: Command) -> dict[str, Any]:
     first, last, step, _ = each.keys
     return {
-        "flags": _key_flags(each),
+        "flags": _key_flags(each, each.roles),
         "begin_search": {"type": "index", "spec": {"index": first}},
         "find_keys": {
             "type": "range",

@@ -22,6 +22,7 @@ from kvnode.runtime.redis.typed.member_writes import (
     replace_key,
     write_members,
 )
+from kvnode.runtime.redis.values.access import for_writer
 from kvnode.runtime.redis.values.headers import find_keys, header_read
 from kvnode.runtime.redis.values.rewrites import write_if
 from kvnode.runtime.redis.values.stored import content, store
@@ -76,7 +77,8 @@ def write_copy(session: Session, key: bytes, copy: Copy, *, replaces: bool) -> S
         # The parts of a large value belong to one key, so a copy needs its own.
         update = yield from store(session, key, copy.value, requested_expiry(copy.expires_ms))
         if not replaces:
-            return (yield from write_if(session, key, Condition.ABSENT, update))
+            creation = write_if(session, key, Condition.ABSENT, update)
+            return (yield from for_writer(session, [key], creation))
         yield from execute(update.as_write(session.keyspace, key))
         return True
     if not replaces and (yield from find_keys(session, [key])):

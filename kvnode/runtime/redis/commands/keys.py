@@ -17,9 +17,10 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, write_all
 from kvnode.runtime.redis.table import (
     ALL_KEYS,
+    COPIES,
+    MOVES,
     ONE_KEY,
     READS,
-    READS_AND_WRITES,
     TWO_KEYS,
     WRITES,
     Availability,
@@ -28,7 +29,7 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.typed.member_writes import STORED_MEMBERS_MAX
-from kvnode.runtime.redis.values.access import checked, distinct, require
+from kvnode.runtime.redis.values.access import checked, distinct
 from kvnode.runtime.redis.values.headers import find_keys
 from kvnode.runtime.redis.values.latching import widen_latches
 from kvproto.typed_keys import KeyType
@@ -89,9 +90,9 @@ def type_(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "RENAME", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    "RENAME", 3, keys=TWO_KEYS, roles=MOVES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
-    differences="After an UNCERTAIN error both keys may exist."
+    differences="After an UNCERTAIN error both keys may exist. "
     + _COPIES_MEMBERS,
 )  # fmt: skip
 def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -101,7 +102,7 @@ def rename(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "RENAMENX", 3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
+    "RENAMENX", 3, keys=TWO_KEYS, roles=MOVES, availability=Availability.MAJORITY,
     differences="If the source is a string, only one command can create the destination. For the "
     "other types, a read checks the destination. Otherwise the differences of RENAME apply.",
 )  # fmt: skip
@@ -110,26 +111,38 @@ def renamenx(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from _move(session, arguments[1], arguments[2], replaces=False))
 
 
-@command(
-    "COPY", -3, keys=TWO_KEYS, roles=READS_AND_WRITES, availability=Availability.MAJORITY,
-    differences="With REPLACE, the write is a plain one and needs no majority. Both keys need "
-    "both rights. DB takes what SELECT takes."
-    + _COPIES_MEMBERS,
-)  # fmt: skip
-def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
-    """Copy a key's value and TTL to another key."""
-    source, target, replaces = checked(arguments[1]), checked(arguments[2]), False
-    words, database = iter(arguments[3:]), None
+def _copy_options(arguments: list[bytes]) -> tuple[bool, bytes | None]:
+    """Return whether COPY replaces its destination, and the argument of its option DB."""
+    words, replaces, database = iter(arguments[3:]), False, None
     for word in words:
         if word.upper() == b"REPLACE":
             replaces = True
         elif word.upper() != b"DB" or (database := next(words, None)) is None:
             raise syntax_error()
+    return replaces, database
+
+
+def _database_of_copy(arguments: list[bytes]) -> bytes | None:
+    try:
+        return _copy_options(arguments)[1]
+    except CommandError:
+        return None
+
+
+@command(
+    "COPY", -3, keys=TWO_KEYS, roles=COPIES, database=_database_of_copy,
+    availability=Availability.MAJORITY,
+    differences="With REPLACE, the write is a plain one and needs no majority. "
+    "DB takes what SELECT takes. "
+    + _COPIES_MEMBERS,
+)  # fmt: skip
+def copy(session: Session, arguments: list[bytes]) -> Steps[Reply]:
+    """Copy a key's value and TTL to another key."""
+    source, target = checked(arguments[1]), checked(arguments[2])
+    replaces, database = _copy_options(arguments)
     destination = replace(session)
     if database is not None:
         yield from select(destination, [b"SELECT", database])
-        for role in READS_AND_WRITES:
-            require(destination, role, target)
     if destination.keyspace != session.keyspace:
         modes = modes_of_keys(destination.keyspace, [target], is_read_only=False)
         yield from widen_latches(session, destination.keyspace, modes)

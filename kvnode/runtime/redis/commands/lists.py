@@ -13,6 +13,7 @@ from kvnode.runtime.redis.replies import NULL_ARRAY, OK, CommandError, Reply
 from kvnode.runtime.redis.session import Session, node_session
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import (
+    MOVES,
     ONE_KEY,
     READS,
     READS_AND_WRITES,
@@ -315,25 +316,25 @@ def _keys_end_and_count(arguments: list[bytes]) -> tuple[list[bytes], bytes, int
 # ---- moving ----------------------------------------------------------------------------------
 
 
-@_taking("LMOVE", 5, keys=TWO_KEYS, differences=_MOVE)
+@_taking("LMOVE", 5, keys=TWO_KEYS, roles=MOVES, differences=_MOVE)
 def lmove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Move an item from one end of a list to one end of another, and return it."""
     return _move(session, arguments[1], arguments[2], _end(arguments[3]), _end(arguments[4]))
 
 
-@_taking("RPOPLPUSH", 3, keys=TWO_KEYS, differences="As LMOVE.")
+@_taking("RPOPLPUSH", 3, keys=TWO_KEYS, roles=MOVES, differences="As LMOVE.")
 def rpoplpush(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Move the last item of a list to the beginning of another, and return it."""
     return _move(session, arguments[1], arguments[2], _RIGHT, _LEFT)
 
 
-@_taking("BLMOVE", 6, keys=TWO_KEYS, differences=f"{_FAIRNESS} {_MOVE}")
+@_taking("BLMOVE", 6, keys=TWO_KEYS, roles=MOVES, differences=f"{_FAIRNESS} {_MOVE}")
 def blmove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Move an item as LMOVE does, or wait for one."""
     return _await_move(session, arguments, _end(arguments[3]), _end(arguments[4]))
 
 
-@_taking("BRPOPLPUSH", 4, keys=TWO_KEYS, differences="As BLMOVE.")
+@_taking("BRPOPLPUSH", 4, keys=TWO_KEYS, roles=MOVES, differences="As BLMOVE.")
 def brpoplpush(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Move an item as RPOPLPUSH does, or wait for one."""
     return _await_move(session, arguments, _RIGHT, _LEFT)

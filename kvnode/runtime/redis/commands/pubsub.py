@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Final
 
 from kvnode.core.users.rights import Role, User
-from kvnode.runtime.access.principals import denial
 from kvnode.runtime.peers.publications import Publication
 from kvnode.runtime.redis.broker import (
     CHANNEL_BYTES_MAX,
@@ -23,6 +22,7 @@ from kvnode.runtime.redis.broker import (
 from kvnode.runtime.redis.dispatch import wrong_arity
 from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, shown
+from kvnode.runtime.redis.rights import Denied
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import Allowed, Availability, command
@@ -52,9 +52,22 @@ _PUBLISHING = (
 _THIS_NODE = "The reply covers only the subscribers on this node, as in Redis Cluster."
 
 
+def _require_writable(session: Session, arguments: list[bytes]) -> None:
+    if not (user := session.user()).may(Role.WRITE, session.keyspace, arguments[1]):
+        raise Denied(user, f"publish on this channel in keyspace {session.keyspace}")
+
+
+def _require_readable(session: Session, arguments: list[bytes]) -> None:
+    user, first = session.user(), 2 if arguments[0].upper() == b"PUBSUB" else 1
+    for channel in arguments[first:]:
+        if not _may_read(user, channel):
+            raise Denied(user, f"read the channel '{shown(channel)}'")
+
+
 @command(
     "PUBLISH",
     3,
+    check=_require_writable,
     availability=Availability.REACHABLE,
     differences=f"{_PUBLISHING} Sentinel's channels, such as `+switch-master`, are refused. A "
     "RESP 3 client that has subscribed to the channel gets its own message before the reply.",
@@ -66,7 +79,13 @@ def publish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return (yield from _publish(session, arguments[1], arguments[2], is_sharded=False))
 
 
-@command("SPUBLISH", 3, availability=Availability.REACHABLE, differences=_PUBLISHING)
+@command(
+    "SPUBLISH",
+    3,
+    check=_require_writable,
+    availability=Availability.REACHABLE,
+    differences=_PUBLISHING,
+)
 def spublish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Send a message to the subscribers of a shard channel, on all nodes."""
     return (yield from _publish(session, arguments[1], arguments[2], is_sharded=True))
@@ -75,6 +94,7 @@ def spublish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "SUBSCRIBE",
     -2,
+    check=_require_readable,
     allowed=_CHANGES_SUBSCRIPTIONS,
     availability=Availability.REACHABLE,
     differences=_SUBSCRIBING,
@@ -99,6 +119,7 @@ def psubscribe(session: Session, arguments: list[bytes]) -> Reply:
 @command(
     "SSUBSCRIBE",
     -2,
+    check=_require_readable,
     allowed=_CHANGES_SUBSCRIPTIONS,
     availability=Availability.REACHABLE,
     differences=f"{_SUBSCRIBING} Every node serves every shard channel.",
@@ -138,13 +159,13 @@ def pubsub_shardchannels(session: Session, arguments: list[bytes]) -> Reply:
     return _list_channels(session, Kind.SHARD_CHANNEL, arguments)
 
 
-@command("PUBSUB NUMSUB", -2, differences=_THIS_NODE)
+@command("PUBSUB NUMSUB", -2, check=_require_readable, differences=_THIS_NODE)
 def pubsub_numsub(session: Session, arguments: list[bytes]) -> Reply:
     """Count the subscribers of channels."""
     return _count_subscribers(session, Kind.CHANNEL, arguments[2:])
 
 
-@command("PUBSUB SHARDNUMSUB", -2, differences=_THIS_NODE)
+@command("PUBSUB SHARDNUMSUB", -2, check=_require_readable, differences=_THIS_NODE)
 def pubsub_shardnumsub(session: Session, arguments: list[bytes]) -> Reply:
     """Count the subscribers of shard channels."""
     return _count_subscribers(session, Kind.SHARD_CHANNEL, arguments[2:])
@@ -159,9 +180,6 @@ def pubsub_numpat(session: Session, _: list[bytes]) -> Reply:
 def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bool) -> Steps[int]:
     _require_size("a channel name", channel, CHANNEL_BYTES_MAX)
     _require_size("a message", message, MESSAGE_BYTES_MAX)
-    if not (user := _user(session)).may(Role.WRITE, session.keyspace, channel):
-        action = f"publish on this channel in keyspace {session.keyspace}"
-        raise CommandError(denial(user, action), "NOPERM")
     publication = Publication(session.keyspace, channel, message, is_sharded)
     return (yield from session.host.relay.publish(publication))
 
@@ -169,11 +187,9 @@ def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bo
 def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
     _refuse_in_transaction(session)
     if kind is Kind.PATTERN:
-        _user(session)
         _require_size("a pattern", max(names, key=len), PATTERN_BYTES_MAX)
     else:
         _require_size("a channel name", max(names, key=len), CHANNEL_BYTES_MAX)
-        _require_readable(session, names)
     broker = session.host.broker
     broker.require_capacity(session, kind, names)
     confirmations = Several()
@@ -203,7 +219,7 @@ def _confirmation(session: Session, kind: Kind, verb: bytes, name: bytes | None)
 def _list_channels(session: Session, kind: Kind, arguments: list[bytes]) -> list[bytes]:
     if len(arguments) > 3:
         raise wrong_arity(f"PUBSUB {arguments[1].decode()}")
-    user, channels = _user(session), session.host.broker.names(kind)
+    user, channels = session.user(), session.host.broker.names(kind)
     if len(arguments) == 3:
         _require_size("a pattern", arguments[2], PATTERN_BYTES_MAX)
         channels = [*filter(Pattern(arguments[2]).matches, channels)]
@@ -238,7 +254,6 @@ def _may_see(user: User, subscriber: Session, channel: bytes) -> bool:
 
 
 def _count_subscribers(session: Session, kind: Kind, channels: list[bytes]) -> list[bytes | int]:
-    _require_readable(session, channels)
     count = session.host.broker.count
     return [each for channel in channels for each in (channel, count(kind, channel))]
 
@@ -253,19 +268,6 @@ def _refuse_in_transaction(session: Session) -> None:
 def _require_size(what: str, argument: bytes, limit: int) -> None:
     if len(argument) > limit:
         raise CommandError(f"{what} can have at most {limit:,} bytes, not {len(argument):,}")
-
-
-def _user(session: Session) -> User:
-    if (user := session.caller.principal.find()) is None:
-        raise CommandError("the user was removed after this connection was opened", "NOAUTH")
-    return user
-
-
-def _require_readable(session: Session, channels: list[bytes]) -> None:
-    user = _user(session)
-    for channel in channels:
-        if not _may_read(user, channel):
-            raise CommandError(denial(user, f"read the channel '{shown(channel)}'"), "NOPERM")
 
 
 def _may_read(user: User, channel: bytes) -> bool:

@@ -20,7 +20,6 @@ from typing import Final
 from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.messages import Failure
 from kvnode.core.users.rights import Role
-from kvnode.runtime.access.principals import denial
 from kvnode.runtime.clients.requests import Request, ScanRequest, ScanResult
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.redis.commands.keys import TYPE_NAMES
@@ -33,6 +32,7 @@ from kvnode.runtime.redis.cursors import (
 )
 from kvnode.runtime.redis.patterns import literal_prefix
 from kvnode.runtime.redis.replies import CommandError, Reply
+from kvnode.runtime.redis.rights import Denied
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import AsNode, Steps, error_of
 from kvnode.runtime.redis.table import Availability, command
@@ -111,9 +111,15 @@ class _Listing:
         return None if keyspace is None else keyspace.generation
 
 
+def _require_some_keys(session: Session, _: list[bytes]) -> None:
+    if not (user := session.user()).may_somewhere(Role.READ, session.keyspace):
+        raise Denied(user, f"read keyspace {session.keyspace}")
+
+
 @command(
     "SCAN",
     -2,
+    check=_require_some_keys,
     availability=_ALL_PARTITIONS,
     differences=f"{_SCOPE} Any node can continue a cursor, and no key is returned twice. A COUNT "
     f"above {PAGE_KEYS:,} has no further effect. {_PATTERNS}",
@@ -133,6 +139,7 @@ def scan(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "KEYS",
     2,
+    check=_require_some_keys,
     availability=_ALL_PARTITIONS,
     differences=f"{_SCOPE} It fails if more than {KEYS_MAX:,} keys or {KEYS_BYTES_MAX >> 20} MiB "
     "match. The result is no snapshot, and other commands run meanwhile. " + _PATTERNS,
@@ -156,6 +163,7 @@ def keys(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 @command(
     "DBSIZE",
     1,
+    check=_require_some_keys,
     availability=_ALL_PARTITIONS,
     differences=f"It counts with a scan, so its time grows with the number of keys. {_SCOPE}",
 )
@@ -167,7 +175,7 @@ def dbsize(session: Session, _: list[bytes]) -> Steps[Reply]:
     return 0 if listing.was_flushed else total
 
 
-@command("RANDOMKEY", 1, availability=_ALL_PARTITIONS, differences=_SCOPE)
+@command("RANDOMKEY", 1, check=_require_some_keys, availability=_ALL_PARTITIONS, differences=_SCOPE)
 def randomkey(session: Session, _: list[bytes]) -> Steps[Reply]:
     """Return a random key, or null if there is none."""
     sample: list[tuple[int, bytes]] = []
@@ -203,15 +211,9 @@ def _scan_page(
 
 
 def _readable_prefixes(session: Session, prefix: bytes) -> tuple[bytes, ...]:
-    """Return the prefixes of those keys that begin with `prefix` and that the user may read.
-
-    Raises:
-        CommandError: The user may read nothing in the keyspace.
-    """
+    """Return the prefixes of those keys that begin with `prefix` and that the user may read."""
     user, keyspace = session.user(), session.keyspace
     if user.may(Role.READ, keyspace, prefix):
         return (prefix,)
-    if not user.may_somewhere(Role.READ, keyspace):
-        raise CommandError(denial(user, f"read keyspace {keyspace}"), "NOPERM")
     granted = [each.prefix for each in user.rights if each.covers(Role.READ, keyspace, each.prefix)]
     return tuple(each for each in granted if each.startswith(prefix))

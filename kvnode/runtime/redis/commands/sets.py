@@ -12,9 +12,11 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, error_of
 from kvnode.runtime.redis.table import (
     ALL_KEYS,
+    MOVES,
     ONE_KEY,
     READS,
     READS_AND_WRITES,
+    STORES,
     TWO_KEYS,
     WRITES,
     Availability,
@@ -93,7 +95,7 @@ def srem(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "SMOVE", 4, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    "SMOVE", 4, keys=TWO_KEYS, roles=MOVES, order=Order.WRITE,
     availability=Availability.MERGE,
 )  # fmt: skip
 def smove(session: Session, arguments: list[bytes]) -> Steps[Reply]:
@@ -239,7 +241,7 @@ def _combines(name: str) -> Callable[[Handler], Handler]:
 
 def _stores(name: str) -> Callable[[Handler], Handler]:
     return command(
-        name, -3, keys=ALL_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+        name, -3, keys=ALL_KEYS, roles=STORES, order=Order.WRITE,
         availability=Availability.READ_AND_WRITE, differences=STORE_DIFFERENCES,
     )  # fmt: skip
 

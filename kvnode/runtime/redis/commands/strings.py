@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
-from kvnode.core.users.rights import Role
 from kvnode.core.writes.put import Delete, Put
 from kvnode.core.writes.touch import Touch
 from kvnode.runtime.clients.requests import Read, Write
@@ -27,7 +26,7 @@ from kvnode.runtime.redis.table import (
     command,
 )
 from kvnode.runtime.redis.typed import sketches
-from kvnode.runtime.redis.values.access import checked, distinct, require
+from kvnode.runtime.redis.values.access import checked, distinct
 from kvnode.runtime.redis.values.headers import header_read
 from kvnode.runtime.redis.values.rewrites import Target, holds, rewrite, write_if
 from kvnode.runtime.redis.values.stored import (
@@ -156,13 +155,19 @@ def getex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 # ---- setting ---------------------------------------------------------------------------------
 
 
+def _is_conditional(arguments: list[bytes]) -> bool:
+    """Return whether SET has an option other than a new TTL."""
+    return any(word.upper() not in UNITS for word in arguments[3::2])
+
+
 def _order_of_set(arguments: list[bytes]) -> Order:
     is_plain = len(arguments) == 3 or (len(arguments) == 5 and arguments[3].upper() in UNITS)
     return Order.PUT if is_plain else Order.ALONE
 
 
 @command(
-    "SET", -3, keys=ONE_KEY, roles=WRITES, order=_order_of_set, availability=Availability.WRITE,
+    "SET", -3, keys=ONE_KEY, roles=WRITES, reads_if=_is_conditional, order=_order_of_set,
+    availability=Availability.WRITE,
     differences="With NX, XX, GET or KEEPTTL it is a conditional write, which needs a majority of "
     "the key's replicas, and the right to read as well; on a counter it then works as GETSET does. "
     "Without a TTL option, the key gets its keyspace's default TTL, if there is one. A key must "
@@ -259,7 +264,7 @@ def _put_with_ttl(session: Session, arguments: list[bytes], unit: Unit) -> Steps
 def _set_conditionally(
     session: Session, key: bytes, value: bytes, options: _Options, expires_ms: int
 ) -> Steps[Reply]:
-    require(session, Role.READ, checked(key))
+    checked(key)
     if 0 < expires_ms <= session.host.wall_ms():
         update = Update(None)
     else:

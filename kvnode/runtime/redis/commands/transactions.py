@@ -30,7 +30,7 @@ def multi(session: Session, _: list[bytes]) -> Reply:
     """Queue the following commands until EXEC."""
     if session.transaction is not None:
         raise CommandError("MULTI calls can not be nested")
-    session.transaction = Transaction()
+    session.transaction = Transaction(session.keyspace)
     return OK
 
 

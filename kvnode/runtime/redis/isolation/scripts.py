@@ -13,11 +13,12 @@ from dataclasses import replace
 
 from kvnode.core.users.rights import Role
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.redis.dispatch import find_command, is_permitted, run_alone
+from kvnode.runtime.redis.dispatch import find_command, run_alone
 from kvnode.runtime.redis.isolation.buffer import NeedsLocks, fits, run_atomically
 from kvnode.runtime.redis.isolation.locks import Locks, require_allowed, run_locked
 from kvnode.runtime.redis.latch_modes import modes_of_keys
 from kvnode.runtime.redis.replies import CommandError, Reply
+from kvnode.runtime.redis.rights import is_permitted, selected_keys
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
 from kvnode.runtime.redis.table import NO_KEYS, Command
@@ -71,10 +72,12 @@ class Calls:
             command = self._check(arguments)
         except CommandError as error:
             return error
+        if not is_permitted(self.session, command, arguments):
+            return (yield from run_alone(self.session, arguments))  # It logs the denial.
         if self._locks is None and not fits(self._key, command, command.keys.of(arguments)):
             raise NeedsLocks
         if self._locks is not None:
-            yield from self._latch(command, command.keys.of(arguments))
+            yield from self._latch(command, arguments)
             yield from self._locks.keep()
             if _is_write(command):
                 self.has_written = True
@@ -82,18 +85,17 @@ class Calls:
         return (yield from run_alone(self.session, arguments))
 
     def has_rights(self, arguments: list[bytes]) -> Reply:
-        """Return whether the caller has the rights for a command's keys, or an error."""
+        """Return whether the caller has the rights for a command, or an error."""
         try:
             command = find_command(arguments)
         except CommandError:
             return CommandError("Invalid command passed to redis.acl_check_cmd()")
-        return is_permitted(self.session, command, command.keys.of(arguments))
+        return is_permitted(self.session, command, arguments, in_advance=True)
 
-    def _latch(self, command: Command, keys: list[bytes]) -> Steps[None]:
+    def _latch(self, command: Command, arguments: list[bytes]) -> Steps[None]:
         """Take the latches of keys that the script has not declared."""
         session = self.session
-        if not is_permitted(session, command, keys):
-            return
+        keys = selected_keys(session, command, arguments)
         modes = modes_of_keys(session.keyspace, keys, is_read_only=self._is_read_only)
         wanted = {session.keyspace: modes}
         if self.has_written or not self._may_restart:

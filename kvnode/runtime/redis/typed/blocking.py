@@ -20,9 +20,9 @@ from kvnode.core.latches.requester import Wanted
 from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import real
 from kvnode.runtime.redis.replies import CommandError, WrongType
+from kvnode.runtime.redis.rights import require_role
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps
-from kvnode.runtime.redis.values.access import require
 from kvnode.runtime.redis.values.latching import suspend_latches, take_latches
 from kvnode.runtime.redis.waiters import Waiter, topic_of
 
@@ -179,4 +179,4 @@ class _Wait:
         for key in self._keys:
             for role in (Role.READ, Role.WRITE):
                 if before.may(role, session.keyspace, key):
-                    require(session, role, key)
+                    require_role(session.user(), role, session.keyspace, key)

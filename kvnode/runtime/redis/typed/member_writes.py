@@ -25,9 +25,7 @@ R = TypeVar("R")
 STORED_MEMBERS_MAX = 10_000
 """The most members that a command such as SUNIONSTORE stores."""
 
-STORE_DIFFERENCES: Final = (
-    f"The result can have at most {STORED_MEMBERS_MAX:,} members. All keys need both rights."
-)
+STORE_DIFFERENCES: Final = f"The result can have at most {STORED_MEMBERS_MAX:,} members."
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from typing import TypeVar
 
 from kvnode.core.constants import KEY_BYTES_MAX
 from kvnode.core.users.rights import Role
-from kvnode.runtime.access.principals import denial
 from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, as_node
@@ -37,30 +36,6 @@ def is_usable(key: bytes) -> bool:
 def distinct(keys: Iterable[bytes]) -> list[bytes]:
     """Check keys as `checked` does, and return them in their order without repetitions."""
     return [checked(key) for key in dict.fromkeys(keys)]
-
-
-def require(session: Session, role: Role, key: bytes) -> None:
-    """Check a right that a command needs only with some of its options.
-
-    Raises:
-        CommandError: The caller lacks the role for the key.
-    """
-    if session.host.gate is not None:
-        require_all(session, (role,), (key,))
-
-
-def require_all(session: Session, roles: Sequence[Role], keys: Sequence[bytes]) -> None:
-    """Check that the caller exists, and has each of the roles for each of the keys.
-
-    Raises:
-        CommandError: The caller has been removed, or lacks a right.
-    """
-    user = session.user()
-    for role in roles:
-        for key in keys:
-            if not user.may(role, session.keyspace, key):
-                action = f"{role} this data in keyspace {session.keyspace}"
-                raise CommandError(denial(user, action), "NOPERM")
 
 
 def for_writer(session: Session, keys: Sequence[bytes], reads: Steps[T]) -> Steps[T]:

@@ -20,7 +20,6 @@ from typing import NamedTuple
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.messages import Failure
 from kvnode.core.ring.topology import Keyspace, Resolve
-from kvnode.core.users.rights import Role
 from kvnode.core.writes.increment import Increment
 from kvnode.runtime.clients.requests import ConditionalCall, Decision, WriteResult
 from kvnode.runtime.clock import now_us
@@ -29,7 +28,6 @@ from kvnode.runtime.redis.replies import CommandError
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, execute, sleep
 from kvnode.runtime.redis.values import leases
-from kvnode.runtime.redis.values.access import require
 from kvnode.runtime.redis.values.headers import retire_if_empty
 from kvnode.runtime.redis.values.latching import contended, longest_wait_ms, without_latches
 from kvnode.runtime.redis.values.stored import Update, generation_of
@@ -122,7 +120,6 @@ def rewrite_record(
     session: Session, target: Target, plan: RecordPlan, on_won: OnWon | None = None
 ) -> Steps[bool]:
     """Do what `rewrite` does, with a plan that also sees the key's version and expiry."""
-    require(session, Role.READ, target.key)
     deadline_us = now_us() + 1_000 * longest_wait_ms(session)
     seen, backoff_s = None, _FIRST_BACKOFF_S
     while now_us() < deadline_us:

@@ -16,7 +16,7 @@ from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import (
     READS,
-    READS_AND_WRITES,
+    STORES,
     Availability,
     Order,
     command,
@@ -52,7 +52,7 @@ _reading = partial(
     command, keys=counted_keys(1), roles=READS, order=Order.READ, availability=Availability.READ
 )
 _storing = partial(
-    command, keys=counted_keys(2, with_first=True), roles=READS_AND_WRITES, order=Order.WRITE,
+    command, keys=counted_keys(2, with_first=True), roles=STORES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE,
 )  # fmt: skip
 

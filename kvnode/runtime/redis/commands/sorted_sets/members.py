@@ -56,6 +56,7 @@ def _order_of_zadd(arguments: list[bytes]) -> Order:
 
 @command(
     "ZADD", -4, keys=ONE_KEY, roles=WRITES, order=_order_of_zadd, members=slice(3, None, 2),
+    reads_if=lambda arguments: not _CONDITIONS.isdisjoint(_options_of(arguments)),
     availability=Availability.MERGE,
     differences="With NX, XX, GT, LT or INCR, each member takes one conditional write, which "
     "needs a majority of the key's replicas and both rights. A score of -0 is stored as 0, and "

@@ -22,6 +22,7 @@ from kvnode.runtime.redis.table import (
     ONE_KEY,
     READS,
     READS_AND_WRITES,
+    STORES,
     TWO_KEYS,
     Availability,
     Order,
@@ -108,7 +109,7 @@ def zrevrangebylex(session: Session, arguments: list[bytes]) -> Steps[Reply]:
 
 
 @command(
-    "ZRANGESTORE", -5, keys=TWO_KEYS, roles=READS_AND_WRITES, order=Order.WRITE,
+    "ZRANGESTORE", -5, keys=TWO_KEYS, roles=STORES, order=Order.WRITE,
     availability=Availability.READ_AND_WRITE, differences=STORE_DIFFERENCES,
 )  # fmt: skip
 def zrangestore(session: Session, arguments: list[bytes]) -> Steps[Reply]:
