@@ -25,6 +25,7 @@ from bench import (
     failover,
     growth,
     isolation,
+    overload,
     own,
     page,
     profiler,
@@ -235,8 +236,21 @@ def isolation_cost(arguments: argparse.Namespace) -> int:
     rows = isolation.measure(
         arguments.baseline, seconds=arguments.seconds, rounds=arguments.rounds, parent=arguments.dir
     )
+    return _show_rows("isolation", arguments, rows)
+
+
+def under_overload(arguments: argparse.Namespace) -> int:
+    """Print the outcomes of puts on throttled nodes, for each number of writers."""
+    rows = overload.measure(
+        arguments.run_ms, arguments.writers, clients=arguments.clients, seconds=arguments.seconds,
+        parent=arguments.dir,
+    )  # fmt: skip
+    return _show_rows("overload", arguments, rows)
+
+
+def _show_rows(kind: str, arguments: argparse.Namespace, rows: list[dict[str, Any]]) -> int:
     print(report.aligned([[*rows[0]], *([*map(str, row.values())] for row in rows)]))
-    _keep(arguments.json, {"kind": "isolation", "machine": _machine(arguments.dir), "rows": rows})
+    _keep(arguments.json, {"kind": kind, "machine": _machine(arguments.dir), "rows": rows})
     return 0
 
 
@@ -299,6 +313,7 @@ _DOES = {
     "single": single_operations,
     "cas": compare_and_set,
     "isolation": isolation_cost,
+    "overload": under_overload,
     "resp": redis_protocol,
     "types": typed_keys,
     "page": draw,

@@ -100,6 +100,14 @@ def _add_isolation(parser: argparse.ArgumentParser) -> None:
     _add_resp(parser)
 
 
+def _add_overload(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--run-ms", type=_duration, default=10.0, help="of every 100 ms")
+    parser.add_argument("--writers", type=_positive, nargs="+", default=[200, 4_000], metavar="N")
+    parser.add_argument("--clients", type=_positive, default=1, metavar="N")
+    parser.add_argument("--seconds", type=_duration, default=15.0, help="duration of each run")
+    _add_folder(parser)
+
+
 def _add_types(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--members",
@@ -343,6 +351,7 @@ _COMMANDS: Mapping[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] =
     "single": ("measure each kind of operation with one request in flight", _add_single),
     "cas": ("measure compare-and-set on one key, with one caller and with many", _add_cas),
     "isolation": ("measure what isolation costs Redis commands", _add_isolation),
+    "overload": ("measure puts on nodes with a CPU quota", _add_overload),
     "resp": ("measure redis-benchmark on kvnode, beside kvclient and Redis", _add_resp),
     "types": ("measure large sorted sets, typed writes and HyperLogLogs", _add_types),
     "page": ("generate a Markdown page with plots from result files", _add_page),
