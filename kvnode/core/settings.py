@@ -97,8 +97,8 @@ class Limits:
         unit="operations",
         low=1,
         high=1 << 20,
-        doc="Number of client operations that a node processes at once; the others wait in a "
-        "queue. A higher value gives larger batches and higher latency. Throughput does "
+        doc="The most client operations that a node processes at once; the others wait in a queue. "
+        "A node runs fewer if so many would take longer than waiting_target_ms. Throughput does "
         "not improve beyond about 1,000.",
     )
     operations_waiting: int = _limit(

@@ -75,8 +75,12 @@ class Watchdog:
             self._timer.cancel()
 
     def check(self) -> None:
-        """Report a pause that the timer has not noticed yet. Cheap enough to call per frame."""
-        if self._now() - self._last > self._away_s + PERIOD_S:
+        """Report a pause that the timer has not noticed yet. Cheap enough to call per frame.
+
+        A process under a CPU quota can need seconds for one pass of its loop. These calls show that
+        it has been running meanwhile.
+        """
+        if self._now() - self._last > PERIOD_S:
             self.beat()
 
     def beat(self) -> None:

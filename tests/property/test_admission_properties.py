@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from kvnode.core.messages import ClientGet, ClientOps, Instant, SessionId
 from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
+from kvproto.concurrency import INITIAL_LIMIT
 from tests.unit.core.builders import at, get
 
 SHARES = 4
@@ -94,7 +95,7 @@ def test_every_operation_starts_or_is_refused_once_and_the_limits_hold(
 
 
 @pytest.mark.slow
-@given(st.integers(1, 40), st.lists(st.integers(1, 200), min_size=2, max_size=SHARES))
+@given(st.integers(1, INITIAL_LIMIT), st.lists(st.integers(1, 200), min_size=2, max_size=SHARES))
 def test_no_client_waits_for_more_than_one_quantum_of_each_other_client(
     running: int, lengths: list[int]
 ) -> None:

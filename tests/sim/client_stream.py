@@ -152,7 +152,7 @@ class Stream:
                 self._is_due = True
                 self._cluster.later(math.ceil(wait_s * _SECOND_US) + 1, self._write)
                 return
-            if operations := self.connection.take():
+            if operations := self.connection.take(now):
                 for operation in operations:
                     # otherwise the engine started it itself
                     if isinstance(call := operation.waiter, Call):

@@ -46,6 +46,10 @@ TOGETHER = 128
 be split into single gets if it spans two messages or if one get needs special handling, and larger
 groups would make such splits more expensive.
 """
+SHED_GAP_S = 0.1
+"""The interval at which held-back operations are checked."""
+_MARGIN = 4.0
+"""A held-back operation needs this multiple of the node's latency left before its deadline."""
 
 
 class Attempts:
@@ -136,7 +140,7 @@ class Attempts:
         took_s = now - first.sent_at
         self.hedging.samples.append(took_s)
         if first.connection is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
-            first.connection.note_answer(took_s)
+            first.connection.note_answer(took_s, now)
 
     def next_due(self) -> float:
         """Return the time at which `begin_due` must next be called."""
@@ -194,6 +198,7 @@ class Attempts:
         )
         if refusal.code is Code.OVERLOADED:
             self.hedging.suspend(now)
+            connection.limit.on_refused(now)
             self._postpone(operation, refusal, now)
         elif refusal.is_quorum_unreachable and not may_stay:
             self._router.avoid(operation.partition, connection, now)
@@ -217,6 +222,28 @@ class Attempts:
         self._metrics.retries += 1
         self._begin_later(operation, pause_s, now)
         return None
+
+    def shed(self, connection: NodeConnection, now: float) -> list[tuple[Operation, KVError]]:
+        """Return the held-back operations that a response would reach too late, with their errors.
+
+        Sending them would waste the node's work, and make the outcome of a write uncertain.
+        """
+        latency_s, failed = connection.limit.latency_s, []
+        text = (
+            f"node overloaded: {len(connection.outbox):,} operations of this client wait for "
+            f"{connection.node}, which takes {1_000 * latency_s:,.0f} ms to respond"
+        )
+        refusal = Refusal(Code.OVERLOADED, text, retry_after_ms=int(1_000 * latency_s))
+        for operation in connection.outbox:
+            left_s = operation.deadline - now
+            if left_s > _MARGIN * min(latency_s, now - operation.began) + SHED_GAP_S:
+                continue
+            if operation.connection is connection and not is_in_doubt(operation):
+                deadline = operation.deadline
+                self._postpone(operation, refusal, now)
+                if operation.deadline == deadline and now - operation.sent_at > SHED_GAP_S:
+                    failed.append((operation, overloaded(operation, refusal)))
+        return failed
 
     def _credit_budgets(self) -> None:
         count, self.uncredited = self.uncredited, 0

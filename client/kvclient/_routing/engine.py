@@ -28,7 +28,7 @@ from typing import cast
 from kvclient._base.clock import HybridClock
 from kvclient._base.ttl import ExpiresAt
 from kvclient._base.waiters import BatchWaiter
-from kvclient._routing.attempts import Attempts
+from kvclient._routing.attempts import SHED_GAP_S, Attempts
 from kvclient._routing.conditional import FORGOTTEN, ConditionalOperation, NextStep
 from kvclient._routing.failure_detector import FailureDetector
 from kvclient._routing.increments import IncrementQueue
@@ -100,6 +100,7 @@ class Engine:
         self._alarm_at = math.inf
         self._sweep_at = math.inf
         self._poll_at = math.inf
+        self._shed_at = 0.0
         self._is_stuck = False
         """Whether, at the last poll, any node's send queue had been waiting for too long."""
         self._is_closed = False
@@ -383,10 +384,23 @@ class Engine:
         for connection in self.connections if self.pending else ():
             if connection.outbox and connection.is_stuck(now):
                 self._is_stuck = True
+        if now >= self._shed_at:
+            self._shed(now)
         self._attempts.direct.poll(now)
         # If nothing is pending, pass an infinite time so that the records of all sent messages are
         # discarded.
         self._attempts.hedge(self.connections, now if self.pending else math.inf)
+
+    def _shed(self, now: float) -> None:
+        """Fail the operations that have been held back for too long."""
+        self._shed_at = now + SHED_GAP_S
+        for connection in [each for each in self.connections if each.outbox]:
+            if connection.is_limited and connection.state is ConnectionState.READY:
+                connection.outbox[:] = [each for each in connection.outbox if not each.is_done]
+                for operation, error in self._attempts.shed(connection, now):
+                    self.metrics.overloaded += 1
+                    self.finish(operation, error)
+            connection.wake()  # Operations that ended without a response have made room.
 
     # ---- starting operations ----
 

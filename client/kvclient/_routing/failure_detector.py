@@ -14,7 +14,7 @@ Invariants:
 - A node without outstanding requests is never suspected.
 - When this process itself was stalled, each node's timeout restarts, but only once until the node
   next responds. Otherwise a process that stalls repeatedly would never detect a failure.
-- The timeout never exceeds `MAX_TIMEOUT_FACTOR` times the configured one.
+- While any node responds, the timeout is at most `MAX_TIMEOUT_FACTOR` times the configured one.
 
 See Hayashibara et al., "The phi accrual failure detector" (2004), for measuring the timeout instead
 of configuring it.
@@ -37,8 +37,10 @@ GAP_HALF_LIFE_S = 2.0
 brief pause is soon forgotten.
 """
 MAX_TIMEOUT_FACTOR = 5.0
-"""The largest factor by which the configured failure timeout is stretched. This factor is also used
-when all nodes are silent, because there is then no better node to switch to.
+"""The largest factor by which the configured failure timeout is stretched."""
+ALL_SILENT_FACTOR = 15.0
+"""The factor that applies instead while all nodes are silent. There is then no better node to
+switch to, and sending every operation twice would slow them down further.
 """
 
 
@@ -116,7 +118,7 @@ class FailureDetector:
             if connection.has_outstanding
         ]
         if len(quiet) > 1 and all(quiet) and not any(map(_is_free, connections)):
-            return MAX_TIMEOUT_FACTOR
+            return ALL_SILENT_FACTOR
         return max(1.0, GAP_FACTOR * self._recent_gap_s(now) / self._silence_s)
 
     def _recent_gap_s(self, now: float) -> float:

@@ -6,6 +6,8 @@ Invariants:
 - An operation is in at most one outbox.
 - `unanswered` holds only operations that were sent and are not finished.
 - A frame stays within the limits on operations and bytes.
+- Operations beyond the connection's concurrency limit wait in its outbox. They cost the node
+  nothing there, and a write that fails there has certainly not been applied.
 
 These classes are not frozen dataclasses because they are on the hot path. Creating an operation
 takes about 1 us.
@@ -26,6 +28,7 @@ from kvclient._base.waiters import Waiter
 from kvclient._routing.kinds import Kind
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
+from kvproto.concurrency import ConcurrencyLimit
 
 if TYPE_CHECKING:
     from kvclient._sessions.session import Session
@@ -191,6 +194,7 @@ class Operation:
         self.replies = (*self.replies[-31:], reply)
 
 
+_TARGET_LATENCY_S = 0.5
 _LATENCY_WINDOW = 8
 """The number of responses over which a connection's moving average of latency is taken."""
 
@@ -214,6 +218,7 @@ class NodeConnection:
         "digests_from",
         "has_bulk_stream",
         "last_activity_at",
+        "limit",
         "listen",
         "main_stream_at",
         "node",
@@ -268,6 +273,8 @@ class NodeConnection:
         """The ids of the unanswered large operations. They are slow, so they are ignored when
         deciding how long to delay a message in order to batch more small operations.
         """
+        self.limit = ConcurrencyLimit(bounds.operations_in_flight, _TARGET_LATENCY_S)
+        """Limits the unanswered small operations."""
         self.queued_at = 0.0
         self.answer_ms = 0.0
         """The moving average of the node's response latency, in milliseconds."""
@@ -314,32 +321,42 @@ class NodeConnection:
         self.wake()
 
     def wait_s(self, now: float) -> float | None:
-        """Return the seconds until the next frame should be sent, or None if nothing is queued."""
+        """Return the seconds until the next frame should be sent, or None if none can be sent."""
         if not self.outbox:
             return None
         small = self._small_unanswered() if self._bulk_ids else len(self.unanswered)
-        if len(self.outbox) >= small:
+        ready = len(self.outbox)
+        if small + ready > self.limit.light:
+            ready = min(ready, self.limit.update(small, now) - small)
+            if ready <= 0:
+                return None
+        if ready >= small:
             return 0.0
         bounds = self._bounds
         share_ms = min(bounds.flush_share * self.answer_ms, bounds.flush_most_ms)
         wait_ms = max(bounds.flush_ms, share_ms)
         return max(0.0, self.queued_at + wait_ms / 1000 - now)
 
-    def note_answer(self, took_s: float) -> None:
+    def note_answer(self, took_s: float, now: float) -> None:
         """Add a latency sample to the moving average."""
         self.answer_ms += (1_000 * took_s - self.answer_ms) / _LATENCY_WINDOW
+        if self.limit.sampled:
+            self.limit.update(self._small_unanswered(), now)
 
-    def take(self) -> list[Operation]:
+    def take(self, now: float) -> list[Operation]:
         """Return the operations of the next frame, and mark them as unanswered."""
         outbox, unanswered = self.outbox, self.unanswered
         frame: list[Operation] = []
         count, bytes_left = 0, self._bounds.frame_bytes
+        limit, small = self.limit, self._small_unanswered() if unanswered else 0
+        room = limit.size - small
         for operation in outbox[: self._bounds.frame_operations]:
             bytes_left -= operation.size
-            if bytes_left < 0 and count:
+            if room <= 0 or (bytes_left < 0 and count):
                 break
             count += 1
             if not operation.is_done:
+                room -= 1
                 frame.append(operation)
                 unanswered[operation.id] = operation
         del outbox[:count]
@@ -347,6 +364,8 @@ class NodeConnection:
             self.queued_at = outbox[0].sent_at
         if frame:
             self._sent.append(frame)
+            if limit.sampled or limit.size - room >= limit.light:
+                limit.on_started(len(frame), limit.size - room, now)
         return frame
 
     def take_bulk(self) -> list[Operation]:
@@ -400,10 +419,15 @@ class NodeConnection:
         return left, self.take_queued()
 
     def is_stuck(self, now: float) -> bool:
-        """Return whether operations have been queued for too long although the node is ready."""
-        if not self.outbox or self.state is not ConnectionState.READY:
+        """Return whether operations have been queued for too long although they could be sent."""
+        if not self.outbox or self.is_limited or self.state is not ConnectionState.READY:
             return False
         return now - self.queued_at > self._bounds.queue_ms / 1000
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the concurrency limit holds queued operations back."""
+        return len(self.outbox) + self._small_unanswered() > self.limit.size
 
     @property
     def has_outstanding(self) -> bool:

@@ -241,7 +241,7 @@ class NodeStream:
                     await self._wake
                     if timer is not None:
                         timer.cancel()
-                elif operations := connection.take():
+                elif operations := connection.take(now):
                     frame = codec.encode_frame(
                         operations,
                         epoch=router.epoch,

@@ -13,8 +13,7 @@ cheap.
   a burst and only adds delay. Until it has drained, it is limited to the work that fits into the
   target, although an idle share may still queue a few operations. A queue never counts as standing
   while concurrency is deliberately held back.
-- While operations wait, concurrency is reduced to what completes within the target, but to no less
-  than a quarter of the limit.
+- Concurrency is limited to what completes within the target (kvproto.concurrency).
 - A queued operation is refused if its deadline has passed or would pass before it completes.
 
 Invariants:
@@ -44,22 +43,21 @@ from kvnode.core.messages import (
     Instant,
     SessionId,
 )
-from kvnode.core.quorum.refusals import refuse_late, refused
+from kvnode.core.quorum.refusals import refused
+from kvproto.concurrency import FEW, ConcurrencyLimit
 
 QUANTUM = 32
-"""How many of one client's queued operations start before the next client's queue is served."""
+"""How many of one client's queued operations start before the next client's queue is served.
 
-_RATE_WINDOW_US = 100_000
+Fewer start if that many of each waiting client would exceed the concurrency limit.
+"""
+
 _RETRY_MS_UNKNOWN = 100
 _RETRY_MS_LEAST = 10
 _RETRY_MS_MOST = 5_000
-_CAUTION = 1.5
+_CAUTION = 2.0
 """The factor by which an operation's estimated run time is multiplied before it is compared with
 the deadline. Without this margin, a slight slowdown would make all admitted operations late.
-"""
-_FEWEST = 4
-"""Adaptive concurrency is never reduced below the configured limit divided by this number, because
-batching would become inefficient.
 """
 _DRAINED = 8
 """A standing (persistently overloaded) queue counts as drained once its backlog falls to the target
@@ -101,68 +99,6 @@ class _Part:
         self.place = place
 
 
-class _Pace:
-    """Measures how many operations complete each second while the node runs at its concurrency
-    limit.
-    """
-
-    __slots__ = ("_began", "_count", "_rate", "_windows")
-
-    def __init__(self) -> None:
-        self._rate = 0.0
-        self._began: Instant | None = None
-        self._count = 0
-        self._windows = 0
-        """The number of measurement windows since the node last reached its concurrency limit."""
-
-    @property
-    def is_fresh(self) -> bool:
-        """Whether the completion rate has been measured since the node last reached its concurrency
-        limit.
-
-        The first measurement window does not count, because it starts before any operation can
-        complete.
-        """
-        return self._windows > 1
-
-    def begin(self, now: Instant) -> None:
-        """Start measuring the completion rate, because the node has reached its concurrency
-        limit.
-        """
-        self._began, self._count, self._windows = now, 0, 0
-
-    def end(self) -> None:
-        """Stop measuring the completion rate. Below the concurrency limit, that rate reflects the
-        clients' demand and not the node's capacity.
-        """
-        self._began = None
-
-    def count(self, ended: int, now: Instant) -> bool:
-        """Count completed operations, and return whether the rate estimate was updated."""
-        if self._began is None:
-            return False
-        self._count += ended
-        elapsed = now - self._began
-        is_over = elapsed >= _RATE_WINDOW_US
-        if is_over:
-            rate = 1e6 * self._count / elapsed
-            self._rate = (self._rate + rate) / 2 if self.is_fresh else rate
-            self._began, self._count = now, 0
-            self._windows += 1
-        return is_over
-
-    def rate(self, now: Instant, running: int) -> float:
-        """Return the number of operations completed per second, or 0 if it is unknown.
-
-        If no operation has completed for a long time, the estimate is lowered to the rate that
-        would result if all running operations completed now.
-        """
-        if self._began is None or now - self._began <= _RATE_WINDOW_US:
-            return self._rate
-        recent = 1e6 * (self._count + running) / (now - self._began)
-        return min(self._rate, recent) if self._rate else recent
-
-
 class Admission:
     """Limits the running operations and queues the others.
 
@@ -176,10 +112,7 @@ class Admission:
         assert running > 0
         assert waiting >= 0
         self._running_most = running
-        self._allowed = running
-        """The current concurrency limit. It is below the configured limit while operations take
-        longer than the target delay.
-        """
+        self._limit = ConcurrencyLimit(running, target_ms / 1_000)
         self._waiting_most = waiting
         self._target_us = 1_000 * target_ms
         self._queues: OrderedDict[Hashable, deque[_Part]] = OrderedDict()
@@ -187,7 +120,6 @@ class Admission:
         next.
         """
         self._lengths: dict[Hashable, int] = {}
-        self._pace = _Pace()
         self._above_since: Instant | None = None
         self._is_held_back = False
         self.has_standing_queue = False
@@ -207,8 +139,13 @@ class Admission:
         verdict = AdmissionDecision()
         count = len(ops.gets) + len(ops.puts)
         assert count > 0
-        if not self.waiting and self.running + count <= self._running_most:
-            self.running += count
+        limit, running = self._limit, self.running + count
+        if is_loaded := limit.sampled or running >= limit.light:
+            limit.update(self.running, now / 1e6)
+        if not self.waiting and running <= limit.size and running <= self._running_most:
+            self.running = running
+            if is_loaded:
+                limit.on_started(count, running, now / 1e6)
             verdict.run.append(ops)
             return verdict
         every: list[ClientGet | ClientWrite] = [*ops.gets, *ops.puts]
@@ -227,9 +164,9 @@ class Admission:
         self.running -= count
         assert self.running >= 0, "more operations completed than were started"
         verdict = AdmissionDecision()
+        if self._limit.sampled:
+            self._limit.update(self.running, now / 1e6)
         if self.waiting:
-            if self._pace.count(count, now):
-                self._adapt(now)
             self._fill(now, verdict)
             self._update_state(now)
         return verdict
@@ -245,7 +182,7 @@ class Admission:
         verdict = AdmissionDecision()
         self._is_held_back = is_held_back
         if running != self._running_most:
-            self._running_most = self._allowed = running
+            self._running_most = running
             self._fill(now, verdict)
             self._update_state(now)
         return verdict
@@ -269,7 +206,7 @@ class Admission:
         # A client may queue as many operations as there are free slots left. So a single client
         # gets half of the queue, and two clients get a third each.
         in_turn = (bound - self.waiting - held + 1) // 2
-        few = QUANTUM - held if self.has_standing_queue else 0
+        few = max(FEW, self._quantum) - held if self.has_standing_queue else 0
         most = max(0, self._waiting_most - self.waiting)
         return free_to_run + min(most, max(in_turn, few, 0))
 
@@ -298,8 +235,16 @@ class Admission:
 
     # ---- internals -----------------------------------------------------------------------
 
+    @property
+    def _allowed(self) -> int:
+        return min(self._running_most, self._limit.size)
+
+    @property
+    def _quantum(self) -> int:
+        return max(1, min(QUANTUM, self._allowed // max(1, len(self._queues))))
+
     def _rate(self, now: Instant) -> float:
-        return self._pace.rate(now, self.running)
+        return self._limit.rate(now / 1e6)
 
     def _queue(self, share: Hashable, part: _Part) -> None:
         queue = self._queues.get(share)
@@ -308,22 +253,22 @@ class Admission:
         queue.append(part)
         count = len(part.ops)
         self._lengths[share] = self._lengths.get(share, 0) + count
-        if not self.waiting:
-            self._pace.begin(part.arrived)
         self.waiting += count
 
     def _fill(self, now: Instant, verdict: AdmissionDecision) -> None:
         """Start queued operations, round-robin by client, up to the concurrency limit."""
-        queues = self._queues
+        queues, before = self._queues, self.running
         while queues and self.running < self._allowed:
             share, queue = next(iter(queues.items()))
-            left = QUANTUM
+            left = self._quantum
             while queue and left > 0 and self.running < self._allowed:
                 left -= self._begin(share, queue, left, now, verdict)
             if queue:
                 queues.move_to_end(share)
             else:
                 del queues[share], self._lengths[share]
+        if self.running > before:
+            self._limit.on_started(self.running - before, self.running, now / 1e6)
 
     def _begin(
         self,
@@ -346,7 +291,8 @@ class Admission:
             queue.popleft()
         self.waiting -= count
         self._lengths[share] -= count
-        latest = now + self._time_to_run_us(now)
+        # An idle node starts what it can, or one slow round trip would never be corrected.
+        latest = now + (_CAUTION * 1e6 * self._limit.latency_s if self.running else 0)
         timely = [op for op in taken if op.deadline_us > latest]
         if len(timely) < count:
             late = [op for op in taken if op.deadline_us <= latest]
@@ -357,26 +303,10 @@ class Admission:
             verdict.run.append(_as_ops(part.session, timely))
         return count
 
-    def _time_to_run_us(self, now: Instant) -> int:
-        """Estimate by Little's law how long an operation that starts now takes; 0 if unknown."""
-        rate = self._rate(now) if self._pace.is_fresh else 0.0
-        return int(_CAUTION * 1e6 * max(1, self._allowed) / rate) if rate else 0
-
-    def _adapt(self, now: Instant) -> None:
-        """Set the concurrency limit to the number of operations that complete within the target
-        delay.
-        """
-        within = int(self._rate(now) * self._target_us / 1e6)
-        least = min(self._running_most, max(1, self._running_most // _FEWEST))
-        self._allowed = min(self._running_most, max(least, within))
-
     def _update_state(self, now: Instant) -> None:
         """Update `has_standing_queue`: whether the queued work has persistently exceeded the target
         delay.
         """
-        if not self.waiting:
-            self._pace.end()
-            self._allowed = self._running_most
         rate = self._rate(now)
         backlog_us = 1e6 * self.waiting / rate if rate else 0.0
         if self.has_standing_queue:
@@ -406,8 +336,6 @@ class Admission:
     def _too_late(self, op: ClientGet | ClientWrite, part: _Part, now: Instant) -> Failure:
         waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, which it joined "
         waited += f"at position {part.place + 1:,}"
-        if op.deadline_us <= now:
-            return refuse_late(op, f"the deadline passed before the operation started, {waited}")
         text = f"node overloaded: the operation would have missed its deadline, {waited}"
         return refused(op, ErrorCode.OVERLOADED, text, retry_after_ms=self.refusal(now)[1])
 

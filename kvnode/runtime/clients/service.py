@@ -67,6 +67,7 @@ OpT = TypeVar("OpT", ClientGet, ClientWrite)
 SERVICE = "kvnode.v1.KV"
 
 _STOPPING = "this node is stopping"
+_HEARTBEAT_DELAY_MS_MOST = 200
 _DELAY_MS_LEAST = 20
 """A request frame's transit delay is subtracted from its timeouts if it exceeds this many ms."""
 
@@ -116,6 +117,7 @@ class ClientService:
         self._answers = MemoryBudget(limits.clients_bytes)
         """Memory held by responses that clients have not read yet."""
         self._heartbeat_timer: Timer | None = None
+        self._heartbeat_due_us = 0.0
         self._clock = pump.clock
         self.executor = Executor(self, validator, node.clock, pump.tracing)
         self._parts = PartGuard(LocalClient(self.executor), answer=self._push, fail=pump.fail)
@@ -433,13 +435,15 @@ class ClientService:
             if isinstance(session, ClientStream):
                 is_busy |= session.heartbeat()
         if is_busy:
-            self._schedule_heartbeat()
+            # A late timer means a starved node, which must not spend all its time on heartbeats.
+            late_ms = (self._clock.now_us() - self._heartbeat_due_us) / 1_000
+            self._schedule_heartbeat(min(late_ms, _HEARTBEAT_DELAY_MS_MOST))
 
-    def _schedule_heartbeat(self) -> None:
+    def _schedule_heartbeat(self, extra_ms: float = 0) -> None:
         if self._heartbeat_timer is None:
-            self._heartbeat_timer = self._clock.call_later(
-                self.limits.client_beat_ms / 1_000, self._send_heartbeats
-            )
+            delay_ms = self.limits.client_beat_ms + extra_ms
+            self._heartbeat_due_us = self._clock.now_us() + 1_000 * delay_ms
+            self._heartbeat_timer = self._clock.call_later(delay_ms / 1_000, self._send_heartbeats)
 
     def _refusal(self, stream: ClientStream, size: int) -> tuple[ErrorCode, str] | None:
         if self.is_draining:

@@ -119,4 +119,12 @@ def test_check_reports_a_pause_once_without_waiting_for_the_timer() -> None:
     times.watchdog.check()
     times.watchdog.check()
     times.watchdog.beat()
-    assert times.away == [pytest.approx(5.0)]
+    assert times.away == [pytest.approx(4.5)]
+
+
+def test_process_under_a_cpu_quota_is_not_paused_while_it_reads_frames() -> None:
+    times = Times()
+    for _ in range(50):
+        times.now += 0.1
+        times.watchdog.check()
+    assert times.away == []

@@ -22,7 +22,7 @@ def warmed(**bounds: float) -> Bench:
     bench = Bench(bounds=Bounds(**bounds))  # type: ignore[arg-type]
     for number in range(SAMPLES_LEAST):
         operation = bench.put(b"warm%d" % number)
-        bench.connections[0].take()
+        bench.connections[0].take(0.0)
         bench.now += USUAL_S
         bench.engine.on_frame(bench.connections[0], bench.now)
         bench.acknowledge(bench.connections[0], operation)
@@ -42,7 +42,7 @@ def refuse_many(bench: Bench, count: int, code: Code, after_ms: int = 0) -> list
     """Send `count` gets to the first node, which refuses them all."""
     operations = [bench.get(b"k%d" % number) for number in range(count)]
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     for operation in operations:
         refuse(bench, first, operation, code, after_ms)
     return operations
@@ -51,16 +51,16 @@ def refuse_many(bench: Bench, count: int, code: Code, after_ms: int = 0) -> list
 def hedged(bench: Bench, operation: Operation) -> tuple[NodeConnection, NodeConnection]:
     """Advance time until the operation is unanswered on both the first and the second node."""
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     bench.advance(LATE_S * 2, received=(first,))
-    assert second.take() == [operation]
+    assert second.take(0.0) == [operation]
     return first, second
 
 
 def silent(bench: Bench) -> NodeConnection:
     """Send the first node's outbox, and advance time until the node is suspected."""
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     bench.advance(0.22)
     assert first.state is ConnectionState.SUSPECTED
     return first
@@ -68,7 +68,7 @@ def silent(bench: Bench) -> NodeConnection:
 
 def left(bench: Bench) -> list[str]:
     """Send all queued frames, and return the node of each operation sent."""
-    return [connection.node for connection in bench.connections for _ in connection.take()]
+    return [connection.node for connection in bench.connections for _ in connection.take(0.0)]
 
 
 # ---- hedges -------------------------------------------------------------------------------------
@@ -78,11 +78,11 @@ def test_slow_put_is_hedged_with_the_same_write_id() -> None:
     bench = warmed()
     operation = bench.put()
     first, second = bench.connections[:2]
-    write_id = first.take()[0].write_id
+    write_id = first.take(0.0)[0].write_id
     bench.advance(0.015, received=(first,))
     assert second.outbox == []
     bench.advance(LATE_S, received=(first,))
-    assert second.take() == [operation]
+    assert second.take(0.0) == [operation]
     assert operation.write_id == write_id
     assert (bench.engine.metrics.hedges, bench.engine.metrics.suspicions) == (1, 0)
 
@@ -113,7 +113,7 @@ def test_hedges_stay_within_their_budget() -> None:
     bench = warmed(hedge_share=0.05, hedge_burst=2.0)
     operations = [bench.get(b"k%d" % number) for number in range(100)]
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     bench.advance(LATE_S * 2, received=(first,))
     assert bench.engine.metrics.hedges == 2
     assert len(bench.connections[1].outbox) + len(bench.connections[2].outbox) == 2
@@ -132,7 +132,7 @@ def test_no_hedge_is_sent_when_no_other_node_is_ready() -> None:
     for connection in bench.connections[1:]:
         connection.state = ConnectionState.SUSPECTED
     bench.get()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.advance(0.1, received=(bench.connections[0],))
     assert bench.engine.metrics.hedges == 0
 
@@ -140,11 +140,45 @@ def test_no_hedge_is_sent_when_no_other_node_is_ready() -> None:
 def test_answered_frames_are_released() -> None:
     bench = warmed()
     bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     (operation,) = bench.engine.pending.values()
     bench.acknowledge(bench.connections[0], operation)
     bench.advance(0.5)
     assert not bench.connections[0]._sent
+
+
+# ---- slow nodes ----
+
+
+def serve_slowly(bench: Bench, *, each_tick: int) -> None:
+    """Have the first node acknowledge some puts every 100 ms, until no operation is left."""
+    node = bench.connections[0]
+    while bench.engine.pending:
+        if node.wait_s(bench.now) is not None:
+            node.take(bench.now)
+        bench.advance(0.1, received=tuple(bench.connections))
+        for operation in [*node.unanswered.values()][:each_tick]:
+            bench.acknowledge(node, operation)
+
+
+@pytest.mark.parametrize("each_tick", [4, 40])
+def test_puts_beyond_a_slow_nodes_capacity_fail_as_not_applied(each_tick) -> None:
+    bench = Bench(bounds=Bounds(hedge_share=0.0, hedge_burst=0.0))
+    operations = [bench.put(b"k%d" % number) for number in range(4_000)]
+    capacity = 10 * each_tick * (operations[0].deadline - bench.now)
+    serve_slowly(bench, each_tick=each_tick)
+    errors = [operation.error for operation in operations if operation.error]
+    assert {(type(error), error.outcome) for error in errors} == {(Overloaded, "not applied")}
+    assert len(operations) - len(errors) >= capacity / 2
+
+
+def test_operations_of_a_batch_do_not_time_out_while_they_are_held_back() -> None:
+    bench = Bench(bounds=Bounds(hedge_share=0.0, hedge_burst=0.0))
+    operations = [bench.put(b"k%d" % number) for number in range(1_000)]
+    for operation in operations:
+        operation.timeout_s = operation.deadline - bench.now
+    serve_slowly(bench, each_tick=4)
+    assert [operation.error for operation in operations] == [None] * 1_000
 
 
 # ---- unresponsive nodes ----
@@ -152,9 +186,9 @@ def test_answered_frames_are_released() -> None:
 
 def test_operations_of_a_suspected_node_are_rerouted_regardless_of_budgets() -> None:
     bench = warmed(hedge_share=0.0, hedge_burst=0.0, retry_share=0.0, retry_burst=0.0)
-    operations = [bench.put(b"k%d" % number) for number in range(50)]
+    operations = [bench.put(b"k%d" % number) for number in range(30)]
     first = silent(bench)
-    assert len(bench.connections[1].outbox) == 50
+    assert len(bench.connections[1].outbox) == 30
     for operation in operations:
         bench.acknowledge(first, operation)
     assert all(operation.is_done and operation.error is None for operation in operations)
@@ -187,12 +221,12 @@ def test_operation_of_a_suspected_node_waits_for_another_node_to_connect() -> No
     first, second, third = bench.connections
     second.state = third.state = ConnectionState.DOWN
     operation = bench.put()
-    first.take()
+    first.take(0.0)
     bench.advance(0.3)
     assert operation.connection is None
     bench.engine.on_connected(third, bench.now)
     bench.advance(0.25)
-    assert third.take() == [operation]
+    assert third.take(0.0) == [operation]
     bench.acknowledge(first, operation)
     assert operation.error is None
 
@@ -203,7 +237,7 @@ def test_put_sent_to_a_suspected_node_is_never_reported_as_not_applied() -> None
     silent(bench)
     while not operation.is_done:
         for connection in bench.connections[1:]:
-            for taken in connection.take():
+            for taken in connection.take(0.0):
                 refuse(bench, connection, taken, Code.OVERLOADED, 5)
         bench.advance(0.05, received=tuple(bench.connections[1:]))
     assert isinstance(operation.error, Uncertain)
@@ -220,7 +254,7 @@ def test_put_restamped_during_its_backoff_is_sent_once() -> None:
     bench.acknowledge(first, operation, newer=operation.timestamp + 1)
     assert bench.engine.metrics.restamps == 1
     bench.advance(0.15, received=(first,))
-    assert first.take() == [operation]
+    assert first.take(0.0) == [operation]
     assert left(bench) == []
 
 
@@ -244,7 +278,7 @@ def test_operation_polls_for_a_node_every_nobody_ms_while_all_are_down(
     assert 3_000 / (most + first) - 1 <= len(looks) <= 3_000 / least + 1
     bench.engine.on_connected(bench.connections[0], bench.now)
     bench.advance((most + first) / 1_000)
-    assert bench.connections[0].take() == [operation]
+    assert bench.connections[0].take(0.0) == [operation]
 
 
 # ---- refusals -----------------------------------------------------------------------------------
@@ -265,9 +299,9 @@ def test_retries_honour_retry_after_and_are_jittered() -> None:
 
 def test_overloaded_operations_beyond_the_retry_budget_fail_at_once() -> None:
     bench = warmed(retry_share=0.1, retry_burst=5.0)
-    operations = refuse_many(bench, 100, Code.OVERLOADED, 40)
+    operations = refuse_many(bench, 30, Code.OVERLOADED, 40)
     failed = [operation for operation in operations if operation.is_done]
-    assert len(failed) == 95
+    assert len(failed) == 25
     assert all(isinstance(operation.error, Overloaded) for operation in failed)
     assert {operation.error.retry_after for operation in failed} == {0.04}  # type: ignore[union-attr]
     assert bench.engine.metrics.retries == 5
@@ -278,7 +312,7 @@ def test_retry_on_an_untried_node_is_free_after_an_unreachable_quorum() -> None:
     operation = bench.get()
     for connection in bench.connections[:2]:
         assert bench.holder(operation) is connection
-        connection.take()
+        connection.take(0.0)
         refuse(bench, connection, operation, Code.UNAVAILABLE)
         bench.advance(0.01, received=tuple(bench.connections))
     assert operation.connection is None, "an owner and one other were asked: now it waits"
@@ -291,7 +325,7 @@ def test_uncertain_put_counts_as_overload_only_if_a_replica_refused(answer: str)
     bench = Bench(n=3, bounds=Bounds(retry_share=0.0, retry_burst=0.0, hedge_burst=0.0))
     operation = bench.put()
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     del first.unanswered[operation.id]
     replies = (Reply("n1", "acknowledged", 1.0), Reply("n2", answer, 100.0))
     refusal = Refusal(Code.UNCERTAIN, "left to the silent", is_uncertain=True, replies=replies)
@@ -312,7 +346,7 @@ def test_nodes_on_the_failed_coordinators_side_are_tried_last() -> None:
     for _ in range(5):
         connection = bench.holder(operation)
         requested.append(connection.node)
-        assert connection.take() == [operation]
+        assert connection.take(0.0) == [operation]
         del connection.unanswered[operation.id]
         refusal = Refusal(Code.UNAVAILABLE, "too few", replies=replies)
         bench.engine.on_refusal(connection, operation, refusal, bench.now)
@@ -327,19 +361,19 @@ def test_storage_full_is_retried_while_other_nodes_are_down() -> None:
     back.state = dead.state = ConnectionState.DOWN
     operation = bench.put()
     for _ in range(5):
-        assert full.take() == [operation]
+        assert full.take(0.0) == [operation]
         refuse(bench, full, operation, Code.STORAGE_FULL)
         bench.advance(0.5, received=(full,))
     bench.engine.on_connected(back, bench.now)
     refuse(bench, *_taken(full), Code.STORAGE_FULL)
     bench.advance(0.5, received=(full, back))
-    bench.acknowledge(back, *back.take())
+    bench.acknowledge(back, *back.take(0.0))
     assert operation.is_done
     assert operation.error is None
 
 
 def _taken(connection: NodeConnection) -> tuple[NodeConnection, Operation]:
-    (operation,) = connection.take()
+    (operation,) = connection.take(0.0)
     return connection, operation
 
 
@@ -357,12 +391,12 @@ def test_uncertain_put_is_retried_slowly_on_overload_instead_of_failing() -> Non
     bench = warmed(retry_share=0.0, retry_burst=0.0, retry_scarce_ms=400.0, hedge_burst=0.0)
     operation = bench.put(timeout_s=20.0)
     connections = bench.connections
-    connections[0].take()
+    connections[0].take(0.0)
     bench.engine.on_broken(connections[0], "unreached", bench.now)
     sent = 0
     for _ in range(100):
         for connection in connections[1:]:
-            for taken in connection.take():
+            for taken in connection.take(0.0):
                 sent += 1
                 refuse(bench, connection, taken, Code.OVERLOADED, 5)
         bench.advance(0.05, received=tuple(connections[1:]))
@@ -378,7 +412,7 @@ def test_overload_extends_a_postponable_deadline_up_to_a_limit() -> None:
     began = bench.now
     while not operation.is_done:
         for connection in bench.connections:
-            for taken in connection.take():
+            for taken in connection.take(0.0):
                 refuse(bench, connection, taken, Code.OVERLOADED, 4_500)
         bench.advance(0.5, received=tuple(bench.connections))
     assert isinstance(operation.error, Overloaded)
@@ -391,10 +425,10 @@ def test_overload_does_not_extend_the_deadline_of_an_uncertain_put() -> None:
     operation.timeout_s = 5.0
     bench.submit(operation, timeout_s=5.0)
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     refuse(bench, first, operation, Code.UNCERTAIN)
     bench.advance(0.5)
-    second.take()
+    second.take(0.0)
     deadline = operation.deadline
     refuse(bench, second, operation, Code.OVERLOADED, 4_500)
     assert operation.deadline == deadline

@@ -37,7 +37,7 @@ def start(bench, request=PUT, **options):
 def send(operation):
     """Send the queued attempt, and return its node and whether it is marked as the first."""
     connection = operation.connection
-    assert operation in connection.take()
+    assert operation in connection.take(0.0)
     return connection.node, decode_request(operation.value).is_first
 
 
@@ -195,7 +195,7 @@ def test_later_plain_put_carries_the_context_and_exceeds_the_version(bench):
 
 def test_session_keeps_a_plain_write_that_the_conditional_read_has_not_seen(bench):
     put = bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], put, context=context_of((9, 1)))
     operation = start(bench, READ)
     send(operation)

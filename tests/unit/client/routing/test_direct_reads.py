@@ -35,7 +35,7 @@ def read(bench: Bench, *, quorum: int = 2, **options: object) -> Operation:
     """Start a get with the given read quorum, and send its requests."""
     operation = bench.get(quorum=quorum, **options)  # type: ignore[arg-type]
     for connection in bench.connections:
-        connection.take()
+        connection.take(0.0)
     return operation
 
 
@@ -59,7 +59,7 @@ def deliver_digest(
 def asked(connection: NodeConnection) -> pb.PipelineRequest:
     """Return the next frame to a node."""
     return pb.PipelineRequest.FromString(
-        codec.encode_frame(connection.take(), epoch=1, now=0.0, connection=connection)
+        codec.encode_frame(connection.take(0.0), epoch=1, now=0.0, connection=connection)
     )
 
 
@@ -131,7 +131,7 @@ def differ(bench: Bench) -> None:
     assert operation.id in second.unanswered, "not asked for a digest"
     deliver_value(bench, first, operation, 5)
     deliver_digest(bench, second, operation, 6)
-    first.take()
+    first.take(0.0)
     deliver_value(bench, first, operation, 0)
 
 
@@ -273,7 +273,7 @@ def test_broken_stream_to_the_digest_owner_falls_back_to_a_coordinated_read(
 
 
 def _left(connection: NodeConnection) -> NodeConnection:
-    connection.take()
+    connection.take(0.0)
     return connection
 
 
@@ -335,7 +335,7 @@ def read_together(bench: Bench, count: int = 4) -> tuple[list[Operation], BatchW
     bench.engine.submit_all(gets, bench.now)
     bench.engine._check()
     for connection in bench.connections:
-        connection.take()
+        connection.take(0.0)
     return gets, waiter
 
 

@@ -24,11 +24,11 @@ def test_put_on_a_broken_stream_is_retried_with_the_same_write_id(
 ) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
-    before = first.take()[0].write_id, operation.timestamp
+    before = first.take(0.0)[0].write_id, operation.timestamp
     bench.engine.on_broken(first, "unreached", bench.now)
     assert second.outbox == [operation]
     assert (operation.write_id, operation.timestamp) == before
-    second.take()
+    second.take(0.0)
     bench.acknowledge(second, operation)
     assert operation.is_done
     assert operation.error is None
@@ -37,9 +37,9 @@ def test_put_on_a_broken_stream_is_retried_with_the_same_write_id(
 def test_put_acknowledged_by_two_nodes_finishes_once(bench: Bench) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     bench.advance(0.3)
-    assert second.take() == [operation]
+    assert second.take(0.0) == [operation]
     bench.acknowledge(first, operation)
     bench.acknowledge(second, operation)
     assert operation.waiter.results == [operation]  # type: ignore[union-attr]
@@ -48,7 +48,7 @@ def test_put_acknowledged_by_two_nodes_finishes_once(bench: Bench) -> None:
 def test_silent_node_is_suspected_and_its_operations_are_rerouted(bench: Bench) -> None:
     operation = bench.get()
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     bench.advance(0.19)
     assert state(first) is ConnectionState.READY
     bench.advance(0.1)
@@ -62,14 +62,14 @@ def test_silent_node_is_suspected_and_its_operations_are_rerouted(bench: Bench) 
 def test_node_that_sends_heartbeats_is_not_suspected(bench: Bench) -> None:
     bench.get()
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     bench.advance(1.0, received=(first,))
     assert first.state is ConnectionState.READY
 
 
 def test_no_node_is_suspected_after_a_local_stall(bench: Bench) -> None:
     bench.get()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.alarms.clear()
     bench.engine.on_alarm(bench.now + 3.0)
     assert bench.suspected == []
@@ -99,7 +99,7 @@ def test_deadline_makes_an_unanswered_put_uncertain_and_a_get_time_out(bench: Be
     put, get = bench.put(timeout_s=1.0), bench.get(timeout_s=1.0)
     for _ in range(20):
         for connection in bench.connections:
-            connection.take()
+            connection.take(0.0)
         bench.advance(0.1)
     assert isinstance(put.error, Uncertain)
     assert isinstance(get.error, Timeout)
@@ -110,11 +110,11 @@ def test_deadline_makes_an_unanswered_put_uncertain_and_a_get_time_out(bench: Be
 def test_put_refused_after_a_broken_stream_is_uncertain(bench: Bench) -> None:
     operation = bench.put(timeout_s=1.0)
     first, second, third = bench.connections
-    first.take()
+    first.take(0.0)
     bench.engine.on_broken(first, "unreached", bench.now)
     third.state = ConnectionState.DOWN
     while not operation.is_done:
-        for taken in second.take():
+        for taken in second.take(0.0):
             del second.unanswered[taken.id]
             bench.engine.on_refusal(second, taken, Refusal(Code.UNAVAILABLE, "no"), bench.now)
         bench.advance(0.05, received=(second,))
@@ -151,7 +151,7 @@ def test_new_operations_are_rejected_while_an_outbox_is_stuck() -> None:
     assert isinstance(refused.error, Overloaded)
     assert refused.error.retry_after > 0
     while first.outbox:
-        first.take()
+        first.take(0.0)
     bench.advance(0.02, received=(first,))
     assert bench.get(b"again").error is None
 
@@ -178,7 +178,7 @@ def test_the_bytes_in_flight_are_bounded() -> None:
 def test_put_is_restamped_above_a_newer_version(bench: Bench) -> None:
     operation = bench.put()
     connection = bench.connections[0]
-    connection.take()
+    connection.take(0.0)
     before, stamp, number = operation.write_id, operation.timestamp, operation.id
     newer = stamp + (5_000 << 16)
     bench.acknowledge(connection, operation, context=context_of((1, 1)), newer=newer)
@@ -189,7 +189,7 @@ def test_put_is_restamped_above_a_newer_version(bench: Bench) -> None:
     assert operation.flags & PUT_EXPLICIT == 0
     assert operation.id != number
     assert bench.engine.metrics.restamps == 1
-    connection.take()
+    connection.take(0.0)
     bench.acknowledge(connection, operation, context=context_of((1, 2)))
     assert operation.is_done
     assert operation.error is None
@@ -200,7 +200,7 @@ def test_put_is_restamped_at_most_once(bench: Bench) -> None:
     operation = bench.put()
     connection = bench.connections[0]
     for _ in range(2):
-        connection.take()
+        connection.take(0.0)
         bench.acknowledge(connection, operation, newer=operation.timestamp + 1)
     assert operation.is_done
     assert operation.error is None
@@ -209,7 +209,7 @@ def test_put_is_restamped_at_most_once(bench: Bench) -> None:
 
 def test_a_put_with_an_explicit_context_is_never_restamped(bench: Bench) -> None:
     operation = bench.put(flags=PUT_EXPLICIT, context=context_of((1, 1)))
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], operation, newer=EPOCH_HLC * 2)
     assert operation.is_done
     assert operation.context == context_of((1, 1))
@@ -217,7 +217,7 @@ def test_a_put_with_an_explicit_context_is_never_restamped(bench: Bench) -> None
 
 def test_a_put_still_being_restamped_at_the_deadline_is_uncertain(bench: Bench) -> None:
     operation = bench.put(timeout_s=0.1)
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], operation, newer=operation.timestamp + 1)
     bench.advance(0.2)
     assert isinstance(operation.error, Uncertain)
@@ -226,7 +226,7 @@ def test_a_put_still_being_restamped_at_the_deadline_is_uncertain(bench: Bench) 
 def test_a_put_that_was_also_sent_elsewhere_is_not_restamped(bench: Bench) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     bench.advance(0.3)
     assert second.outbox == [operation]
     bench.acknowledge(first, operation, newer=operation.timestamp + 1)
@@ -238,11 +238,11 @@ def test_a_put_that_was_also_sent_elsewhere_is_not_restamped(bench: Bench) -> No
 def test_put_is_restamped_if_its_earlier_attempt_was_not_applied(bench: Bench) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
-    first.take()
+    first.take(0.0)
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
     bench.advance(0.1)
-    second.take()
+    second.take(0.0)
     bench.acknowledge(second, operation, newer=operation.timestamp + 1)
     assert bench.engine.metrics.restamps == 1
 
@@ -252,7 +252,7 @@ def test_unapplied_put_is_not_retried_just_before_its_deadline(
 ) -> None:
     operation = bench.put(timeout_s=0.1)
     first = bench.connections[0]
-    first.take()
+    first.take(0.0)
     bench.advance(0.085, received=(first,))
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
@@ -266,7 +266,7 @@ def test_unapplied_put_is_not_retried_just_before_its_deadline(
 def test_session_context_is_sent_with_the_next_operation_on_the_key() -> None:
     bench = Bench(session=Session())
     operation = bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     assert bench.get().context == context_of((1, 1))
     assert bench.get(b"other").context == b""
@@ -276,7 +276,7 @@ def test_sessions_of_one_client_are_independent() -> None:
     bench, mine, yours = Bench(session=Session()), Session(), Session()
     for number, session in enumerate((None, mine, yours)):
         operation = bench.put(session=session)
-        bench.connections[0].take()
+        bench.connections[0].take(0.0)
         bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1 + number)))
     assert bench.get(session=mine).context == context_of((1, 2))
     assert bench.get(session=yours).context == context_of((1, 3))
@@ -310,7 +310,7 @@ def test_client_restored_from_a_snapshot_reuses_no_write_id() -> None:
 def test_puts_discarded_as_duplicates_after_a_rollback_are_redone() -> None:
     bench = Bench()
     puts = [bench.put(), bench.put()]
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     unknown = puts[1].timestamp + 5_000
     for operation in puts:
         stale = operation.write_id
@@ -318,7 +318,7 @@ def test_puts_discarded_as_duplicates_after_a_rollback_are_redone() -> None:
         assert not operation.is_done
         assert operation.write_id[:CLIENT_BYTES] != stale[:CLIENT_BYTES]
         assert operation.timestamp > unknown
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     for operation in puts:
         bench.acknowledge(bench.connections[0], operation)
         assert operation.is_done
@@ -327,7 +327,7 @@ def test_puts_discarded_as_duplicates_after_a_rollback_are_redone() -> None:
 def test_put_replaced_by_a_later_put_of_its_client_is_not_redone() -> None:
     bench = Bench()
     early, late = bench.put(), bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], early, latest=late.timestamp)
     assert early.is_done
 
@@ -346,11 +346,11 @@ def test_client_id_changes_when_the_clock_is_set_back() -> None:
 def test_restamped_put_stays_in_its_session() -> None:
     bench, mine = Bench(session=Session()), Session()
     operation = bench.put(session=mine)
-    first = bench.connections[0].take()[0].write_id
+    first = bench.connections[0].take(0.0)[0].write_id
     bench.acknowledge(bench.connections[0], operation, newer=EPOCH_HLC + 5)
     assert operation.write_id[:CLIENT_BYTES] == first[:CLIENT_BYTES]
     assert operation.write_id > first
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     assert bench.get(session=mine).context == context_of((1, 1))
     assert bench.get().context == b""
@@ -359,7 +359,7 @@ def test_restamped_put_stays_in_its_session() -> None:
 def test_an_explicit_context_is_sent_instead_of_the_sessions() -> None:
     bench = Bench(session=Session())
     operation = bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     given = context_of((2, 2))
     assert bench.put(flags=PUT_EXPLICIT, context=given).context == given
@@ -368,7 +368,7 @@ def test_an_explicit_context_is_sent_instead_of_the_sessions() -> None:
 def test_expiry_is_set_once_from_the_cluster_clock(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.now += 0.1
     bench.engine.on_broken(bench.connections[0], "unreached", bench.now)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
@@ -385,13 +385,13 @@ def test_expiry_uses_physical_time_even_if_timestamps_are_ahead(bench: Bench) ->
 def test_abandoned_operation_is_not_sent(bench: Bench) -> None:
     operation = bench.put()
     bench.engine.abandon(operation)
-    assert bench.connections[0].take() == []
+    assert bench.connections[0].take(0.0) == []
     assert not bench.engine.pending
 
 
 def test_close_makes_sent_puts_uncertain_and_unsent_puts_unavailable(bench: Bench) -> None:
     left = bench.put()
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     queued = bench.put(b"other")
     bench.engine.close()
     assert isinstance(left.error, Uncertain)
@@ -406,7 +406,7 @@ def test_refused_operation_is_retried_on_another_node_after_a_backoff(
     operation = bench.get()
     for _ in range(attempts):
         connection = bench.holder(operation)
-        connection.take()
+        connection.take(0.0)
         del connection.unanswered[operation.id]
         bench.engine.on_refusal(connection, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
         assert operation.connection is None
@@ -422,7 +422,7 @@ def test_large_values_are_excluded_from_the_latency_average(
     value = b"v" * (100_000 if is_large else 100)
     operation = bench.submit(Operation("default", b"k", kinds.PUT, value=value), 5.0, None)
     connection = bench.connections[0]
-    assert (connection.take() or connection.take_bulk()) == [operation]
+    assert (connection.take(0.0) or connection.take_bulk()) == [operation]
     bench.advance(0.1)
     bench.acknowledge(connection, operation)
     assert (connection.answer_ms == 0) is is_large
@@ -431,7 +431,7 @@ def test_large_values_are_excluded_from_the_latency_average(
 def test_ttl_of_a_restamped_put_counts_from_the_restamp(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
     connection = bench.holder(operation)
-    connection.take()
+    connection.take(0.0)
     bench.slept_s = 60.0
     bench.acknowledge(connection, operation, newer=EPOCH_HLC + (5_000 << 16))
     assert operation.expires_ms == (operation.timestamp >> 16) + 1500
@@ -466,7 +466,7 @@ def test_replaced_put_under_the_previous_client_id_is_not_redone() -> None:
     """Redoing it would overwrite the later put that replaced it."""
     bench = Bench()
     early, late, other = bench.put(), bench.put(), bench.put(b"other")
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], late)
     bench.acknowledge(
         bench.connections[0], other, latest=other.timestamp + 5_000
@@ -479,14 +479,14 @@ def test_put_that_had_expired_before_it_began_is_restamped() -> None:
     """The machine was paused for an hour, which the client learns from the response."""
     bench = Bench()
     put = bench.put(ttl_ms=600_000)
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     expired_ms = put.expires_ms
     hour_ms = 3_600_000
     bench.engine.clock.observe(EPOCH_HLC, (EPOCH_HLC >> 16) + hour_ms, bench.now)
     bench.acknowledge(bench.connections[0], put)
     assert not put.is_done
     assert put.expires_ms == expired_ms + hour_ms
-    bench.connections[0].take()
+    bench.connections[0].take(0.0)
     bench.acknowledge(bench.connections[0], put)
     assert put.is_done
 

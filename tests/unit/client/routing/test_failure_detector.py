@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from kvclient._routing import kinds
-from kvclient._routing.failure_detector import MAX_TIMEOUT_FACTOR, FailureDetector
+from kvclient._routing.failure_detector import (
+    ALL_SILENT_FACTOR,
+    MAX_TIMEOUT_FACTOR,
+    FailureDetector,
+)
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import Bounds
 
@@ -19,7 +23,7 @@ def connection(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
         operation = Operation("default", b"k", kinds.GET)
         operation.id = 1
         made.queue(operation, owes_since)
-        made.take()
+        made.take(0.0)
     return made
 
 
@@ -84,8 +88,8 @@ def test_repeated_local_stalls_still_detect_only_the_dead_node() -> None:
 def test_timeout_is_extended_when_all_nodes_are_quiet() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("a"), connection("b")]
-    assert silence.timed_out(connections, SILENCE_S * (MAX_TIMEOUT_FACTOR - 0.1), 0.0) == []
-    assert names(silence.timed_out(connections, SILENCE_S * MAX_TIMEOUT_FACTOR, 0.0)) == ["a", "b"]
+    assert silence.timed_out(connections, SILENCE_S * (ALL_SILENT_FACTOR - 0.1), 0.0) == []
+    assert names(silence.timed_out(connections, SILENCE_S * ALL_SILENT_FACTOR, 0.0)) == ["a", "b"]
 
 
 def test_timeout_is_not_extended_while_an_idle_node_is_ready() -> None:
@@ -130,7 +134,7 @@ def test_bulk_progress_excuses_unanswered_small_operations_only_briefly() -> Non
     small = Operation("default", b"k", kinds.GET)
     small.id = 2
     stopped.queue(small, 3.0)
-    stopped.take()
+    stopped.take(0.0)
     fallen_at = 3.0
     while not silence.timed_out([stopped], fallen_at, 0.0):
         fallen_at += 0.01

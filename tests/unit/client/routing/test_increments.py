@@ -17,7 +17,7 @@ def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Ope
 
 
 def leaving(bench: Bench) -> Operation:
-    (carrier,) = bench.connections[0].take()
+    (carrier,) = bench.connections[0].take(0.0)
     return carrier
 
 
@@ -42,7 +42,7 @@ def test_increments_queued_behind_a_write_are_sent_as_one(bench: Bench) -> None:
 def test_increments_of_different_counters_are_sent_concurrently(bench: Bench) -> None:
     add(bench, 1, b"k")
     add(bench, 1, b"l")
-    assert len(bench.connections[0].take()) == 2
+    assert len(bench.connections[0].take(0.0)) == 2
 
 
 def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
@@ -50,7 +50,7 @@ def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
     carrier = leaving(bench)
     name = carrier.write_id
     bench.engine.on_broken(bench.connections[0], "unreached", bench.now)
-    assert bench.connections[1].take() == [carrier]
+    assert bench.connections[1].take(0.0) == [carrier]
     assert carrier.write_id == name
 
 
@@ -141,7 +141,7 @@ def test_increments_refused_for_a_dropped_keyspace_count_once_in_the_new_one(ben
                 del bench.connections[0].unanswered[carrier.id]
                 refusal = Refusal(Code.UNKNOWN_KEYSPACE, "dropped")
                 bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
-        carriers = bench.connections[0].take()
+        carriers = bench.connections[0].take(0.0)
     assert accepted == [b"1", b"3"]
     assert [(each.is_done, each.error) for each in (sent, queued)] == [(True, None)] * 2
 

@@ -66,7 +66,7 @@ CUT_OFF = Refusal(Code.UNAVAILABLE, "1 of 2 owners can be reached")
 def refuse(bench: Bench, operation: Operation, refusal: Refusal) -> None:
     """Send the operation to its chosen node, which refuses it."""
     connection = bench.holder(operation)
-    connection.take()
+    connection.take(0.0)
     del connection.unanswered[operation.id]
     bench.engine.on_refusal(connection, operation, refusal, bench.now)
 
@@ -199,7 +199,7 @@ def test_operation_joins_the_waiting_frame_of_any_of_its_owners() -> None:
     router, connections = company()
     assert [send(router, key) for key in (b"a", b"b", b"a")] == ["n1", "n2", "n1"]
     assert send(router, b"c") == "n1", "its second owner has company"
-    connections[1].take()
+    connections[1].take(0.0)
     assert send(router, b"a") == "n2", "what has left is no company any more"
 
 

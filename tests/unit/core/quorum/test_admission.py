@@ -9,6 +9,8 @@ import pytest
 
 from kvnode.core.messages import ClientOps, ErrorCode, Instant, Outcome, SessionId
 from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
+from kvproto import concurrency
+from kvproto.concurrency import INITIAL_LIMIT, ConcurrencyLimit
 from tests.unit.core.builders import NOW, SECOND_US, at, get, put
 
 MS = 1_000
@@ -101,8 +103,7 @@ def test_clients_are_served_round_robin_regardless_of_queue_length() -> None:
     gate = admission(running=QUANTUM, waiting=100 * QUANTUM)
     gate.arrive("greedy", frame(1, range(1, 20 * QUANTUM)), NOW)
     gate.arrive("modest", frame(2, [1, 2, 3]), NOW)
-    gate.done(QUANTUM, NOW)  # The greedy client was already next in line.
-    assert begun(gate.done(QUANTUM, NOW))[:3] == [(2, 1), (2, 2), (2, 3)]
+    assert {(2, 1), (2, 2), (2, 3)} < set(begun(gate.done(QUANTUM, NOW)))
 
 
 def test_greedy_client_leaves_queue_capacity_for_others() -> None:
@@ -124,7 +125,7 @@ def test_queued_operations_of_a_disconnected_client_are_dropped() -> None:
     gate.check()
 
 
-def test_operation_whose_deadline_passes_in_the_queue_times_out_unstarted() -> None:
+def test_operation_whose_deadline_passes_in_the_queue_is_refused_unstarted() -> None:
     gate = admission(running=1)
     gate.arrive("a", frame(1, [1]), NOW)
     gate.arrive("a", frame(1, [2], deadline_us=at(50 * MS)), NOW)
@@ -132,7 +133,7 @@ def test_operation_whose_deadline_passes_in_the_queue_times_out_unstarted() -> N
     verdict = gate.done(1, at(50 * MS))
     assert begun(verdict) == [(1, 3)]
     ((session, failure),) = verdict.refused
-    assert (session, failure.id, failure.code) == (1, 2, ErrorCode.TIMEOUT)
+    assert (session, failure.id, failure.code) == (1, 2, ErrorCode.OVERLOADED)
     assert "50 ms in the queue, which it joined at position 1" in failure.message
     gate.check()
 
@@ -162,11 +163,10 @@ def test_waited_us_is_the_queue_time_of_the_next_operation() -> None:
 
 def test_burst_that_drains_within_the_target_is_not_overload() -> None:
     gate = admission(running=10, waiting=1_000)
-    assert refused(gate.arrive("a", frame(1, range(300)), NOW)) == []
-    for tick in range(1, 31):
-        gate.done(10, at(tick * 10 * MS))  # 1,000 a second: the burst takes 300 ms ...
-        if tick > 20:
-            assert not gate.has_standing_queue  # ... yet less than the target from here on
+    assert refused(gate.arrive("a", frame(1, range(200)), NOW)) == []
+    for tick in range(1, 21):
+        gate.done(10, at(tick * 10 * MS))  # The backlog exceeds the target for only 90 ms.
+        assert not gate.has_standing_queue
     assert gate.waiting == 0
 
 
@@ -225,28 +225,35 @@ def test_queue_is_not_considered_slow_before_any_operation_could_have_completed(
     assert gate.room("a", at(600 * MS)) > 100
 
 
-def test_concurrency_shrinks_on_a_slow_machine_and_recovers_when_the_queue_empties() -> None:
-    gate = admission(running=100, waiting=10_000, target_ms=100)
-    gate.arrive("a", frame(1, range(300)), NOW)
-    now = 0
-    while gate.waiting > 60:
-        now += 10 * MS
-        gate.done(min(4, gate.running), at(now))  # 400 a second: 40 within the target
-        gate.check()
-    assert 38 <= gate.running <= 42
-    while gate.waiting:
+def running_after_ten_rounds(gate: Admission, latency_ms, now: int = 0) -> tuple[int, int]:
+    """Complete all running operations ten times. Return how many run then, and the time."""
+    for _ in range(10):
+        gate.arrive("a", frame(1, range(1_000), deadline_us=at(1_000 * SECOND_US)), at(now))
+        now += int(latency_ms(gate.running) * MS)
         gate.done(gate.running, at(now))
-    gate.done(gate.running, at(now))
-    assert len(begun(gate.arrive("a", frame(1, range(100)), at(now)))) == 100
-
-
-def test_concurrency_never_drops_below_a_quarter_of_the_limit() -> None:
-    gate = admission(running=100, waiting=10_000, target_ms=100)
-    gate.arrive("a", frame(1, range(300)), NOW)
-    for tick in range(1, 200):
-        gate.done(1, at(tick * 100 * MS))
         gate.check()
-    assert gate.running == 25
+    return gate.running, now
+
+
+def test_concurrency_follows_the_speed_of_the_machine_and_starts_low_after_a_pause() -> None:
+    gate = admission(running=1_000, waiting=100_000, target_ms=500)
+    running, now = running_after_ten_rounds(gate, lambda count: count / 10)
+    assert running == 1_000
+    running, now = running_after_ten_rounds(gate, lambda count: 10 * count, now)
+    assert 45 <= running <= 50
+    _, now = running_after_ten_rounds(gate, lambda count: count / 10, now)
+    gate.forget("a", at(now))
+    gate.done(gate.running, at(now))
+    later = at(now + 10 * SECOND_US)
+    assert len(begun(gate.arrive("a", frame(1, range(100)), later))) == INITIAL_LIMIT
+
+
+def test_latency_that_does_not_come_from_load_does_not_limit_concurrency() -> None:
+    limit = ConcurrencyLimit(1_000, target_s=0.5)
+    for second in range(10):
+        limit.on_started(limit.size, limit.size, second)
+        limit.update(0, second + 1)
+    assert limit.size == 1_000
 
 
 def test_stalled_node_detects_a_standing_queue_from_arrivals_alone() -> None:
@@ -335,8 +342,9 @@ def test_goodput_stays_above_90_percent_at_three_times_capacity(
     assert machine.wasted <= 0.05 * per_s * seconds
 
 
-def test_goodput_collapses_under_overload_without_admission_control() -> None:
+def test_goodput_collapses_under_overload_without_admission_control(monkeypatch) -> None:
     """This is the control: it shows that admission control causes the goodput measured above."""
+    monkeypatch.setattr(concurrency, "INITIAL_LIMIT", 1_000_000)
     per_s, seconds = 1_000, 10
     machine = _Machine(
         Admission(running=1_000_000, waiting=0, target_ms=500), per_s=per_s, refusal_us=10
