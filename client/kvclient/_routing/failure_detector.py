@@ -14,7 +14,7 @@ Invariants:
 - A node without outstanding requests is never suspected.
 - When this process itself was stalled, each node's timeout restarts, but only once until the node
   next responds. Otherwise a process that stalls repeatedly would never detect a failure.
-- While any node responds, the timeout is at most `MAX_TIMEOUT_FACTOR` times the configured one.
+- Except under overload, the timeout is at most `MAX_TIMEOUT_FACTOR` times the configured one.
 
 See Hayashibara et al., "The phi accrual failure detector" (2004), for measuring the timeout instead
 of configuring it.
@@ -38,9 +38,9 @@ brief pause is soon forgotten.
 """
 MAX_TIMEOUT_FACTOR = 5.0
 """The largest factor by which the configured failure timeout is stretched."""
-ALL_SILENT_FACTOR = 15.0
-"""The factor that applies instead while all nodes are silent. There is then no better node to
-switch to, and sending every operation twice would slow them down further.
+OVERLOAD_FACTOR = 15.0
+"""The factor that applies instead while all nodes are silent, or a slow node reports a queue.
+Sending every operation twice would then only slow the nodes down further.
 """
 
 
@@ -50,7 +50,6 @@ class FailureDetector:
     def __init__(self, bounds: Bounds) -> None:
         self._silence_s = bounds.silence_ms / 1000
         self._shortest_s = self._silence_s / GAP_FACTOR
-        self._longest_s = self._silence_s * MAX_TIMEOUT_FACTOR / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
         self._restarted: set[NodeConnection] = set()
@@ -64,7 +63,8 @@ class FailureDetector:
             self._restarted.discard(connection)
         # A gap of at most `_shortest_s` would not stretch the timeout, so it is not recorded.
         if at - connection.last_activity_at > self._shortest_s and connection.has_outstanding:
-            gap_s = min(at - connection.last_activity_at, self._longest_s)
+            factor = OVERLOAD_FACTOR if connection.waiting else MAX_TIMEOUT_FACTOR
+            gap_s = min(at - connection.last_activity_at, self._shortest_s * factor)
             if gap_s > self._recent_gap_s(at):
                 self._gap_s, self._gap_at = gap_s, at
         connection.last_activity_at = at
@@ -118,7 +118,7 @@ class FailureDetector:
             if connection.has_outstanding
         ]
         if len(quiet) > 1 and all(quiet) and not any(map(_is_free, connections)):
-            return ALL_SILENT_FACTOR
+            return OVERLOAD_FACTOR
         return max(1.0, GAP_FACTOR * self._recent_gap_s(now) / self._silence_s)
 
     def _recent_gap_s(self, now: float) -> float:

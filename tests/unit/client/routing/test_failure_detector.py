@@ -6,8 +6,8 @@ import pytest
 
 from kvclient._routing import kinds
 from kvclient._routing.failure_detector import (
-    ALL_SILENT_FACTOR,
     MAX_TIMEOUT_FACTOR,
+    OVERLOAD_FACTOR,
     FailureDetector,
 )
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
@@ -88,8 +88,8 @@ def test_repeated_local_stalls_still_detect_only_the_dead_node() -> None:
 def test_timeout_is_extended_when_all_nodes_are_quiet() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("a"), connection("b")]
-    assert silence.timed_out(connections, SILENCE_S * (ALL_SILENT_FACTOR - 0.1), 0.0) == []
-    assert names(silence.timed_out(connections, SILENCE_S * ALL_SILENT_FACTOR, 0.0)) == ["a", "b"]
+    assert silence.timed_out(connections, SILENCE_S * (OVERLOAD_FACTOR - 0.1), 0.0) == []
+    assert names(silence.timed_out(connections, SILENCE_S * OVERLOAD_FACTOR, 0.0)) == ["a", "b"]
 
 
 def test_timeout_is_not_extended_while_an_idle_node_is_ready() -> None:
