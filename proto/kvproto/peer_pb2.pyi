@@ -301,76 +301,65 @@ Global___PeerFrame: _TypeAlias = PeerFrame  # noqa: Y015
 
 @_typing.final
 class LatchBatch(_message.Message):
-    """The latch traffic of one frame. The node that connects sends the first two fields, and the other node the rest."""
+    """The latch traffic of one frame (kvnode.core.latches.table)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     RELEASED_FIELD_NUMBER: _builtins.int
-    REQUESTS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
+    OVERTAKES_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MODES_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ids of requests, granted or not. They apply before `requests`."""
+        """The ids of earlier requests, granted or not. They apply before the new requests."""
 
     @_builtins.property
-    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatchRequest]: ...
+    def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The new requests, in columns."""
+
     @_builtins.property
-    def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def overtakes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def count(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The number of elements of `names` and `modes` that belong to the request."""
+
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def modes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The responses, in the other direction."""
+
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
         released: _abc.Iterable[_builtins.int] | None = ...,
-        requests: _abc.Iterable[Global___LatchRequest] | None = ...,
+        id: _abc.Iterable[_builtins.int] | None = ...,
+        waits: _abc.Iterable[_builtins.bool] | None = ...,
+        overtakes: _abc.Iterable[_builtins.bool] | None = ...,
+        count: _abc.Iterable[_builtins.int] | None = ...,
+        names: _abc.Iterable[_builtins.int] | None = ...,
+        modes: _abc.Iterable[_builtins.int] | None = ...,
         granted: _abc.Iterable[_builtins.int] | None = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "refused", b"refused", "released", b"released", "requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "granted", b"granted", "id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "refused", b"refused", "released", b"released", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LatchBatch: _TypeAlias = LatchBatch  # noqa: Y015
-
-@_typing.final
-class LatchRequest(_message.Message):
-    """See kvnode.core.latches.table."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ID_FIELD_NUMBER: _builtins.int
-    NAMES_FIELD_NUMBER: _builtins.int
-    MODES_FIELD_NUMBER: _builtins.int
-    WAITS_FIELD_NUMBER: _builtins.int
-    OVERTAKES_FIELD_NUMBER: _builtins.int
-    id: _builtins.int
-    waits: _builtins.bool
-    overtakes: _builtins.bool
-    @_builtins.property
-    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def modes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """One for each name."""
-
-    def __init__(
-        self,
-        *,
-        id: _builtins.int = ...,
-        names: _abc.Iterable[_builtins.int] | None = ...,
-        modes: _abc.Iterable[_builtins.int] | None = ...,
-        waits: _builtins.bool = ...,
-        overtakes: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "modes", b"modes", "names", b"names", "overtakes", b"overtakes", "waits", b"waits"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LatchRequest: _TypeAlias = LatchRequest  # noqa: Y015
 
 @_typing.final
 class CallPiece(_message.Message):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from itertools import islice
 
 from kvnode.core.latches.requester import PART_LATCHES_MAX
 from kvnode.core.latches.table import LatchRequest, LatchTable
@@ -54,19 +55,25 @@ class OutgoingLatches:
 
     def fill(self, frame: peer_pb2.PeerFrame) -> bool:
         """Move the releases and the next requests into a frame. Return whether it has a request."""
-        batch, count = frame.latches, 0
+        batch, taken, names, modes = frame.latches, [], list[int](), list[int]()
         batch.released.extend(self._releases)
         self._releases, self.is_due = [], False
-        while self._requests and count < PART_LATCHES_MAX:
-            _, each = self._requests.popitem(last=False)
-            batch.requests.add(
-                id=each.id, names=[*each.modes], modes=[*each.modes.values()], waits=each.waits,
-                overtakes=each.overtakes,
-            )  # fmt: skip
-            count += len(each.modes)
+        while self._requests and len(names) < PART_LATCHES_MAX:
+            _, request = self._requests.popitem(last=False)
+            taken.append(request)
+            names += request.modes
+            modes += request.modes.values()
+        if not taken:
+            return False
+        batch.id.extend([each.id for each in taken])
+        batch.waits.extend([each.waits for each in taken])
+        batch.overtakes.extend([each.overtakes for each in taken])
+        batch.count.extend([len(each.modes) for each in taken])
+        batch.names.extend(names)
+        batch.modes.extend(modes)
         if self._requests:
             self._schedule()
-        return count > 0
+        return True
 
     def clear(self) -> None:
         """Drop what was meant for an earlier stream."""
@@ -112,15 +119,12 @@ class IncomingLatches:
             BadFrame: A request is malformed.
         """
         requests, table = self._requests, self._table
-        for request_id in batch.released:
+        for request_id in batch.released[:]:
             if (request := requests.pop(request_id, None)) is not None:
                 table.release(request)
-        for each in batch.requests:
-            names, modes = each.names[:], each.modes[:]
-            if each.id in requests or not len(modes) == len(names) <= PART_LATCHES_MAX:
-                raise BadFrame("a latch request repeats an id, or has a wrong number of latches")
-            wanted = dict(zip(names, modes, strict=True))
-            request = LatchRequest(each.id, wanted, each.waits, each.overtakes, self._on_granted)
+        for request in self._requests_in(batch) if batch.id else ():
+            if request.id in requests:
+                raise BadFrame("a latch request has the id of an earlier one")
             if table.request(request):
                 self._granted.append(request.id)
             elif not request.waits:
@@ -142,6 +146,21 @@ class IncomingLatches:
         """Drop the latches soon, because the stream has ended."""
         if self._requests:
             self._clock.call_later(_GRACE_S, self._release_all)
+
+    def _requests_in(self, batch: peer_pb2.LatchBatch) -> list[LatchRequest]:
+        counts = batch.count[:]
+        if not (
+            len(batch.id) == len(batch.waits) == len(batch.overtakes) == len(counts)
+            and len(counts) <= sum(counts) == len(batch.names) == len(batch.modes)
+            and len(batch.names) < 2 * PART_LATCHES_MAX
+        ):
+            raise BadFrame("the columns of latch requests are inconsistent or too long")
+        latches = zip(batch.names[:], batch.modes[:], strict=True)
+        rows = zip(batch.id[:], counts, batch.waits[:], batch.overtakes[:], strict=True)
+        return [
+            LatchRequest(number, dict(islice(latches, count)), waits, overtakes, self._on_granted)
+            for number, count, waits, overtakes in rows
+        ]
 
     def _release_all(self) -> None:
         while self._requests:

@@ -389,9 +389,9 @@ class Peer:
             self._report(self._detector.on_echo(self.number, echo, self._clock.now_us()))
 
     def _on_latch_responses(self, batch: peer_pb2.LatchBatch) -> None:
-        for request_id in batch.granted:
+        for request_id in batch.granted[:]:
             self.pump.latches.on_granted(request_id)
-        for request_id in batch.refused:
+        for request_id in batch.refused[:]:
             self.pump.latches.on_refused(request_id)
         self._on_responses(())
 
