@@ -466,6 +466,7 @@ def metrics_page() -> Blocks:
 REDIS_ERRORS = (
     ("NOREPLICAS", "Too few replicas are reachable.", "No"),
     ("TRYAGAIN", "The node is overloaded, or the command timed out before it wrote.", "No"),
+    ("NOTAPPLIED", "Either of these, if the rest of a pipeline or transaction may write.", "No"),
     ("UNCERTAIN", "A write was started and could not be confirmed.", "Possibly, or in part"),
     ("OOM", "A disk is full.", "No"),
     ("NOAUTH", "The connection has not authenticated.", "No"),

@@ -13,13 +13,13 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from enum import IntEnum
 from typing import Final, Protocol
 
 from kvnode.core.users.rights import Role
 from kvnode.runtime.clients.requests import Caller
-from kvnode.runtime.redis.patterns import Pattern, literal_prefix
+from kvnode.runtime.redis.patterns import Pattern, wildcard_part
 from kvnode.runtime.redis.replies import CommandError, Push, encode
 
 log = logging.getLogger(__name__)
@@ -32,6 +32,8 @@ CONNECTION_SUBSCRIPTIONS_MAX = 10_000
 NODE_SUBSCRIPTIONS_MAX = 250_000
 NODE_PATTERNS_MAX = 4_096
 """The most distinct patterns on a node. Every message is compared with each of them."""
+NODE_WILDCARD_BYTES_MAX = 64 << 10
+"""The total length of those patterns, each from its first wildcard on."""
 SUBSCRIBER_BACKLOG_BYTES = 32 << 20
 """A subscriber is disconnected when more than this many bytes wait to be sent to it."""
 
@@ -79,17 +81,17 @@ class Broker:
 
     Attributes:
         subscriptions: The number of subscriptions of all connections.
+        wildcard_bytes: The total length of the patterns, each from its first wildcard on.
         delivered: The number of messages that were written to subscribers.
         disconnected: The number of subscribers that were disconnected for being too slow.
     """
 
     def __init__(self) -> None:
-        self.subscriptions = self.delivered = self.disconnected = 0
+        self.subscriptions = self.wildcard_bytes = self.delivered = self.disconnected = 0
         # Dictionaries without values serve as ordered sets.
         self._subscribers: list[dict[bytes, dict[Subscriber, None]]] = [{} for _ in Kind]
         self._names: dict[Subscriber, list[dict[bytes, None]]] = {}
-        self._matchers: dict[bytes, tuple[bytes, Callable[[bytes], bool]]] = {}
-        """For each pattern, the prefix of all channels that it matches, and its test."""
+        self._matchers: dict[bytes, Pattern] = {}
 
     @property
     def subscriber_count(self) -> int:
@@ -123,19 +125,33 @@ class Broker:
             limit = f"a node can have at most {NODE_SUBSCRIPTIONS_MAX:,} subscriptions"
         elif kind is Kind.PATTERN and len(added.union(self._matchers)) > NODE_PATTERNS_MAX:
             limit = f"a node can have at most {NODE_PATTERNS_MAX:,} different patterns"
+        elif kind is Kind.PATTERN and self._wildcard_bytes_with(added) > NODE_WILDCARD_BYTES_MAX:
+            most = f"{NODE_WILDCARD_BYTES_MAX:,} bytes"
+            limit = f"a node's patterns can have at most {most} from their first wildcards on"
         else:
             return
         raise CommandError(f"too many subscriptions: {limit}")
 
-    def subscribe(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
-        """Add a subscription, unless it exists. Call `require_capacity` first."""
+    def _wildcard_bytes_with(self, patterns: set[bytes]) -> int:
+        added = patterns.difference(self._matchers)
+        return self.wildcard_bytes + sum(len(wildcard_part(each)) for each in added)
+
+    def subscribe(
+        self, subscriber: Subscriber, kind: Kind, name: bytes, compiled: Pattern | None = None
+    ) -> None:
+        """Add a subscription, unless it exists. Call `require_capacity` first.
+
+        A subscription to a pattern needs its `compiled` form.
+        """
         if name in self.names_of(subscriber, kind):
             return
         if subscriber not in self._names:
             self._names[subscriber] = [{} for _ in Kind]
             subscriber.is_subscribed = True
         if kind is Kind.PATTERN and name not in self._matchers:
-            self._matchers[name] = (literal_prefix(name), Pattern(name).matches)
+            assert compiled is not None
+            self._matchers[name] = compiled
+            self.wildcard_bytes += len(wildcard_part(name))
         self._names[subscriber][kind][name] = None
         self._subscribers[kind].setdefault(name, {})[subscriber] = None
         self.subscriptions += 1
@@ -150,6 +166,7 @@ class Broker:
             del self._subscribers[kind][name]
             if kind is Kind.PATTERN:
                 del self._matchers[name]
+                self.wildcard_bytes -= len(wildcard_part(name))
         if not any(self._names[subscriber]):
             del self._names[subscriber]
             subscriber.is_subscribed = False
@@ -183,8 +200,8 @@ class Broker:
         if kind is Kind.CHANNEL and self._matchers:
             for pattern in [
                 pattern
-                for pattern, (prefix, matches) in self._matchers.items()
-                if channel.startswith(prefix) and matches(channel)
+                for pattern, compiled in self._matchers.items()
+                if channel.startswith(compiled.prefix) and compiled.matches(channel)
             ]:
                 # An earlier delivery may have disconnected the pattern's last subscriber.
                 subscribers = self._subscribers[Kind.PATTERN].get(pattern, {})

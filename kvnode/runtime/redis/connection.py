@@ -17,6 +17,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable
+from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple, cast
 
@@ -29,6 +30,7 @@ from kvnode.runtime.redis.logins import NOBODY
 from kvnode.runtime.redis.parser import CommandParser, HttpRequest, ProtocolError
 from kvnode.runtime.redis.rejections import error_line, http_error
 from kvnode.runtime.redis.replies import Reply, encode
+from kvnode.runtime.redis.resends import ResendGuard
 from kvnode.runtime.redis.session import Session
 
 log = logging.getLogger(__name__)
@@ -57,6 +59,7 @@ _TURN_WORK = 64
 and so are `_WORK_BYTES` of input or output.
 """
 _WORK_BYTES = 512
+_COMMAND_OF = attrgetter("command")
 _FIRST_BYTE = re.compile(rb"[\s!-~]")
 
 
@@ -108,8 +111,10 @@ class RedisConnection(asyncio.Protocol):
         self._backlog = bytearray()
         """The input that the parser has not been given yet."""
         self._parser = CommandParser()
-        self._next: Call | None = None
-        """A command that did not fit into the previous wave."""
+        self._waiting: list[Call] = []
+        """The commands that did not fit into an earlier wave, or that it has postponed."""
+        self._running: list[Call] = []
+        self._resends = ResendGuard()
         self._error: ProtocolError | None = None
         self._out: list[bytes] = []
         self._out_bytes = 0
@@ -253,7 +258,8 @@ class RedisConnection(asyncio.Protocol):
                     if self._receipt_timer is not None:
                         self._on_receipt()
                     session.host.totals.commands += len(wave.calls)
-                    self._shared.driver.run(wave.run(session), session.caller, self._on_replies)
+                    self._running, steps = wave.calls, wave.run(session, may_postpone=True)
+                    self._shared.driver.run(steps, session.caller, self._on_replies)
                 elif is_drained := not self._backlog or self._error is not None:
                     break
         finally:
@@ -287,9 +293,10 @@ class RedisConnection(asyncio.Protocol):
     def _next_wave(self) -> Wave:
         wave, session, parser, backlog = Wave(), self.session, self._parser, self._backlog
         calls, size = wave.calls, 0
-        if self._next is not None:
-            wave.add(self._next)
-            self._next = None
+        while self._waiting:
+            if wave.is_full or len(calls) >= self._wave_commands or not wave.add(self._waiting[0]):
+                return wave
+            del self._waiting[0]
         is_known = session.is_authenticated
         max_bytes = session.host.limits.client_bytes if is_known else CONNECTION_BYTES_MAX
         while not wave.is_full and self._error is None:
@@ -303,7 +310,7 @@ class RedisConnection(asyncio.Protocol):
             if arguments is not None:
                 size += parser.command_bytes
                 if not wave.add(call := prepare(session, arguments)):
-                    self._next = call
+                    self._waiting.append(call)
                     break
             elif not backlog or (self._work >= _TURN_WORK and self._is_turn_over()):
                 break
@@ -322,6 +329,12 @@ class RedisConnection(asyncio.Protocol):
         self._is_running, self._wave_bytes, self._held_bytes = False, 0, 0
         if not self._ticket.is_released and self.session.is_authenticated:
             self._ticket.release()
+        calls, self._running = self._running, []
+        if postponed := calls[len(replies) :]:
+            self._waiting[:0] = postponed
+            self.session.host.totals.commands -= len(postponed)
+        is_last = not (self._waiting or self.input_bytes)
+        replies = self._resends.screen(map(_COMMAND_OF, calls), replies, is_last=is_last)
         parts: list[bytes] = []
         protocol = self.session.protocol
         for reply in () if self._has_hung_up else replies:
@@ -334,6 +347,8 @@ class RedisConnection(asyncio.Protocol):
         # The size of a reply is known only afterwards, so the next wave is sized by this one.
         if size > WAVE_BYTES:
             self._wave_commands = max(1, count * WAVE_BYTES // size)
+        elif postponed:
+            self._wave_commands = count
         elif count == self._wave_commands and 2 * size <= WAVE_BYTES:
             self._wave_commands = min(2 * count, WAVE_COMMANDS_MAX)
         if self.session.follow_ups:
@@ -378,6 +393,8 @@ class RedisConnection(asyncio.Protocol):
         if self._is_finished:
             return
         size = self.input_bytes + self._held_bytes
+        if self._waiting:  # Only the command that was parsed last can be larger than a wave.
+            size += self._parser.command_bytes
         if (watch := self.session.watch) is not None:
             size += watch.size
         if (transaction := self.session.transaction) is not None:
@@ -442,7 +459,7 @@ class RedisConnection(asyncio.Protocol):
         self.is_closing = self._has_dropped_input = True
 
     def _drop_input(self) -> None:
-        self._backlog, self._parser, self._next = bytearray(), CommandParser(), None
+        self._backlog, self._parser, self._waiting = bytearray(), CommandParser(), []
         self.session.transaction = self.session.watch = None
         if self._counted_bytes:
             self._counted_bytes = 0

@@ -26,6 +26,8 @@ from kvnode.runtime.redis.latch_modes import modes_of_call
 from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.refusals import reason_for
 from kvnode.runtime.redis.replies import CommandError, Reply, Status, WrongType, shown
+from kvnode.runtime.redis.reply_memory import Postponed, ReplyMemory, size_of_reply
+from kvnode.runtime.redis.resends import may_write
 from kvnode.runtime.redis.rights import keyspace_after, note_denial, require_rights, selected_keys
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.spans import with_span
@@ -44,6 +46,10 @@ from kvnode.runtime.redis.values.headers import retire_if_empty
 from kvnode.runtime.redis.values.latching import release_latches, take_latches
 from kvnode.runtime.redis.watch import Watch
 
+ARGUMENTS_MAX = 250_000
+"""The most arguments of a command, and of a wave. They are checked in one turn."""
+NAMED_KEYS_MAX = 100_000
+"""The most keys of a command or a transaction. Their latches are taken in one turn."""
 WAVE_COMMANDS_MAX = 256
 """The most commands of one connection that run concurrently."""
 WAVE_READS_MAX = 128
@@ -78,6 +84,8 @@ class Wave:
     """Consecutive commands of one connection, which run in a few stages of concurrent commands."""
 
     __slots__ = (
+        "_argument_count",
+        "_first_optional",
         "_key_count",
         "_last_uses",
         "_latches",
@@ -90,7 +98,9 @@ class Wave:
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.is_full = False
-        self._key_count = self._waited_ns = 0
+        self._argument_count = self._key_count = self._waited_ns = 0
+        self._first_optional = 1
+        """The position from which all calls only read. The first call is never postponed."""
         self._stages: list[list[int]] = [[]]
         """For each stage, the positions of its calls."""
         self._last_uses: dict[int, tuple[int, int]] = {}
@@ -103,9 +113,10 @@ class Wave:
         key_count = self._key_count + len(call.keys)
         if order is Order.MEMBERS:
             key_count += len(call.arguments) // WAVE_ARGUMENTS_PER_KEY
+        argument_count = self._argument_count + len(call.arguments)
         if self.calls:
             most = WAVE_READS_MAX if order is Order.READ and call.keys else WAVE_COMMANDS_MAX
-            if order in _RUN_ALONE or key_count > most:
+            if order in _RUN_ALONE or key_count > most or argument_count > ARGUMENTS_MAX:
                 return False
             if Order.PUSH in (order, self.calls[0].order) and not _is_like(call, self.calls[0]):
                 return False
@@ -123,12 +134,17 @@ class Wave:
             latches[name] = mode if latches.get(name, mode) == mode else EXCLUSIVE
         self._stages[stage].append(len(self.calls))
         self.calls.append(call)
-        self._key_count = key_count
+        self._key_count, self._argument_count = key_count, argument_count
+        if order is not Order.READ:
+            self._first_optional = len(self.calls)
         self.is_full = order in _RUN_ALONE or len(self.calls) >= WAVE_COMMANDS_MAX
         return True
 
-    def run(self, session: Session) -> Steps[list[Reply]]:
-        """Take the latches, run the calls, and return their replies."""
+    def run(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
+        """Take the latches, run the calls, and return their replies.
+
+        With `may_postpone`, the last calls may get no reply, and must then run in another wave.
+        """
         session.latches.is_alone = len(self.calls) == 1
         if self._latches and self._takes_latches(session):
             began_ns = monotonic_ns()
@@ -137,23 +153,40 @@ class Wave:
             except CommandError as error:
                 self.calls = [_refused(session, call, error, began_ns) for call in self.calls]
             self._waited_ns = monotonic_ns() - began_ns
-        replies = yield from self.run_latched(session)
+        replies = yield from self.run_latched(session, may_postpone=may_postpone)
         if session.latches.holds:
             release_latches(session)
         return replies
 
-    def run_latched(self, session: Session) -> Steps[list[Reply]]:
+    def run_latched(self, session: Session, *, may_postpone: bool = False) -> Steps[list[Reply]]:
         """Run the calls under the latches that the session holds, and return their replies."""
-        run, calls = self._run_one, self.calls
-        if len(calls) == 1:
-            return [(yield from run(session, calls[0]))]
-        if calls[0].order is Order.PUSH:
-            return (yield from _run_joined(session, calls, run))
-        replies: dict[int, Reply] = {}
-        for stage in self._stages:
-            results = yield from together([run(session, calls[place]) for place in stage])
-            replies.update(zip(stage, results, strict=True))
-        return [replies[place] for place in range(len(calls))]
+        count, outer = len(self.calls), session.reply_memory
+        session.reply_memory = memory = ReplyMemory(
+            session.host, count, self._is_read, self._first_optional if may_postpone else count
+        )
+        try:
+            if count == 1:
+                return [(yield from self._run_one(session, self.calls[0]))]
+            if self.calls[0].order is Order.PUSH:
+                return (yield from _run_joined(session, self.calls, self._run_one))
+            replies: dict[int, Reply] = {}
+            for stage in self._stages:
+                results = yield from self._run_stage(session, stage, memory)
+                replies.update(zip(stage, results, strict=True))
+            return [replies[place] for place in range(memory.answered)]
+        finally:
+            memory.release()
+            session.reply_memory = outer
+
+    def _run_stage(
+        self, session: Session, stage: list[int], memory: ReplyMemory
+    ) -> Steps[list[Reply]]:
+        commands = [self._run_one(session, self.calls[place], memory) for place in stage]
+        return together(commands, lambda at: memory.switch_to(stage[at]))
+
+    def _is_read(self, place: int) -> bool:
+        command = self.calls[place].command
+        return command is not None and not may_write(command)
 
     def _takes_latches(self, session: Session) -> bool:
         """Return whether to take latches. Even without isolation, the conditional commands of one
@@ -164,8 +197,10 @@ class Wave:
             return False
         return keyspace.isolate_commands or self.calls[0].order is Order.ALONE
 
-    def _run_one(self, session: Session, call: Call) -> Steps[Reply]:
-        steps = _run_call(session, call, self._waited_ns)
+    def _run_one(
+        self, session: Session, call: Call, memory: ReplyMemory | None = None
+    ) -> Steps[Reply]:
+        steps = _run_call(session, call, self._waited_ns, memory)
         command, begin = call.command, session.host.begin_trace
         if begin is None or command is None or command.availability is Availability.LOCAL:
             return steps
@@ -221,6 +256,10 @@ def prepare(session: Session, arguments: list[bytes]) -> Call:
     try:
         command = find_command(arguments)
         name = session.last_command = command.name
+        if len(arguments) > ARGUMENTS_MAX:
+            raise _too_many("command", ARGUMENTS_MAX, "arguments")
+        if len(arguments) > NAMED_KEYS_MAX and len(command.keys.of(arguments)) > NAMED_KEYS_MAX:
+            raise _too_many("command", NAMED_KEYS_MAX, "keys")
         if transaction is not None and Allowed.IN_MULTI not in command.allowed:
             _queue(session, transaction, command, arguments)
             return Call(None, arguments, reply=_QUEUED)
@@ -264,7 +303,9 @@ def run_alone(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     return _run_call(session, prepare(session, arguments))
 
 
-def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
+def _run_call(
+    session: Session, call: Call, waited_ns: int = 0, memory: ReplyMemory | None = None
+) -> Steps[Reply]:
     command = call.command
     if command is None:
         return call.reply
@@ -282,6 +323,10 @@ def _run_call(session: Session, call: Call, waited_ns: int = 0) -> Steps[Reply]:
             reply = command.handler(session, call.arguments)
             if type(reply) is GeneratorType:
                 reply = yield from reply
+        if memory is not None and call.order is Order.READ:
+            memory.hold(size_of_reply(reply))  # The reply waits for the rest of its wave.
+    except Postponed:
+        return None
     except CommandError as error:
         stats.note(command.name, began_ns + session.blocked_ns, outcome_of(error))
         note_denial(session, command.name, error)
@@ -341,6 +386,10 @@ def _require_allowed_while_subscribed(command: Command) -> None:
         )
 
 
+def _too_many(whole: str, most: int, parts: str) -> CommandError:
+    return CommandError(f"a {whole} can have at most {most:,} {parts}: divide it into several")
+
+
 def _queue(
     session: Session, transaction: Transaction, command: Command, arguments: list[bytes]
 ) -> None:
@@ -352,6 +401,11 @@ def _queue(
     size = sum(map(len, arguments)) + ARGUMENT_COST * len(arguments)
     if transaction.size + size > max_bytes:
         raise CommandError(f"the commands of a transaction must be at most {max_bytes:,} bytes")
+    added = set(command.keys.of(arguments)) - transaction.keys
+    if len(transaction.keys) + len(added) > NAMED_KEYS_MAX:
+        raise _too_many("transaction", NAMED_KEYS_MAX, "different keys")
+    transaction.keys |= added
+    transaction.may_write |= may_write(command)
     transaction.size += size
     transaction.commands.append(arguments)
     transaction.keyspace = keyspace_after(session, command, arguments)

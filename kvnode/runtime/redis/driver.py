@@ -18,7 +18,7 @@ from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages import ErrorCode, Failure, GetResult, Outcome
 from kvnode.runtime.access.principals import ANYBODY, CALLER
 from kvnode.runtime.clients.executor import Executor
-from kvnode.runtime.clients.requests import Caller, Read, Request, Response
+from kvnode.runtime.clients.requests import Caller, Read, Request, Response, ScanResult
 from kvnode.runtime.redis.steps import AsNode, Steps, Traced
 
 _SMALL_VALUE_BYTES = 4 << 10
@@ -154,13 +154,15 @@ class Driver:
             self._deliver(run, place, response)
 
     def _deliver(self, run: _Run, place: int, response: Response) -> None:
-        if (
-            type(response) is GetResult
-            and (size := len(response.value or b"")) > _SMALL_VALUE_BYTES
-        ):
+        size = 0
+        if type(response) is GetResult:
+            size = len(response.value or b"")
+        elif type(response) is ScanResult:
+            size = sum([len(row.value) for row in response.rows])
+        if size > _SMALL_VALUE_BYTES:
             if run.value_bytes and size > self._free_bytes:
                 text = "node overloaded: the values that Redis commands are reading fill its memory"
-                response = Failure(response.id, ErrorCode.OVERLOADED, Outcome.NONE, text, 0, ())
+                response = Failure(0, ErrorCode.OVERLOADED, Outcome.NONE, text, 0, ())
             else:
                 run.value_bytes += size
                 self._free_bytes -= size

@@ -22,6 +22,8 @@ INLINE_BYTES_MAX: Final = 64 << 10
 ARGUMENT_COST: Final = 64
 """The bytes that each argument counts in addition to its length, for the object that holds it."""
 _LENGTH_LINE_BYTES = 24
+_KEPT_BUFFER_BYTES = 4 << 10
+"""After a larger command the reader is replaced, because an idle one never shrinks its buffer."""
 
 _ARRAY = re.compile(rb"\*(-?[1-9]\d{0,17}|0)\r\n")
 _STRING = re.compile(rb"\$([1-9]\d{0,17}|0)\r\n")
@@ -110,6 +112,8 @@ class CommandParser:
         self._reader.feed(data, 0, checked)  # type: ignore[arg-type]  # It takes any buffer.
         del data[:checked]
         arguments: list[bytes] | None = self._reader.gets() or None
+        if size > _KEPT_BUFFER_BYTES and arguments is not None:
+            self._reader = hiredis.Reader()
         return arguments
 
     def _require_unfinished(self, at: int, error: str) -> list[bytes] | None:

@@ -34,17 +34,24 @@ def matches(pattern: bytes, text: bytes) -> bool:
 
 def literal_prefix(pattern: bytes) -> bytes:
     """Return bytes with which every text begins that the pattern matches."""
+    prefix = pattern.removesuffix(wildcard_part(pattern))
+    return b"".join(_ESCAPED.split(prefix))
+
+
+def wildcard_part(pattern: bytes) -> bytes:
+    """Return a pattern from its first wildcard on. Only this part needs a regular expression."""
     found = _LITERAL_PREFIX.match(pattern)
-    return _ESCAPED.sub(rb"\1", found[0]) if found else b""
+    return pattern[found.end() :] if found else pattern
 
 
 class Pattern:
     """A pattern that is compiled once, to be matched against many texts."""
 
-    __slots__ = ("_regex",)
+    __slots__ = ("_regex", "prefix")
 
     def __init__(self, pattern: bytes) -> None:
-        first, *others = (b"".join(segment) for segment in _segments(pattern))
+        self.prefix = literal_prefix(pattern)
+        first, *others = (b"".join(segment) for segment in _segments(wildcard_part(pattern)))
         # An atomic group keeps the leftmost match of its segment.
         middle = b"".join(b"(?>.*?%b)" % segment for segment in others[:-1] if segment)
         self._regex = re.compile(
@@ -53,7 +60,8 @@ class Pattern:
 
     def matches(self, text: bytes) -> bool:
         """Return whether the pattern matches the whole of a text."""
-        return self._regex.fullmatch(text) is not None
+        prefix = self.prefix
+        return text.startswith(prefix) and self._regex.fullmatch(text, len(prefix)) is not None
 
 
 _cached = lru_cache(maxsize=1024)(Pattern)

@@ -23,7 +23,7 @@ from kvnode.runtime.peers.publications import (
     Publication,
     PublicationQueue,
 )
-from kvnode.runtime.redis.broker import Broker, Kind
+from kvnode.runtime.redis.broker import CHANNEL_BYTES_MAX, Broker, Kind
 from kvnode.runtime.redis.steps import Steps, wait
 
 CROWDED_BYTES = 1 << 20
@@ -95,6 +95,7 @@ class Relay:
         kind = Kind.SHARD_CHANNEL if is_sharded else Kind.CHANNEL
         count = self.broker.publish_locally(channel, message, keyspace, kind)
         self._work += 1 + count + len(self.broker.names(Kind.PATTERN))
+        self._work += self.broker.wildcard_bytes * len(channel) // CHANNEL_BYTES_MAX
         return count
 
     def _fuller_than(self, size: int) -> PublicationQueue | None:

@@ -18,11 +18,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from kvnode.core.messages import ErrorCode
 
 _SHOWN_CHARS = 128
+_COPIED_BYTES = 128
+"""A copy of a string up to this size takes less memory than joining three pieces does."""
 
 
 class Status(str):
@@ -150,8 +153,7 @@ def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
         encode([each for pair in reply for each in pair], protocol, out)
     elif kind is dict:
         out.append(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
-        for pair in reply.items():
-            _encode_all(pair, protocol, out)
+        _encode_all(chain.from_iterable(reply.items()), protocol, out)
     else:
         if kind is not Several:
             mark = _RESP3_MARKS.get(kind, b"*") if protocol == 3 else b"*"
@@ -161,7 +163,10 @@ def encode(reply: Any, protocol: int, out: list[bytes]) -> None:
 
 def _encode_all(replies: Iterable[Reply], protocol: int, out: list[bytes]) -> None:
     for reply in replies:
-        encode(reply, protocol, out)
+        if type(reply) is bytes and len(reply) <= _COPIED_BYTES:
+            out.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        else:
+            encode(reply, protocol, out)
 
 
 _RESP3_MARKS: Final[dict[type, bytes]] = {Members: b"~", Push: b">"}

@@ -29,6 +29,7 @@ from kvnode.runtime.redis.lua.workers import Workers
 from kvnode.runtime.redis.neighbours import LinkedNeighbours, Neighbours
 from kvnode.runtime.redis.relay import Relay
 from kvnode.runtime.redis.replies import CommandError
+from kvnode.runtime.redis.reply_memory import ReplyMemory
 from kvnode.runtime.redis.spans import BeginTrace
 from kvnode.runtime.redis.stats import CommandStats
 from kvnode.runtime.redis.steps import Steps
@@ -86,7 +87,7 @@ class Host:
     index_checks: dict[tuple[str, bytes], int] = field(default_factory=dict)
     """By keyspace and key, when the index of a large sorted set may be checked again, in ms."""
     large_bytes: int = 0
-    """The total size of the large values that commands are reading or building."""
+    """The total size of the large values and replies that commands are reading or building."""
     stats: CommandStats
     begin_trace: BeginTrace | None = None
     """Starts the span of a command. It is None unless spans are exported."""
@@ -179,6 +180,8 @@ class Transaction:
     commands: list[list[bytes]] = field(default_factory=list)
     size: int = 0
     """The memory that the commands hold, in bytes."""
+    keys: set[bytes] = field(default_factory=set)
+    may_write: bool = False
     has_error: bool = False
     """Whether a command was refused, so that EXEC must run none."""
 
@@ -218,6 +221,8 @@ class Session:
     """The `Locks` of the watched transaction that is running, if it has any."""
     latches: HeldLatches = field(default_factory=HeldLatches)
     """Copies of the session, such as a script's, share this object."""
+    reply_memory: ReplyMemory | None = None
+    """Counts the replies of the innermost wave that is running."""
     is_subscribed: bool = False
     """Whether the connection has any subscription. The broker sets it."""
     may_block: bool = True

@@ -145,14 +145,21 @@ def as_node(command: Steps[T]) -> Steps[T]:
         command.close()
 
 
-def together(commands: Sequence[Steps[T]]) -> Steps[list[T]]:
-    """Run generators in lockstep, with their requests in one list, and return their results."""
+def together(
+    commands: Sequence[Steps[T]], on_switch: Callable[[int], None] | None = None
+) -> Steps[list[T]]:
+    """Run generators in lockstep, with their requests in one list, and return their results.
+
+    `on_switch` gets the position of each generator before that generator continues.
+    """
     results: dict[int, T] = {}
     ready: list[tuple[int, Any]] = [(place, None) for place in range(len(commands))]
     while ready:
         requests: list[Request] = []
         waiting = []
         for place, value in ready:
+            if on_switch is not None:
+                on_switch(place)
             try:
                 step = commands[place].send(value)
                 while not isinstance(step, list):

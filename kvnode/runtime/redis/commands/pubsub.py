@@ -1,8 +1,8 @@
 """The commands that publish messages and subscribe to them.
 
 Every command here runs alone in its pipeline, so a message is published only after the earlier
-writes of its connection have been acknowledged. Subscribing never waits, so its confirmation is
-written before the event loop can deliver a message for it.
+writes of its connection have been acknowledged. A subscription is added and confirmed in one turn,
+before the event loop can deliver a message for it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvnode.runtime.redis.patterns import Pattern
 from kvnode.runtime.redis.replies import CommandError, Push, Reply, Several, shown
 from kvnode.runtime.redis.rights import Denied
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps
+from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import Allowed, Availability, command
 
 SENTINEL_CHANNELS: Final = frozenset(
@@ -35,6 +35,8 @@ SENTINEL_CHANNELS: Final = frozenset(
 and no user may publish on them: a forged message would send clients and their passwords elsewhere.
 """
 
+_COMPILED_AT_ONCE = 8
+"""Other connections are served after PSUBSCRIBE has compiled this many patterns."""
 _PREFIXES: Final = {Kind.CHANNEL: b"", Kind.PATTERN: b"p", Kind.SHARD_CHANNEL: b"s"}
 _CHANGES_SUBSCRIPTIONS = Allowed.WHILE_SUBSCRIBED | Allowed.IN_MULTI  # MULTI refuses them at once.
 _NOT_IN_MULTI = "The command is refused inside MULTI."
@@ -99,7 +101,7 @@ def spublish(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     availability=Availability.REACHABLE,
     differences=_SUBSCRIBING,
 )
-def subscribe(session: Session, arguments: list[bytes]) -> Reply:
+def subscribe(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Receive the messages of channels."""
     return _subscribe(session, Kind.CHANNEL, arguments[1:])
 
@@ -111,7 +113,7 @@ def subscribe(session: Session, arguments: list[bytes]) -> Reply:
     availability=Availability.REACHABLE,
     differences=f"{_SUBSCRIBING} A pattern can have {PATTERN_BYTES_MAX} bytes.",
 )
-def psubscribe(session: Session, arguments: list[bytes]) -> Reply:
+def psubscribe(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Receive the messages of all channels that match patterns."""
     return _subscribe(session, Kind.PATTERN, arguments[1:])
 
@@ -124,7 +126,7 @@ def psubscribe(session: Session, arguments: list[bytes]) -> Reply:
     availability=Availability.REACHABLE,
     differences=f"{_SUBSCRIBING} Every node serves every shard channel.",
 )
-def ssubscribe(session: Session, arguments: list[bytes]) -> Reply:
+def ssubscribe(session: Session, arguments: list[bytes]) -> Steps[Reply]:
     """Receive the messages of shard channels."""
     return _subscribe(session, Kind.SHARD_CHANNEL, arguments[1:])
 
@@ -184,7 +186,7 @@ def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bo
     return (yield from session.host.relay.publish(publication))
 
 
-def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
+def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Steps[Reply]:
     _refuse_in_transaction(session)
     if kind is Kind.PATTERN:
         _require_size("a pattern", max(names, key=len), PATTERN_BYTES_MAX)
@@ -192,9 +194,18 @@ def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
         _require_size("a channel name", max(names, key=len), CHANNEL_BYTES_MAX)
     broker = session.host.broker
     broker.require_capacity(session, kind, names)
+    compiled: dict[bytes, Pattern] = {}
+    if kind is Kind.PATTERN:
+        for count, name in enumerate(dict.fromkeys(names), 1):
+            compiled[name] = Pattern(name)
+            if not count % _COMPILED_AT_ONCE:
+                yield from sleep(0)
+        if session.client.is_closing:  # Nothing would end its subscriptions.
+            return Several()
+        broker.require_capacity(session, kind, names)
     confirmations = Several()
     for name in names:
-        broker.subscribe(session, kind, name)
+        broker.subscribe(session, kind, name, compiled.get(name))
         confirmations.append(_confirmation(session, kind, b"subscribe", name))
     return confirmations
 

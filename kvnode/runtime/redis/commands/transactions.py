@@ -14,6 +14,7 @@ from kvnode.runtime.redis.isolation.locks import Locks
 from kvnode.runtime.redis.isolation.queued_keys import queued_keys
 from kvnode.runtime.redis.isolation.watching import run_watched, watch_keys
 from kvnode.runtime.redis.replies import OK, CommandError, Encoded, Reply, encode
+from kvnode.runtime.redis.resends import without_resend
 from kvnode.runtime.redis.session import Session, Transaction
 from kvnode.runtime.redis.steps import Steps, sleep
 from kvnode.runtime.redis.table import ALL_KEYS, READS, Allowed, Availability, command
@@ -105,7 +106,9 @@ def _run_waves(transaction: Transaction, session: Session, locks: Locks | None) 
         if locks is not None:
             yield from _keep(locks, has_begun=size > 0)
         for reply in (yield from wave.run_latched(session)):
-            data = _encoded(reply, session.protocol)
+            data = _encoded(
+                without_resend(reply) if transaction.may_write else reply, session.protocol
+            )
             if size + len(data) > limit and len(data) > _KEPT_REPLY_BYTES:
                 text = f"the command ran, but the replies of EXEC must be at most {limit:,} bytes"
                 data = _encoded(CommandError(text), session.protocol)

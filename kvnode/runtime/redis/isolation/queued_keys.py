@@ -36,7 +36,7 @@ def queued_keys(
     for keyspace, key in watch.states if watch is not None else ():
         used.setdefault(keyspace, []).append(key)
     for count, arguments in enumerate(commands, 1):
-        if not count % WAVE_COMMANDS_MAX:
+        if not count % WAVE_COMMANDS_MAX or len(arguments) > WAVE_COMMANDS_MAX:
             yield from sleep(0)
         command = find_command(arguments)
         if not is_permitted(selecting, command, arguments, in_advance=True):
@@ -50,6 +50,7 @@ def queued_keys(
         selecting.keyspace = keyspace_after(selecting, command, arguments)
     # One mode serves all keys, because a script may write a key that it has not declared.
     latches = {
-        name: modes_of_keys(name, keys, is_read_only=not may_write) for name, keys in used.items()
+        name: modes_of_keys(name, dict.fromkeys(keys), is_read_only=not may_write)
+        for name, keys in used.items()
     }
     return QueuedKeys(latches, written)

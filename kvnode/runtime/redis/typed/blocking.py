@@ -19,6 +19,7 @@ from typing import TypeVar
 from kvnode.core.latches.requester import Wanted
 from kvnode.core.users.rights import Role
 from kvnode.runtime.redis.arguments import real
+from kvnode.runtime.redis.parser import ARGUMENT_COST
 from kvnode.runtime.redis.replies import CommandError, WrongType
 from kvnode.runtime.redis.rights import require_role
 from kvnode.runtime.redis.session import Session
@@ -98,6 +99,7 @@ def block(
                 if failure.code not in _TRANSIENT:
                     raise
                 error = failure
+            session.client.hold(sum(map(len, keys)) + ARGUMENT_COST * len(keys))
             waiter.is_blocked, suspended = True, suspend_latches(session) or suspended
             if not (yield from wait.until_next_attempt(waiter, error)):
                 may_have_more = waiter.is_woken

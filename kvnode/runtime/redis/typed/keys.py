@@ -31,6 +31,7 @@ from kvnode.runtime.clients.requests import (
     WriteResult,
 )
 from kvnode.runtime.redis.replies import CommandError, WrongType
+from kvnode.runtime.redis.reply_memory import ELEMENT_COST
 from kvnode.runtime.redis.session import Session
 from kvnode.runtime.redis.steps import (
     REQUESTS_PER_STEP,
@@ -397,4 +398,5 @@ class TypedKey:
         if count > REPLY_MEMBERS_MAX or size > limit:
             most = f"{REPLY_MEMBERS_MAX:,} members and {limit:,} bytes"
             raise CommandError(f"a reply has at most {most}: {advice or 'read fewer members'}")
-        self.session.client.hold(size)
+        if (memory := self.session.reply_memory) is not None:
+            memory.hold(size + 2 * ELEMENT_COST * count)  # A member has a name and a value.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 
 import pytest
 
 from kvnode.runtime.memory_budget import PartialMessages, UnreadOutput
-from kvnode.runtime.redis import connection
+from kvnode.runtime.redis import connection, reply_memory
 from kvnode.runtime.redis.commands import transactions
 from kvnode.runtime.redis.connection import READ_AHEAD_BYTES, UNREAD_BYTES_MAX, WAVE_BYTES
 from kvnode.runtime.redis.dispatch import WAVE_READS_MAX
@@ -140,6 +141,97 @@ def test_values_that_a_long_mget_has_collected_count_as_large_values() -> None:
         site.redis.host.large_bytes = 0
         assert len(await redis("MGET", *keys)) == 300
         assert site.redis.host.large_bytes == 0
+
+    on_a_node(test)
+
+
+async def large_hash(redis) -> list[bytes]:
+    """Store about 3 MiB in the hash `h`, and return the reply of HGETALL."""
+    fields = [each for number in range(12) for each in (b"%d" % number, bytes(MIB // 4))]
+    await redis("HSET", "h", *fields)
+    return fields
+
+
+def test_pipeline_of_large_reads_is_answered_in_order_a_few_at_a_time(monkeypatch) -> None:
+    monkeypatch.setattr(reply_memory, "POSTPONE_BYTES", 4 * MIB)
+
+    async def test(site) -> None:
+        redis = site.connect()
+        fields = await large_hash(redis)
+        stop_reading(redis, 0)
+        redis.send(packed("INCR n") + packed("HGETALL h") * 6 + packed("GETDEL n"))
+        stop_reading(redis)
+        assert await redis.receive() == 1
+        assert len(redis.written) < 4 * MIB
+        read_again(redis)
+        assert [await redis.receive() for _ in range(7)] == [fields] * 6 + [b"1"]
+        assert site.redis.host.large_bytes == 0
+
+    on_a_node(test)
+
+
+def test_large_reads_before_a_write_fail_beyond_client_bytes() -> None:
+    async def test(site) -> None:
+        redis = site.connect()
+        fields = await large_hash(redis)
+        *reads, count = await redis.pipeline(*["HGETALL h"] * 6, "INCR n")
+        assert [each.code for each in reads if each != fields] == ["ERR"] * 4
+        assert (count, site.redis.host.large_bytes) == (1, 0)
+
+    on_a_node(test, client_bytes=8 * MIB)
+
+
+def test_replies_of_all_connections_share_a_budget_that_spares_small_ones() -> None:
+    async def test(site) -> None:
+        fields = await large_hash(site.connect())
+        site.redis.host.large_bytes = site.limits.clients_bytes - 4 * MIB
+        replies = await asyncio.gather(*(site.connect()("HGETALL h") for _ in range(3)))
+        assert [each.code for each in replies if each != fields] == ["TRYAGAIN"] * 2
+        site.redis.host.large_bytes = site.limits.clients_bytes
+        assert await site.connect().pipeline("HGET h 0", "HGET h 1") == [fields[1]] * 2
+
+    on_a_node(test)
+
+
+def test_idle_connection_keeps_no_memory_of_a_large_command() -> None:
+    async def test(site) -> None:
+        redis = site.connect()
+        tracemalloc.start()
+        try:
+            assert await redis("CLUSTER", "KEYSLOT", bytes(2 * MIB)) == 0
+            assert tracemalloc.get_traced_memory()[0] < MIB // 2
+        finally:
+            tracemalloc.stop()
+
+    on_a_node(test)
+
+
+def test_command_counts_towards_the_budget_while_it_waits_or_is_blocked() -> None:
+    async def test(site) -> None:
+        lower(site, partial_messages=(budget := PartialMessages(MIB)))
+        site.connect().send(packed("GET a") + packed("BLPOP", bytes(400), 0))
+        assert budget.buffered_bytes > 400
+        (session,) = site.redis.host.sessions.values()
+        while session.waiter is None or not session.waiter.is_blocked:
+            await turns()
+        assert budget.buffered_bytes > 400
+
+    on_a_node(test)
+
+
+def test_patterns_are_limited_by_their_wildcards_and_compiled_over_several_turns() -> None:
+    async def test(site) -> None:
+        redis, leaving, broker = site.connect(), site.connect(), site.redis.host.broker
+        costly = [b"%d" % number + b"*a" * 120 for number in range(4_000)]
+        assert "first wildcards" in (await redis("PSUBSCRIBE", *costly)).text
+        for each in (leaving, redis):
+            each.send(packed("PSUBSCRIBE", *costly[:50]))
+        assert await site.connect()("PUBSUB NUMPAT") == 0
+        leaving.close()
+        assert [(await redis.receive())[1] for _ in range(50)] == costly[:50]
+        assert (broker.subscriptions, broker.wildcard_bytes) == (50, 50 * 240)
+        await redis("PUNSUBSCRIBE")
+        assert broker.wildcard_bytes == 0
 
     on_a_node(test)
 

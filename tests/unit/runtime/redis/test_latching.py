@@ -72,7 +72,7 @@ def test_commands_that_wait_too_long_fail_without_any_effect(monkeypatch):
     async def test(site):
         redis, held = site.connect(), hold(site, "DEL k")
         refused, pong = await redis.pipeline("SET k 1", "PING")
-        assert (refused.code, pong) == ("TRYAGAIN", b"PONG")
+        assert (refused.code, pong) == ("NOTAPPLIED", b"PONG")
         assert (await redis.pipeline("MULTI", "SET j 1", "GET k", "EXEC"))[-1].code == "TRYAGAIN"
         assert (await redis.pipeline("WATCH k", "MULTI", "SET j 1", "EXEC"))[-1] is None
         site.node.latches.release(held)
