@@ -14,7 +14,12 @@ from tests.support.nodes import NO_SUSPICION, until
 
 pytestmark = pytest.mark.slow
 
-OVERLOAD = ("TryAgainError", "ResponseError: TRYAGAIN", "ResponseError: UNCERTAIN")
+OVERLOAD = (
+    "TryAgainError",
+    "ResponseError: TRYAGAIN",
+    "ResponseError: NOTAPPLIED",
+    "ResponseError: UNCERTAIN",
+)
 """The errors of a request that timed out in a node, which a busy machine can cause at any time."""
 
 

@@ -120,7 +120,12 @@ def test_every_job_reaches_one_worker_while_the_home_is_killed(nodes, command):
         f"{command} with the home killed", jobs=len(pushed), twice=len(twice), errors=len(errors)
     )
     assert len(pushed) >= count // 2
-    assert {text.split()[0] for text in errors} <= {"UNCERTAIN", "NOREPLICAS", "TRYAGAIN"}
+    assert {text.split()[0] for text in errors} <= {
+        "UNCERTAIN",
+        "NOREPLICAS",
+        "TRYAGAIN",
+        "NOTAPPLIED",
+    }
     for times in twice:  # Only a claim in doubt leads to a second delivery.
         assert max(end for _, end in times) - min(sent for sent, _ in times) >= 0.9 * IN_DOUBT_S
     soak_bound("jobs that were delivered twice", len(twice), at_most=WORKERS)

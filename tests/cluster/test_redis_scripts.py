@@ -56,7 +56,11 @@ def test_no_two_runs_get_the_same_number_while_a_node_is_killed(survivors):
                     if isinstance(reply := increment(client, groups[group]), int):
                         numbers[group].append(reply)
                         done[node, group, increment] += 1
-                    elif reply is not None and reply.code not in ("TRYAGAIN", "NOREPLICAS"):
+                    elif reply is not None and reply.code not in (
+                        "TRYAGAIN",
+                        "NOTAPPLIED",
+                        "NOREPLICAS",
+                    ):
                         assert reply.code == "UNCERTAIN" or "script_ms" in reply.text, reply
                         in_doubt.append(group)
             except ConnectionError:

@@ -21,7 +21,9 @@ STREAMS = [f"log:{number}" for number in range(6)]
 
 def is_failure(reply) -> bool:
     if isinstance(reply, Error):
-        assert reply.text.startswith(("UNCERTAIN", "TRYAGAIN", "NOREPLICAS")), reply.text
+        assert reply.text.startswith(("UNCERTAIN", "TRYAGAIN", "NOTAPPLIED", "NOREPLICAS")), (
+            reply.text
+        )
     return isinstance(reply, Error)
 
 

@@ -18,6 +18,7 @@ from tests.support.resp import Error, RespClient
 _ERRORS = {
     "NOREPLICAS": kvclient.Unavailable,
     "TRYAGAIN": kvclient.Unavailable,
+    "NOTAPPLIED": kvclient.Unavailable,
     "UNCERTAIN": kvclient.Uncertain,
 }
 

@@ -60,16 +60,16 @@ class ReplyMemory:
         self._place = place
 
     def hold(self, size: int) -> None:
-        """Record that the running command now holds `size` bytes in all.
+        """Record that the running command holds at least `size` bytes.
 
         Raises:
             CommandError: The command is a read, and must end because there is too little memory.
         """
-        if not self._sizes:  # Background work has outlived the wave.
+        if not self._sizes or size <= self._sizes[self._place]:  # The wave may have ended.
             return
         node, place = self._node, self._place
-        has_grown = self._resize(size) > 0
-        if self._total <= GRANTED_BYTES or not has_grown:
+        self._resize(size)
+        if self._total <= GRANTED_BYTES:
             return
         is_node_full = node.large_bytes > max(size, node.limits.clients_bytes)
         most = node.limits.client_bytes
@@ -92,12 +92,11 @@ class ReplyMemory:
         self._node.large_bytes -= self._total
         self._sizes.clear()
 
-    def _resize(self, size: int) -> int:
+    def _resize(self, size: int) -> None:
         change = size - self._sizes[self._place]
         self._sizes[self._place] = size
         self._total += change
         self._node.large_bytes += change
-        return change
 
 
 def size_of_reply(reply: Any) -> int:

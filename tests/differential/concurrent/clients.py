@@ -28,7 +28,7 @@ _CONTENTS = {
     b"list": ["LRANGE 0 -1", "LLEN"],
     b"stream": ["XRANGE - +", "XLEN"],
 }
-_FAILURES = (b"NOREPLICAS", b"TRYAGAIN", b"UNCERTAIN")
+_FAILURES = (b"NOREPLICAS", b"TRYAGAIN", b"NOTAPPLIED", b"UNCERTAIN")
 
 
 class Unavailable(Exception):

@@ -188,6 +188,7 @@ def _publish(session: Session, channel: bytes, message: bytes, *, is_sharded: bo
 
 def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Steps[Reply]:
     _refuse_in_transaction(session)
+    _require_few(names)
     if kind is Kind.PATTERN:
         _require_size("a pattern", max(names, key=len), PATTERN_BYTES_MAX)
     else:
@@ -212,6 +213,7 @@ def _subscribe(session: Session, kind: Kind, names: list[bytes]) -> Steps[Reply]
 
 def _unsubscribe(session: Session, kind: Kind, names: list[bytes]) -> Several:
     _refuse_in_transaction(session)
+    _require_few(names)
     broker = session.host.broker
     confirmations = Several()
     for name in names or list(broker.names_of(session, kind)):
@@ -274,6 +276,12 @@ def _refuse_in_transaction(session: Session) -> None:
     if session.transaction is not None:
         session.transaction.has_error = True
         raise CommandError("Command not allowed inside a transaction")
+
+
+def _require_few(names: list[bytes]) -> None:
+    if len(names) > CONNECTION_SUBSCRIPTIONS_MAX:
+        limit = f"a connection can have at most {CONNECTION_SUBSCRIPTIONS_MAX:,} subscriptions"
+        raise CommandError(f"too many subscriptions: {limit}")
 
 
 def _require_size(what: str, argument: bytes, limit: int) -> None:

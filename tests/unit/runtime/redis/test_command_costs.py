@@ -10,7 +10,7 @@ import asyncio
 import re
 import sys
 import tracemalloc
-from contextlib import contextmanager
+from collections import deque
 from functools import cache
 
 import pytest
@@ -22,16 +22,18 @@ from kvnode.runtime.redis.table import NO_KEYS, READS, all_commands
 from tests.support.resp import packed
 from tests.unit.runtime.redis.builders import on_a_node
 
-ARGUMENTS, WAVE, CLIENT_BYTES = 600, 4, 4 << 20
-LINES_PER_ARGUMENT = 100
-LINES_PER_TURN = 20_000
-"""What a turn may do whatever its arguments, such as describing all commands."""
+ARGUMENTS, WAVE, CLIENT_BYTES = 200, 2, 4 << 20
+DEPTH = 8
+LINES_PER_ARGUMENT = 150
+LINES_PER_TURN = 10_000
+"""What a turn may do whatever its arguments. COMMAND may also describe the whole table."""
 
 # A key is named after its type. The part after "|" is repeated, with a counter for "#". "N" is the
 # number of repetitions. Any other command gets the key "string", and numbers.
 _FORMS = {
     "DEL UNLINK EXISTS TOUCH MGET WATCH": "string | k#",
-    "MSET MSETNX": "| m# 1",
+    "MSET": "| m# 1",
+    "MSETNX": "string 1",
     "SET": "string 1 | GET",
     "GETEX": "string | PERSIST",
     "GETRANGE SUBSTR": "string 0 -1",
@@ -50,7 +52,7 @@ _FORMS = {
     "SMEMBERS SCARD": "set",
     "SISMEMBER SPOP SRANDMEMBER": "set 7",
     "SADD SREM SMISMEMBER": "set | #",
-    "SMOVE": "set out 1",
+    "SMOVE": "set other 1",
     "SSCAN": "set 0 | COUNT 1000",
     "SUNION SINTER SDIFF": "set | k#",
     "SUNIONSTORE SINTERSTORE SDIFFSTORE": "out set | k#",
@@ -81,7 +83,8 @@ _FORMS = {
     "ZREVRANGEBYLEX": "zset + -",
     "ZRANGESTORE": "out zset 0 -1",
     "ZSCAN": "zset 0 | COUNT 1000",
-    "ZUNION ZINTER ZDIFF ZINTERCARD": "N | zset",
+    "ZUNION ZINTER ZDIFF": "2 zset zset | WITHSCORES",
+    "ZINTERCARD": "N | k#",
     "ZUNIONSTORE ZINTERSTORE ZDIFFSTORE": "out N | k#",
     "XLEN": "stream",
     "XADD": "stream * | # 1",
@@ -96,9 +99,8 @@ _FORMS = {
     "PSUBSCRIBE": "| *a?b*c#*",
     "SCAN": "0 | MATCH *#",
     "SELECT": "0",
-    "MEMORY_USAGE": "hash",
 }
-FORMS = {name.replace("_U", " U"): form for names, form in _FORMS.items() for name in names.split()}
+FORMS = {name: form for names, form in _FORMS.items() for name in names.split()}
 END = b"the end of the pipeline"
 
 
@@ -114,16 +116,19 @@ def example(command, most: int = 0) -> list[str]:
     return name + [str(count) if word == "N" else word for word in head] + middle + tail
 
 
-async def fill(site, size: int) -> None:
-    """Store a key of each type, with seven members of about `size` bytes."""
-    redis = site.connect()
-    await redis.pipeline("FLUSHDB", "SCRIPT LOAD return", ("SET", "string", b"1" * 2 * size))
-    for number in range(7):
-        value = b"%d" % number * size
-        await redis.pipeline(
-            ("HSET", "hash", number, value), ("SADD", "set", value), ("RPUSH", "list", value),
-            ("ZADD", "zset", 1, value), ("XADD", "stream", "*", "f", value),
-        )  # fmt: skip
+async def fill(site, words: list[str], size: int) -> None:
+    """Store those keys that are among the words, with seven members of `size` bytes."""
+    redis, values = site.connect(), [b"%d" % number * size for number in range(7)]
+    numbered = [each for pair in enumerate(values) for each in pair]
+    writes = [
+        ("SET", "string", values[1] * 2),
+        ("HSET", "hash", *numbered),
+        ("SADD", "set", *values),
+        ("ZADD", "zset", *numbered),
+        ("RPUSH", "list", *values),
+        *[("XADD", "stream", "*", "f", value) for value in values],
+    ]
+    await redis.pipeline(*[each for each in writes if each[1] in words])
     redis.close()
 
 
@@ -150,31 +155,33 @@ def is_counted(path: str) -> bool:
     return re.search(r"kvnode/(runtime/redis|core/latches)/|/re/", path) is not None
 
 
-@contextmanager
-def lines_per_turn():
-    turns, callback, earlier = [0], asyncio.Handle._run.__code__, sys.gettrace()
+async def check_turns(site, command, arguments: int, depth: int) -> None:
+    """Run a pipeline of one command, and check the work of each turn."""
+    lines, begun, words = [0], [0], example(command, arguments)
+    callback, prepare = asyncio.Handle._run.__code__, dispatch.prepare.__code__
 
     def on_line(*_):
-        turns[-1] += 1
+        lines[-1] += 1
         return on_line
 
     def on_call(frame, *_):
-        if frame.f_code is callback:
-            turns.append(0)
-        return on_line if is_counted(frame.f_code.co_filename) else None
+        if (code := frame.f_code) is callback:
+            lines.append(0)
+            begun.append(0)
+        elif code is prepare:
+            begun[-1] += 1
+        return on_line if is_counted(code.co_filename) else None
 
+    earlier = sys.gettrace()
     sys.settrace(on_call)
     try:
-        yield turns
+        first = await run(site, packed(*words) * depth)
     finally:
         sys.settrace(earlier)
-
-
-async def longest_turn(site, command, data: bytes) -> int:
-    with lines_per_turn() as turns:
-        first = await run(site, data)
-    if not (command.keys == NO_KEYS or not first.startswith(b"-")): print("BAD",command.name, first)
-    return max(turns)
+    assert command.keys == NO_KEYS or first[:1] != b"-", f"{command.name} needs a form: {first}"
+    assert max(begun) <= 2 * WAVE + 1, command.name
+    fixed = LINES_PER_TURN + (1_000 * len(all_commands()) if words[0] == "COMMAND" else 0)
+    assert max(lines) <= fixed + LINES_PER_ARGUMENT * len(words), command.name
 
 
 @pytest.fixture
@@ -193,28 +200,28 @@ def test_no_command_exceeds_the_bounds_on_work_and_memory(group, monkeypatch) ->
     monkeypatch.setattr(dispatch, "ARGUMENTS_MAX", ARGUMENTS)
 
     async def largest_replies(site) -> None:
-        if reads := [each for each in commands if each.roles == READS]:
-            await fill(site, CLIENT_BYTES // 8)
+        site.post.to_clients = deque(maxlen=0)  # It would keep every result.
+        reads = [each for each in commands if each.roles == READS]
+        await fill(site, [word for each in reads for word in example(each)], CLIENT_BYTES // 8)
         for command in reads:
             tracemalloc.start()
             try:
-                await run(site, packed(*example(command, 9)) * 12)
+                await run(site, packed(*example(command)) * DEPTH)
                 peak = tracemalloc.get_traced_memory()[1]
             finally:
                 tracemalloc.stop()
-            print("M",peak>>20,command.name)
+            # Each command has a page in flight, and the replies are copied while they are encoded.
+            assert peak <= DEPTH * PAGE_BYTES + 4 * CLIENT_BYTES, command.name
             assert site.redis.host.large_bytes == 0
 
     async def longest_turns(site) -> None:
+        await site.connect()("SCRIPT LOAD return")
         for command in commands:
-            if command.keys != NO_KEYS:
-                await fill(site, 1)
-            one = packed(*example(command))
-            shallow = await longest_turn(site, command, one * 2 * WAVE)
-            deep = await longest_turn(site, command, one * 8 * WAVE)
-            print("D",round(deep/shallow,2),deep,command.name)
-            wide = await longest_turn(site, command, packed(*example(command, ARGUMENTS)))
-            print("W",wide,command.name)
+            await fill(site, example(command), 1)
+            await check_turns(site, command, 0, 4 * WAVE)
+        for command in commands:
+            if example(command, ARGUMENTS) != example(command):
+                await check_turns(site, command, ARGUMENTS, 1)
 
     patient = {"script_ms": 120_000, "timeout_ms": 60_000}
     on_a_node(largest_replies, client_bytes=CLIENT_BYTES, **patient)
