@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from kvnode.runtime.redis.session import Session
-from kvnode.runtime.redis.steps import Steps, together
+from kvnode.runtime.redis.steps import Steps, sleep, together
 from kvnode.runtime.redis.typed.keys import (
     MEMBERS_PER_STEP,
     Member,
@@ -125,7 +125,9 @@ def _filter(
     cursor, has_more = b"", bool(base.names) or not base.is_complete
     while has_more:
         kept, cursor = yield from base.key.page(_ALL, cursor=cursor)
-        for other in others:
+        for count, other in enumerate(others, 1):
+            if not count % PROBES_AT_ONCE:
+                yield from sleep(0)
             names = other.names
             if not other.is_complete:
                 found = yield from other.key.get([each.name for each in kept])

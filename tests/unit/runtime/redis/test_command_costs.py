@@ -219,6 +219,7 @@ def test_no_command_exceeds_the_bounds_on_work_and_memory(group, monkeypatch) ->
         for command in commands:
             await fill(site, example(command), 1)
             await check_turns(site, command, 0, 4 * WAVE)
+        await site.connect()("SCRIPT LOAD return")  # SCRIPT FLUSH has run.
         for command in commands:
             if example(command, ARGUMENTS) != example(command):
                 await check_turns(site, command, ARGUMENTS, 1)
