@@ -9,6 +9,7 @@ hand-written modules are never touched.
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,16 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 GENERATED = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
+_VERSION_CHECK = re.compile(
+    r"^from google.protobuf import runtime_version .*\n"
+    r"|^_runtime_version.ValidateProtobufRuntimeVersion\([^)]*\)\n",
+    re.MULTILINE,
+)
+"""The lines by which generated code refuses a runtime that is older than its generator.
+
+The client must run on its application's protobuf. The rest of the code is what protoc 29 generates
+too, and tests/cluster/test_client_package.py runs it on the oldest supported runtime.
+"""
 
 
 def generate(source: Path, out: Path) -> None:
@@ -35,6 +46,8 @@ def generate(source: Path, out: Path) -> None:
     ]
     if subprocess.run(command, check=False).returncode != 0:
         sys.exit("protoc failed: see above")
+    for path in (out / "kvproto").glob("*_pb2.py"):
+        path.write_text(_VERSION_CHECK.sub("", path.read_text("utf-8")), "utf-8")
 
 
 def contents(package: Path) -> dict[str, bytes]:

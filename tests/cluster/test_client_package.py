@@ -1,7 +1,7 @@
 """The client's own wheel (client/pyproject.toml), in an environment without the server.
 
-The environment gets only the declared dependencies, linked from the one that runs the tests, so
-nothing is downloaded.
+The environment gets only the declared dependencies, linked from the one that runs the tests. Only
+their oldest supported versions are downloaded.
 """
 
 import importlib.metadata
@@ -75,20 +75,35 @@ def test_the_client_wheel_shares_no_path_with_the_servers_wheel(wheel):
     assert {f"kvclient-packages/{each}/py.typed" for each in ("kvclient", "kvproto")} <= names
 
 
-def test_the_lowest_protobuf_version_is_the_one_that_the_generated_code_requires():
-    generated = (ROOT / "proto/kvproto/kv_pb2.py").read_text()
-    version, major = re.search(r"Protobuf Python Version: ((\d+)\.\d+\.\d+)", generated).groups()
-    assert DEPENDENCIES["protobuf"] == f"protobuf>={version},<{int(major) + 2}"
+def install_lower_bounds(target):
+    pins = [each.partition(",")[0].replace(">=", "==") for each in DEPENDENCIES.values()]
+    options = ["--no-cache-dir", "--no-compile", "--only-binary=:all:", "--retries=1"]
+    command = [sys.executable, "-m", "pip", "install", *options, f"--target={target}", *pins]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.skip(f"needs wheels of {pins} from a package index: {done.stderr[-200:]}")
 
 
-def test_the_client_alone_reads_and_writes(run_python):
+@pytest.mark.parametrize("versions", ["locked", "oldest"])
+def test_the_client_alone_reads_and_writes(run_python, versions, tmp_path):
+    if versions == "oldest":
+        install_lower_bounds(tmp_path)
     with Cluster(1) as cluster:
         done = run_python(f"""
+import sys
+sys.path.insert(0, {str(tmp_path)!r})
+import google.protobuf, hpack, mmh3
+for module in (google.protobuf, hpack, mmh3):
+    assert module.__file__.startswith(sys.path[0]) == {versions == "oldest"}
 import asyncio, importlib.util, kvclient
 assert not any(map(importlib.util.find_spec, ["kvnode", "grpc"]))
 with kvclient.Client({cluster.seeds!r}, timeout=60) as db:
     db["key"] = b"value"
     print(list(db.keys()), list(db.status()))
+    db.put_many(dict(small=b"1", large=bytes(1_000_000)))
+    assert len(db.get("large")) == 1_000_000
+    assert db.get_record("small").value == b"1"
+    assert db.incr("count") == db.next_number("sequence") == 1
 async def read():
     async with kvclient.AsyncClient({cluster.seeds!r}, timeout=60) as db:
         print(await db.get("key"))
