@@ -225,22 +225,22 @@ def read_identity(path: Path) -> DirectoryIdentity:
     return known
 
 
-def is_left(path: Path) -> bool:
-    """Return whether the data directory has been used before and is not in use now.
+def is_in_use(path: Path) -> bool | None:
+    """Return whether a node is running from the data directory, or None if none ever has.
 
     This takes the lock briefly, so a node that starts at that moment would find it in use.
     """
     try:
         lock = os.open(path / _LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
-        return False
+        return None
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError:
-        return False
+        return True
     finally:
         os.close(lock)
-    return True
+    return False
 
 
 def _ensure_folder(path: Path) -> None:

@@ -19,6 +19,7 @@ from kvclient.testing.checks import Kind
 from kvclient.testing.drive import READER
 from kvclient.testing.history import Recorder
 from kvclient.testing.links import Links
+from kvclient.testing.process import command_found
 from kvclient.testing.run import run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.shapes import Flow, flows_between
@@ -306,3 +307,22 @@ def test_the_plugin_gives_a_cluster_and_shows_the_logs_of_a_test_that_fails(
     assert "AssertionError: assert ('n1',) == ('n2',)" in done.stdout
     assert "log of n1" in done.stdout
     assert " INFO " in done.stdout.partition("log of n1")[2]
+
+
+def test_commands_accept_the_directory_while_a_node_is_down(kit: Cluster) -> None:
+    kit.kill("n2")
+    command = [*command_found(), "put", "by-command", "v", "--data", str(kit.directory)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def test_only_nodes_that_died_by_themselves_cause_warnings_even_after_a_restart() -> None:
+    with pytest.warns(RuntimeWarning) as caught, Cluster(1) as cluster:  # noqa: PT031
+        cluster.kill("n1")
+        for _ in range(2):
+            cluster.start("n1")
+            os.kill(cluster.pid("n1"), signal.SIGKILL)
+            until(lambda: not cluster.running, what="its end")
+        log = cluster.log("n1")
+    assert [str(each.message)[:12] for each in caught] == ["n1 died (-9)"] * 2
+    assert str(caught[1].message).endswith(log[-100:])

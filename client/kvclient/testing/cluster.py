@@ -18,7 +18,9 @@ import asyncio
 import shutil
 import tempfile
 import tomllib
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from types import TracebackType
@@ -58,7 +60,8 @@ class Cluster:
 
     Use it as a context manager. Methods identify nodes by id ("n1", "n2", ...), and raise KitError
     for an unknown id or if the cluster has not been opened. Times are in seconds unless a name ends
-    in `_ms`.
+    in `_ms`. Leaving the block issues a RuntimeWarning, with the end of the node's log, for each
+    unexpected exit of a node that no KitError has reported.
 
     Args:
         nodes: The number of nodes, 1 to 50.
@@ -124,7 +127,10 @@ class Cluster:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        crashes = [node.unreported_crashes() for node in self._nodes.values()]
         self.close()
+        for crash in chain.from_iterable(crashes):
+            warnings.warn(crash, RuntimeWarning, stacklevel=2)
 
     def open(self) -> None:
         """Create the cluster's directory and links without starting any node.

@@ -9,6 +9,7 @@
 
 Each test gets its own cluster, of 3 nodes by default. The marker takes the arguments of `Cluster`.
 The cluster is always cleaned up, and the report of a failed test shows the end of each node's log.
+A node that dies by itself causes a warning, even if the test passes.
 
 This is the only module of the client that imports pytest.
 """

@@ -98,6 +98,8 @@ class NodeProcess:
         started.
         """
         self._is_exit_expected = False
+        self._is_exit_reported = False
+        self._earlier_crashes: list[str] = []
         self._command = [*command]
         self._environment = environment_for(files, environment)
         self._child: subprocess.Popen[bytes] | None = None
@@ -126,6 +128,7 @@ class NodeProcess:
             KitError: The node is already running.
         """
         with self._lock:
+            self._is_exit_expected |= self._has_left
             self.files.wipe()
             self.standing = "joining"
             return self.start()
@@ -143,7 +146,8 @@ class NodeProcess:
         """
         if self.pid is not None:
             raise KitError(f"{self.files.id} is already running")
-        self.is_paused = self._is_exit_expected = False
+        self._earlier_crashes = self.unreported_crashes()
+        self.is_paused = self._is_exit_expected = self._is_exit_reported = False
         self.files.folder.mkdir(parents=True, exist_ok=True)
         with self.files.complaints.open("wb") as complaints:
             self._child = subprocess.Popen(
@@ -176,9 +180,14 @@ class NodeProcess:
 
     def refuse_crash(self) -> None:
         """Raise KitError, with the end of the node's log, if the node has exited unexpectedly."""
-        is_expected = self._is_exit_expected or self._has_left
-        if self.exit_status is not None and not is_expected:
+        if self._has_crashed:
             raise self._died()
+
+    def unreported_crashes(self) -> list[str]:
+        """Describe the unexpected exits, also before restarts, that no KitError has reported."""
+        # A node exits with 0 only on request, for example after `kvnode remove`.
+        is_new = self._has_crashed and self.exit_status != 0 and not self._is_exit_reported
+        return self._earlier_crashes + ([self._describe_exit()] if is_new else [])
 
     def page(self, path: str) -> str:
         """Return the body of the page at `path` on the node's HTTP port.
@@ -264,9 +273,16 @@ class NodeProcess:
             return False
         return self.exit_status == 0 or _REMOVED in self.files.complaints.read_text("utf-8")
 
+    @property
+    def _has_crashed(self) -> bool:
+        return self.exit_status is not None and not (self._is_exit_expected or self._has_left)
+
     def _died(self) -> KitError:
-        log_tail = self.files.log_text()[-_LOG_TAIL:]
-        return KitError(f"{self.files.id} died ({self.exit_status}): {log_tail}")
+        self._is_exit_reported = True
+        return KitError(self._describe_exit())
+
+    def _describe_exit(self) -> str:
+        return f"{self.files.id} died ({self.exit_status}): {self.files.log_text()[-_LOG_TAIL:]}"
 
     def _http_get(self, path: str, timeout_s: float) -> tuple[int, str]:
         connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET, timeout_s)

@@ -198,9 +198,13 @@ class LocalCluster:
 
         If the cluster responds nevertheless, it runs from another directory and this one is a copy.
         """
-        from kvnode.storage.data_directory import is_left  # noqa: PLC0415 (slow import, seldom needed)
+        from kvnode.storage.data_directory import is_in_use  # noqa: PLC0415 (slow import, seldom needed)
 
-        return not self.living() and any(is_left(node.folder) for node in self.nodes.values())
+        if self.living():
+            return False
+        # Nodes that `kvnode serve` or the test kit has started have no pid files.
+        uses = {is_in_use(node.folder) for node in self.nodes.values()}
+        return False in uses and True not in uses
 
     def _pid_files(self) -> list[Path]:
         # Other programs may have pid files in the same directory.

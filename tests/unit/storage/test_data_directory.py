@@ -18,7 +18,7 @@ from kvnode.storage.data_directory import (
     DataDirectory,
     DataDirectoryError,
     DirectoryIdentity,
-    is_left,
+    is_in_use,
     read_identity,
 )
 from tests.support.stores import run_child
@@ -286,12 +286,12 @@ def with_folder(tmp_path: Path, what: Callable[[DataDirectory], Any]) -> Any:
         folder.close()
 
 
-def test_is_left_is_true_only_for_a_used_directory_that_is_now_unlocked(tmp_path: Path) -> None:
-    assert not is_left(tmp_path / "data")
+def test_is_in_use_distinguishes_new_locked_and_unlocked_directories(tmp_path: Path) -> None:
+    assert is_in_use(tmp_path / "data") is None
     folder = DataDirectory.open(tmp_path / "data", cluster_id="c", node_id="n1")
-    assert not is_left(tmp_path / "data")
+    assert is_in_use(tmp_path / "data")
     folder.close()
-    assert is_left(tmp_path / "data")
+    assert is_in_use(tmp_path / "data") is False
 
 
 def test_error_for_a_store_without_identity_advises_restoring_the_file(tmp_path: Path) -> None:
