@@ -5,8 +5,11 @@ connection. Objects that own any of these are paused just before the fork and re
 The child keeps the parent's objects alive and never closes them: a garbage-collected event loop
 would unregister its sockets from the selector that the parent still uses.
 
+A server that forks in C, such as uWSGI, runs no hooks. Every call therefore begins with
+`notice_fork`, which renews the objects if the process id has changed.
+
 Invariants:
-- A child never sees half-updated state.
+- If the hooks run, a child never sees half-updated state.
 - Nothing that the child does affects the parent.
 """
 
@@ -15,6 +18,7 @@ from __future__ import annotations
 import os
 import threading
 import weakref
+from collections.abc import Callable
 
 
 class ForkAware:
@@ -29,7 +33,7 @@ class ForkAware:
         """Called in the parent after a fork."""
 
     def renew(self) -> None:
-        """Called in the child after a fork, before anything else runs."""
+        """Called in the child after a fork, before the object is used there."""
 
 
 _survivors: set[weakref.ref[ForkAware]] = set()
@@ -37,10 +41,29 @@ _forking = threading.RLock()
 """Held for the duration of a fork, because several threads may fork concurrently."""
 _paused: list[ForkAware] = []
 _left: list[object] = []
+_pid = os.getpid()
+"""The process to which the state of the registered objects belongs."""
+_renewing: dict[int, threading.RLock] = {}
+"""A lock for each process id, because an inherited lock may be held forever."""
+
+
+def notice_fork() -> None:
+    """Renew the registered objects if this process was forked without Python's hooks."""
+    if (pid := os.getpid()) != _pid:
+        with _renewing.setdefault(pid, threading.RLock()):
+            if pid != _pid:
+                _in_child()
+
+
+def in_this_process(close: Callable[[], None]) -> Callable[[], None]:
+    """Return a finalizer that calls `close`, but in a forked child only keeps its objects alive."""
+    pid = os.getpid()
+    return lambda: close() if os.getpid() == pid else leave(close)
 
 
 def survive(each: ForkAware) -> None:
     """Register an object to be notified of forks. Only a weak reference is kept."""
+    notice_fork()
     _survivors.add(weakref.ref(each, _survivors.discard))
 
 
@@ -56,6 +79,7 @@ def _living() -> list[ForkAware]:
 
 
 def _before() -> None:
+    notice_fork()
     _forking.acquire()
     for each in _living():
         each.pause()
@@ -70,11 +94,12 @@ def _in_parent() -> None:
 
 def _in_child() -> None:
     # Replace the lock: threads that exist only in the parent may be waiting on the old one.
-    global _forking  # noqa: PLW0603
+    global _forking, _pid  # noqa: PLW0603
     _forking = threading.RLock()
     _paused.clear()
     for each in _living():
         each.renew()
+    _pid = os.getpid()
 
 
 os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)

@@ -15,7 +15,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncIterator, Iterable
 
-from kvclient._base.forks import leave, survive
+from kvclient._base.forks import in_this_process, leave, notice_fork, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
@@ -67,7 +67,7 @@ class AsyncConnection(AsyncConnectionBase):
         self._shared = SharedBatchState()
         self.claim_cursors = ClaimCursors()
         self.cleanups = AsyncCleanups()
-        self._finalizer = weakref.finalize(self, self._connecting.lose)
+        self._finalizer = weakref.finalize(self, in_this_process(self._connecting.lose))
         self._finalizer.atexit = False
 
     def renew(self) -> None:
@@ -119,6 +119,7 @@ class AsyncConnection(AsyncConnectionBase):
 
     async def close(self) -> None:
         """Disconnect, if connected. Raises RuntimeError if called from another event loop."""
+        notice_fork()
         await self.cleanups.close(self._connecting.close, self.timeout_s)
 
     @property
@@ -207,6 +208,7 @@ class AsyncConnection(AsyncConnectionBase):
             Unavailable: No seed responded in time.
             RuntimeError: The client is closed or belongs to another event loop.
         """
+        notice_fork()
         if self._connecting.is_closed:
             raise RuntimeError(CLOSED)
         loop = asyncio.get_running_loop()

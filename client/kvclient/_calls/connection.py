@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A call returns or raises, even if the background thread has ended.
+- A call returns or raises, even if the background thread has ended or is stuck.
 - Closing is silent and idempotent, and happens automatically when the client is garbage-collected.
 - A program can use its clients until it exits, and does not have to close them.
 - In a forked child, the first call opens a new connection.
@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from kvclient._base.forks import leave, survive
+from kvclient._base.forks import in_this_process, leave, notice_fork, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.claim_cursors import ClaimCursors
@@ -32,13 +32,11 @@ from kvclient._sessions.session import Session
 from kvclient._transport import loop_thread
 from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.connector import connect, too_late
-from kvclient._transport.loop_thread import CLOSED, LoopThread, Waiter
+from kvclient._transport.loop_thread import CLOSE_S, CLOSED, LoopThread, Waiter
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
 from kvclient.results import Metrics
 from kvproto.tls import TLS
-
-CLOSE_S = 5.0
 
 
 class Connection(ConnectionBase):
@@ -73,6 +71,7 @@ class Connection(ConnectionBase):
 
     def close(self) -> None:
         """Disconnect. Idempotent."""
+        notice_fork()
         self._is_inherited = False
         self._closer()
 
@@ -98,6 +97,7 @@ class Connection(ConnectionBase):
             Unavailable: No seed responded in time.
             RuntimeError: The client is closed.
         """
+        notice_fork()
         if self._is_inherited:
             timeout_s = self._connect_in_child(timeout_s)
         self.require_open()
@@ -124,13 +124,15 @@ class Connection(ConnectionBase):
                     bounds=self.bounds,
                     timeout_s=timeout_s,
                     tls=self._tls,
-                )
+                ),
+                timeout_s,
+                may_write=False,
             )
         except BaseException:
             loop_thread.release(thread)
             raise
         self.thread, self.cluster = thread, cluster
-        self._closer = weakref.finalize(self, _close, thread, cluster)
+        self._closer = weakref.finalize(self, in_this_process(partial(_close, thread, cluster)))
         # Do not close at exit: a later atexit handler may still use the client.
         self._closer.atexit = False
         self._is_inherited = False
@@ -154,7 +156,7 @@ class Connection(ConnectionBase):
 
     def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
         left_s = self.opened(timeout_s)
-        return self.thread.call(work(self.cluster, left_s))
+        return self.thread.call(work(self.cluster, left_s), left_s)
 
     def _now(self) -> float:
         return time.monotonic()
@@ -192,6 +194,7 @@ class Connection(ConnectionBase):
         timeout_s = self.timeout_s
         if timeout is not None:
             timeout_s = validation.timeout_seconds(timeout, timeout_s)
+        notice_fork()
         if not self._closer.alive:  # The client was closed, or inherited through a fork.
             timeout_s = self.opened(timeout_s)
         thread, cluster = self.thread, self.cluster
@@ -200,7 +203,11 @@ class Connection(ConnectionBase):
         operation.deadline = thread.loop.time() + timeout_s
         begin, abandon = cluster.submit, cluster.engine.abandon
         thread.run_and_wait(
-            waiter, timeout_s, begin=partial(begin, operation), abandon=partial(abandon, operation)
+            waiter,
+            timeout_s,
+            begin=partial(begin, operation),
+            abandon=partial(abandon, operation),
+            may_write=operation.kind.is_write,
         )
         if not (as_stored or operation.is_put) and large_values.is_marked(operation):
             self.fill([operation], timeout)
@@ -211,6 +218,7 @@ class Connection(ConnectionBase):
         timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))
         thread, loop = self.thread, self.thread.loop
         thread.require_other()
+        ends_at = None if timeout is None else loop.time() + timeout_s
         batch = Batch(
             self.cluster,
             loop,
@@ -218,13 +226,14 @@ class Connection(ConnectionBase):
             shared=self._shared,
             bounds=self.bounds,
             timeout_s=timeout_s,
-            ends_at=None if timeout is None else loop.time() + timeout_s,
+            ends_at=ends_at,
         )
 
-        has_begun = False
+        has_begun = may_write = False
 
         def add(part: BatchPart) -> None:
-            nonlocal has_begun
+            nonlocal has_begun, may_write
+            may_write = may_write or any(each.kind.is_write for each in part.operations[:1])
             try:
                 thread.post(partial(batch.add, part))
             except RuntimeError:
@@ -242,8 +251,11 @@ class Connection(ConnectionBase):
                 elif not step():
                     waiter = Waiter()
                     begin = partial(batch.wake_when, step, waiter)
+                    left_s = timeout_s if ends_at is None else max(LEAST_S, ends_at - loop.time())
                     try:
-                        thread.run_and_wait(waiter, None, begin=begin, abandon=batch.cancel)
+                        thread.run_and_wait(
+                            waiter, left_s, begin=begin, abandon=batch.cancel, may_write=may_write
+                        )
                     except RuntimeError:
                         # The event loop has stopped. It finishes all operations before it does, so
                         # raise only if the awaited condition is still false.

@@ -12,6 +12,7 @@ Invariants:
 - Many submissions cost one wake-up, and no submission is lost, even on Ctrl-C.
 - No call waits for a thread that has ended, whether the last client was closed or the interpreter
   is exiting.
+- A call whose thread is blocked fails `GRACE_S` after its timeout.
 - The thread never waits for itself.
 """
 
@@ -27,7 +28,8 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from kvclient._base.forks import ForkAware, leave, survive
+from kvclient._base.forks import ForkAware, leave, notice_fork, survive
+from kvclient.errors import KVError, Timeout, Uncertain
 
 T = TypeVar("T")
 
@@ -42,10 +44,25 @@ INSIDE = (
 )
 
 
-GRACE_S = 10.0
-"""Seconds beyond a call's deadline that the caller waits before it reports the background thread as
-stuck. The thread normally finishes every call by its deadline.
+STUCK = (
+    "timed out because the client's background thread is not responding: a callback may be "
+    "blocking it, or the server may not run Python threads (uWSGI needs --enable-threads)"
+)
+
+GRACE_S = 0.5
+"""Seconds beyond a call's deadline in which the background thread must show that it is running. The
+thread normally ends the call at its deadline, and knows best which error applies.
 """
+CLOSE_S = 5.0
+"""Seconds for which each step of closing a client waits for the background thread."""
+
+
+def _stuck(*, may_write: bool) -> KVError:
+    if not may_write:
+        return Timeout(STUCK)
+    error = Uncertain(f"{STUCK}; if the call writes, it may have been applied")
+    error.retry_safe = False
+    return error
 
 
 class Waiter:
@@ -149,40 +166,56 @@ class LoopThread:
     def run_and_wait(
         self,
         waiter: Waiter,
-        timeout_s: float | None,
+        timeout_s: float,
         *,
         begin: Callable[[], object],
         abandon: Callable[[], object],
+        may_write: bool,
     ) -> None:
         """Start work in the loop and block until it finishes. Abandon it if the wait is
         interrupted.
 
         Args:
             waiter: Is woken when the work finishes.
-            timeout_s: The time within which the work is certain to finish; None if there is no
-                limit.
+            timeout_s: The time after which to check that the thread is still running.
             begin: Runs in the loop to start the work.
             abandon: Runs in the loop if the wait is interrupted.
+            may_write: Whether the work may change data.
 
         Raises:
-            RuntimeError: The loop has ended or is stuck, or the caller is the loop's own thread.
+            KVError: The thread is stuck.
+            RuntimeError: The loop has ended, or the caller is the loop's own thread.
         """
         self.require_other()
         try:
             self.post(begin)
-            while not waiter.wait(GRACE_S + (timeout_s or 0.0)):
-                self._require_loop()
-                if timeout_s is not None:
-                    raise RuntimeError("the client's background thread is not responding")
+            if not waiter.wait(timeout_s):
+                self._wait_while_running(waiter, timeout_s, may_write=may_write)
         except BaseException:
             with suppress(RuntimeError):  # if the loop has ended, so has the work
                 self.post(abandon)
             raise
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the loop, and return its result.
+    def _wait_while_running(self, waiter: Waiter, timeout_s: float, *, may_write: bool) -> None:
+        """Wait for overdue work, such as a long batch, for as long as the thread responds."""
+        while True:
+            has_responded = threading.Event()
+            with suppress(RuntimeError):  # A loop that is ending may still finish the work.
+                self.post(has_responded.set)
+            # Wait in slices, so that a pause of the whole process uses up only one of them.
+            if any(waiter.wait(GRACE_S / 10) for _ in range(10)):
+                return
+            self._require_loop()
+            if not has_responded.is_set():
+                raise _stuck(may_write=may_write)
+            if waiter.wait(timeout_s):
+                return
+
+    def call(self, work: Coroutine[Any, Any, T], timeout_s: float, *, may_write: bool = True) -> T:
+        """Run a coroutine in the loop, and return its result. See `run_and_wait`.
 
         Raises:
+            KVError: The thread is stuck.
             RuntimeError: The loop has ended, or the caller is the loop's own thread.
         """
         try:
@@ -193,6 +226,10 @@ class LoopThread:
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:
             self._require_loop()
+            waiter = Waiter()
+            future.add_done_callback(waiter.set_result)
+            if not waiter.wait(timeout_s):
+                self._wait_while_running(waiter, timeout_s, may_write=may_write)
             return future.result()
         except CancelledError:
             raise RuntimeError(CLOSED) from None
@@ -213,7 +250,7 @@ class LoopThread:
         """Stop the loop and the thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         if threading.get_ident() != self._ident:
-            self._thread.join()
+            self._thread.join(CLOSE_S)
 
     def require_other(self) -> None:
         """Raise RuntimeError if waiting for the loop thread would hang, because the caller is that
@@ -277,6 +314,7 @@ class LoopThread:
 
 def acquire() -> LoopThread:
     """Return the process's loop thread, starting it for the first user."""
+    notice_fork()
     with _process.lock:
         if _process.thread is None:
             _process.thread = LoopThread()

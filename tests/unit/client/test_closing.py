@@ -353,3 +353,51 @@ def test_post_succeeds_if_the_loop_ran_the_action_and_ended_before_post_returned
     assert ran == [1]
     with pytest.raises(RuntimeError, match="closed"):
         thread.post(lambda: ran.append(2))
+
+
+@pytest.mark.parametrize(
+    ("use", "error"),
+    [
+        (lambda db: db.get("k", timeout=0.01), kvclient.Timeout),
+        (lambda db: db.get_many(["k"], timeout=0.01), kvclient.Timeout),
+        (lambda db: db.put("k", b"v", timeout=0.01), kvclient.Uncertain),
+        (lambda db: db.put_many({"k": b"v"}, timeout=0.01), kvclient.Uncertain),
+        (lambda db: db.status(timeout=0.01), kvclient.KVError),
+    ],
+    ids=["get", "get_many", "put", "put_many", "status"],
+)
+def test_a_call_times_out_while_the_clients_thread_is_blocked(db, monkeypatch, use, error):
+    may_continue = threading.Event()
+    db._connection.thread.post(lambda: may_continue.wait(60))
+    with monkeypatch.context() as patched, pytest.raises(error, match="thread is not responding"):
+        patched.setattr(loop_thread, "GRACE_S", 0.01)
+        use(db)
+    may_continue.set()
+    assert db.get("k") is None
+
+
+WITHOUT_HOOKS = """
+import os, warnings
+warnings.simplefilter("ignore", DeprecationWarning)
+os.register_at_fork = lambda **hooks: None
+import kvclient
+db = kvclient.Client("{seeds}", timeout=30)
+db.put("k", b"v")
+for first in (
+    "assert db.get('k') == b'v'",
+    "db.put_many(dict(child=b'w'))",
+    "db.status()",
+    "kvclient.Client('{seeds}', session=False, timeout=30).get('k')",
+    "db.close()",
+    "del db",
+):
+    if not os.fork():
+        exec(first)
+        os._exit(0)
+    assert os.wait()[1] == 0, first
+print(db.get("child"))
+"""
+
+
+def test_a_client_survives_a_fork_that_runs_no_hooks(cluster: FakeCluster) -> None:
+    assert run_program(WITHOUT_HOOKS.format(seeds=cluster.seeds)) == (0, "b'w'\n", "")

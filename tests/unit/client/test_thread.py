@@ -85,7 +85,7 @@ def test_an_error_in_the_loop_reaches_the_caller() -> None:
         raise KeyError("k")
 
     with pytest.raises(KeyError):
-        thread.call(fail())
+        thread.call(fail(), 60)
     loop_thread.release(thread)
 
 
@@ -97,7 +97,7 @@ def test_blocking_call_from_the_loop_thread_raises() -> None:
 
     def call() -> None:
         try:
-            thread.call(nothing())
+            thread.call(nothing(), 60)
         except RuntimeError as error:
             errors.append(str(error))
         is_over.set()
@@ -152,7 +152,7 @@ def test_waiting_calls_fail_when_the_last_client_closes() -> None:
 
     def call() -> None:
         with pytest.raises(RuntimeError, match="closed") as caught:
-            thread.call(wait())
+            thread.call(wait(), 60)
         ended.append(str(caught.value))
 
     caller = threading.Thread(target=call)
