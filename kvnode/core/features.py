@@ -63,6 +63,10 @@ class FeatureLevel(IntEnum):
     """Grants latches (kvnode.core.latches), and knows the keyspace setting `isolate_commands`."""
     SUMMARIES = V0_4
     """Answers for the sizes and ranks of typed keys from memory (kvnode.core.summaries)."""
+    REMNANTS = V0_4
+    """Accepts and reads proposals for former counters and typed keys
+    (kvnode.core.conditional.remnants).
+    """
 
 
 CURRENT_LEVEL = max(FeatureLevel)

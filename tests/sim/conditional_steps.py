@@ -143,7 +143,8 @@ class ConditionalSteps:
 
             def _accept(self, round_: Round, before: Record, proposal: Record) -> None:
                 super()._accept(round_, before, proposal)
-                on_proposed(round_, without_closed(before, round_.closed), proposal.versions[0])
+                version = max(proposal.versions, key=ballot_of)
+                on_proposed(round_, without_closed(before, round_.closed), version)
 
         node.coordinator.conditional.__class__ = ObservedProposer
         if host.is_on_copy and node.replica.proofs.fences.is_named:

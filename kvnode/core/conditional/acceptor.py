@@ -1,6 +1,6 @@
 """The Paxos acceptor for conditional writes, which answers PREPARE and ACCEPT.
 
-PREPARE is a replica read with a ballot, and ACCEPT is a replica write whose only version carries
+PREPARE is a replica read with a ballot, and ACCEPT is a replica write whose new version carries
 its ballot. The promise covers the key's whole partition (kvnode.core.replica.paxos_marks).
 
 Invariants:
@@ -25,6 +25,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.paxos_note import Ballot, ballot_of, split_ballot
 from kvnode.core.versions.record import DamagedRecord, Encoded
+from kvnode.core.versions.types.table import is_convergent
 
 _NOTHING = Encoded(b"")
 
@@ -68,7 +69,8 @@ class KeyAcceptor:
         """
         replica = self._replica
         try:
-            (proposal,) = replica.decoded(request.key, request.record).versions
+            versions = replica.decoded(request.key, request.record).versions
+            (proposal,) = (one for one in versions if not is_convergent(one))
         except (DamagedRecord, ValueError):
             replica.alarms.append("refused a malformed conditional write from another node")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)

@@ -38,8 +38,14 @@ from kvnode.core.conditional.register import (
     unsuitable,
     without_closed,
 )
+from kvnode.core.conditional.remnants import (
+    has_remnant,
+    propose_beside_remnant,
+    register_beside_remnant,
+)
 from kvnode.core.conditional.round import Call, Phase, Round
 from kvnode.core.constants import OVERLOADED_RETRY_MS, SILENT_MS
+from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import Partition, StorageKey, is_member, keyspace_of
 from kvnode.core.messages import (
     ClientWrite,
@@ -65,6 +71,7 @@ from kvnode.core.versions.context import sign_context
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.paxos_note import ballot_of, make_ballot, split_ballot
 from kvnode.core.versions.record import Encoded, metadata_of
+from kvnode.core.versions.types.table import ruling_proposal
 from kvnode.core.writes.conditional import Conditional, Declined
 from kvnode.core.writes.operation import InvalidWrite
 from kvproto.conditional import Action, ConditionalResult, Verdict, encode_result
@@ -338,15 +345,27 @@ class KeyProposer:
         if not (is_prepared or is_own):
             return False
         site = replica.site(key)
+        reaped, current = replica.marks.of(round_.partition).reaped, None
+        keeps_remnant = has_remnant(
+            key, record, site.now_ms
+        ) and not replica.peer_levels.unconfirmed(FeatureLevel.REMNANTS, replica.topology.members)
         try:
-            current = current_version(
-                record, keyspace.resolve, site, is_raw=round_.is_raw, takes_newest=is_member(key)
-            )
+            if keeps_remnant:
+                state = register_beside_remnant(record, reaped, site, is_raw=round_.is_raw)
+            else:
+                current = current_version(
+                    record,
+                    keyspace.resolve,
+                    site,
+                    is_raw=round_.is_raw,
+                    takes_newest=is_member(key),
+                )
+                state = register_of(record, current, reaped, site)
         except InvalidWrite as exc:
             self._refuse_batch(round_, str(exc), unsuitable(record, keyspace.resolve, site))
             return True
         applied = apply_batch(
-            register_of(record, current, replica.marks.of(round_.partition).reaped, site),
+            state,
             [call.attempt for call in round_.calls[: round_.size]],
             now_ms=site.now_ms,
             default_ttl_ms=1_000 * (keyspace.ttl_s or 0),
@@ -354,13 +373,18 @@ class KeyProposer:
         if not applied.is_changed and not is_prepared:
             return False  # Only a quorum can confirm that this node's ballot is still current.
         round_.results = applied.results
-        if not applied.is_changed and is_own and self._is_chosen(round_):
+        # A remnant alone is not written back, because that could delete a member being added.
+        proposal = ruling_proposal(record) if keeps_remnant else None
+        is_bare = keeps_remnant and proposal is None
+        is_own |= proposal is not None and ballot_of(proposal) == round_.ballot
+        if not applied.is_changed and (is_bare or (is_own and self._is_chosen(round_))):
             round_.context = record.context
             self._finish(round_)
             return True
         if current is not None and len(record.versions) > 1:
             log_losers(replica, key, record, current, site.now_ms)
-        self._accept(round_, held, propose(key, record, applied.state, round_.ballot, site))
+        build = propose_beside_remnant if keeps_remnant else propose
+        self._accept(round_, held, build(key, record, applied.state, round_.ballot, site))
         return True
 
     def _refuse_batch(self, round_: Round, why: str, raw_result: ConditionalResult) -> None:

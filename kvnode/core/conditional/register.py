@@ -29,8 +29,8 @@ from kvnode.core.versions.paxos_note import (
 from kvnode.core.versions.receipts import latest_request
 from kvnode.core.versions.record import make_version
 from kvnode.core.versions.resolve import decide, is_conflict
+from kvnode.core.versions.types.counter import COUNTER
 from kvnode.core.versions.types.table import (
-    has_header,
     type_of,
     visible,
     without_replaced_tombstones,
@@ -84,34 +84,46 @@ def current_version(
         current = max(record.versions, key=lambda one: (one.timestamp, one.dot))
     elif len(record.versions) > 1:
         current = _among_siblings(record, resolve, site.now_ms)
-    is_large = current.value.startswith(MANIFEST_MARK) and not current.is_absence(site.now_ms)
-    if is_large and not is_raw:
+    if not is_raw and not current.is_absence(site.now_ms):
+        require_whole(current.value)
+    return current
+
+
+def require_whole(value: bytes) -> None:
+    """Raise InvalidWrite if a key's value is the manifest of a large value."""
+    if value.startswith(MANIFEST_MARK):
         raise InvalidWrite(
             "the key holds a large value that is stored in parts, which conditional calls cannot "
             "read or replace"
         )
-    return current
 
 
 def _why_unsuitable(record: Record, now_ms: int) -> str:
-    if not has_header(record):
-        return "the key is or was a counter, and counters have no conditional calls"
-    if (found := type_in(visible(record, now_ms)[0].value)) is not None:
+    shown = visible(record, now_ms)[0]
+    if (found := type_in(shown.value)) is not None:
         return wrong_type(found)
-    return "the key was a typed key, and has no conditional calls until its record is purged"
+    if type_of(record) is not COUNTER or not (
+        shown.is_tombstone or COUNTER.state_of(record.versions).is_plain()
+    ):
+        return "the key is a counter, and counters have no conditional calls"
+    return (
+        "the key was a counter or a typed key, and has no conditional calls until all nodes run "
+        "0.4.0 or later"
+    )
 
 
 def unsuitable(record: Record, resolve: Resolve, site: Site) -> ConditionalResult:
     """Return the result of a raw request for a key that `current_version` has refused."""
     shown = decide(record, owners=(), unanswered=0, now_ms=site.now_ms, resolve=resolve).winner
     assert shown is not None
-    latest = max(_plausible_stamps(record, site), default=0)
+    latest = max(plausible_stamps(record, site), default=0)
     if shown.is_absence(site.now_ms):
         return ConditionalResult(Verdict.UNSUITABLE, latest)
     return ConditionalResult(Verdict.UNSUITABLE, latest, shown.value, shown.expires_ms)
 
 
-def _plausible_stamps(record: Record, site: Site) -> list[int]:
+def plausible_stamps(record: Record, site: Site) -> list[int]:
+    """Return the latest timestamp in each of a record's versions."""
     # A timestamp far in the future came from a wrong clock. No request could exceed it.
     return [stamp for stamp in map(latest_stamp, record.versions) if stamp < site.future]
 
@@ -154,7 +166,7 @@ def register_of(record: Record, current: Version | None, reaped: int, site: Site
     if is_proposal(current.extension):
         _, horizon, receipts = paxos_note_of(current.extension)
     else:
-        horizon, receipts = max([reaped, *_plausible_stamps(record, site)]), b""
+        horizon, receipts = max([reaped, *plausible_stamps(record, site)]), b""
     return Register(value, current.timestamp, current.expires_ms, horizon, receipts)
 
 

@@ -49,11 +49,17 @@ from kvnode.core.reaping.typed_work import TypedWork
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import CLEANUP, due_at, due_time, key_at, queued
 from kvnode.core.settings import Limits
-from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.dvvset import EMPTY, Record, with_versions, without_version
 from kvnode.core.versions.merge import sync
 from kvnode.core.versions.record import DamagedRecord, decode, encode, has_typed_version
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.types.table import cleaned, has_header, needs_sweep, type_of
+from kvnode.core.versions.types.table import (
+    cleaned,
+    has_header,
+    needs_sweep,
+    ruling_proposal,
+    type_of,
+)
 from kvnode.core.writes.crdt import with_state
 
 _BATCH = 32
@@ -380,8 +386,13 @@ class RecordCleanup(Service):
         if not own.versions:
             return  # The record was purged, or its keyspace was dropped, during the read.
         record = sync(own, read.merged)
+        state, proposal = cleaned(record, cutoff_ms), None
+        if state is not None and not state.is_tombstone and (proposal := ruling_proposal(record)):
+            # A conditional write keeps its ballot and its receipts until the key is gone.
+            record = without_version(record, proposal)
+            state = cleaned(record, cutoff_ms)
         # If there is nothing to clean, the local record was outdated, and the merge repairs it.
-        if (state := cleaned(record, cutoff_ms)) is not None:
+        if state is not None:
             # A tombstone is purged a fixed time after its timestamp. Any other state keeps the
             # timestamp that readers and backups see.
             stamp = max(version.timestamp for version in record.versions)
@@ -390,6 +401,8 @@ class RecordCleanup(Service):
             record = with_state(
                 key, record, type_of(record), state, stamp, replica.site(key)
             ).record
+        if proposal is not None:
+            record = with_versions(record, proposal)
         if not fits(record):
             return
         deadline = Instant(tick.now + _TIMEOUT_US)

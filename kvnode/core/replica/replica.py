@@ -291,7 +291,8 @@ class Replica(RecordStore):
     def store_proposal(self, key: StorageKey, before: Record, proposal: Record) -> Encoded:
         """Replace the local record, `before`, with this node's proposal of a conditional write."""
         encoded = self.store(key, proposal, was_open=is_open(before))
-        self._note_version(key, proposal.versions[0])
+        for version in proposal.versions:
+            self._note_version(key, version)
         return encoded
 
     def _repair_own(self, write: ClientWrite, state: Record, now: Instant) -> None:

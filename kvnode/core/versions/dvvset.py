@@ -239,6 +239,20 @@ def assemble(context: Context, kept: dict[Dot, Version], votes: tuple[Vote, ...]
     return Record(context, versions, tuple(sorted(live)))
 
 
+def without_version(record: Record, version: Version | None) -> Record:
+    """Return a record without one of its versions, or unchanged for None."""
+    if version is None:
+        return record
+    kept = {one.dot: one for one in record.versions if one.dot != version.dot}
+    return assemble(record.context, kept, record.votes)
+
+
+def with_versions(record: Record, *versions: Version) -> Record:
+    """Return a record with further versions, which its context already covers."""
+    kept = {one.dot: one for one in (*record.versions, *versions)}
+    return assemble(record.context, kept, record.votes)
+
+
 def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
     """Return the version ids (dots) for which the two records hold different payloads.
 

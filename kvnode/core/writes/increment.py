@@ -19,7 +19,6 @@ from kvnode.core.constants import EXPIRES_MS_MAX
 from kvnode.core.features import FeatureLevel
 from kvnode.core.keys import is_member
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.types.counter import (
     CLOSED_ID,
     COUNTER,
@@ -150,21 +149,13 @@ class Increment(Operation):
         if count.header is not None and (header := count.ruling_header()) is not None:
             if (found := header.type_at(now_ms)) is not None:
                 raise InvalidWrite(wrong_type(found))
-            stamp = header.least_stamp(now_ms) + 1
-            return count.put(
-                CounterBase(stamp, bytes(len(CLOSED_ID)), None, self.expires_ms, None, is_complete)
-            )
+            return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
         is_unused = not count.totals.of and (base is None or base.write_id == CLOSED_ID)
         if is_unused and is_member(write.key):
             # This base resets nothing, so fields that begin on several nodes at once add up.
             return merge(count, CounterState(CounterBase(write.timestamp, write.write_id, None)))
         if base is not None and self._restarts(count, now_ms):
-            ended = max(timestamp(base.expires_ms), base.stamp + 1)
-            # Only a closed counter's own base has this id, and takes over the expiry of a touch.
-            write_id = bytes(len(CLOSED_ID)) if base.write_id == CLOSED_ID else base.write_id
-            return count.put(
-                CounterBase(ended, write_id, None, self.expires_ms, is_sure=is_complete)
-            )
+            return count.restarted(now_ms, self.expires_ms, is_sure=is_complete)
         if self.expires_ms and count == CounterState():
             return CounterState(CounterBase(write.timestamp, write.write_id, None, self.expires_ms))
         if self._sets_expiry(write, count):

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvnode.core.features import FeatureLevel
-from kvnode.core.versions.dvvset import Record
+from kvnode.core.versions.dvvset import Record, with_versions, without_version
 from kvnode.core.versions.types.base import Crdt, State
-from kvnode.core.versions.types.table import TYPES
+from kvnode.core.versions.types.counter import COUNTER
+from kvnode.core.versions.types.table import TYPES, ruling_proposal
 from kvnode.core.writes.crdt import with_state
 from kvnode.core.writes.operation import Change, ClientWrite, Operation, Site, WriteOutcome
 
@@ -35,7 +36,13 @@ class Join(Operation):
     def apply(self, write: ClientWrite, record: Record, site: Site) -> Change:
         """Replace the record's versions by their merge with the state."""
         crdt: Any = TYPES[self.value[0]]
-        state = crdt.merge(crdt.state_of(record.versions), crdt.decode(self.value[1:]))
+        joined = crdt.decode(self.value[1:])
+        # A sweep must leave a conditional write as it is, with its ballot and its receipts.
+        proposal = ruling_proposal(record) if crdt is COUNTER else None
+        if proposal and not crdt.merge(crdt.state_of(record.versions), joined).ruling_header():
+            change = self.apply(write, without_version(record, proposal), site)
+            return change._replace(record=with_versions(change.record, proposal))
+        state = crdt.merge(crdt.state_of(record.versions), joined)
         return with_state(write.key, record, crdt, crdt.encoded(state), write.timestamp, site)
 
     def outcome(

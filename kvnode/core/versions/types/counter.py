@@ -37,12 +37,14 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
 from kvnode.core.constants import COUNTER_WRITERS_MAX
 from kvnode.core.versions.dvvset import Version
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.paxos_note import is_proposal
 from kvnode.core.versions.types import header as headers
 from kvnode.core.versions.types.base import Crdt
 from kvnode.core.versions.types.header import Header, cleared_by
@@ -180,11 +182,33 @@ class CounterState(NamedTuple):
             return b"%d" % self.number()
         if 0 < base.expires_ms <= now_ms:
             return None
-        cut = self.cut()
-        if self.totals.of == cut.of and self.totals.folded == cut.folded:
+        if not self.has_increments():
             return base.value
         is_number = base.value is None or _number(base.value) is not None
         return b"%d" % self.number() if is_number else base.value
+
+    def has_increments(self) -> bool:
+        """Return whether the key has been incremented since its last put or delete."""
+        cut = self.cut()
+        return self.totals.of != cut.of or self.totals.folded != cut.folded
+
+    def is_plain(self) -> bool:
+        """Return whether the last put or delete alone determines the key's value."""
+        return self.base is not None and not self.ruling_header() and not self.has_increments()
+
+    def restarted(self, now_ms: int, expires_ms: int, *, is_sure: bool) -> CounterState:
+        """Return the state from which a key that is absent starts again.
+
+        The new base depends only on the old state, so concurrent restarts merge as one put.
+        """
+        base, write_id = self.base or _NO_BASE, _NO_BASE.write_id
+        if (header := self.ruling_header()) is not None:
+            stamp = header.least_stamp(now_ms) + 1
+        else:
+            stamp = max(timestamp(base.expires_ms), base.stamp + 1)
+            # Only a closed counter's own base has this id, and takes over the expiry of a touch.
+            write_id = write_id if base.write_id == CLOSED_ID else base.write_id
+        return self.put(CounterBase(stamp, write_id, None, expires_ms, is_sure=is_sure))
 
     def number(self) -> int:
         """Return the count: the value of the last put plus all increments since.
@@ -412,6 +436,24 @@ class Counter(Crdt[CounterState]):
         if header is not None and (state.ruling_header() or state.sweep_due()):
             return False
         return not base.expires_ms and state.value(0) is None
+
+    def state_of(self, versions: Sequence[Version]) -> CounterState:
+        """Merge a key's versions into one state.
+
+        A conditional write takes over the cut of the base that it replaces, so increments that were
+        reset stay so (kvnode.core.conditional.remnants).
+        """
+        for proposal in versions:
+            if proposal.extension and is_proposal(proposal.extension):
+                break
+        else:
+            return super().state_of(versions)
+        state = super().state_of([one for one in versions if one is not proposal])
+        old, new = state.base or _NO_BASE, self.from_put(proposal).base
+        assert new is not None
+        if new.stamp <= old.stamp:
+            return state
+        return state._replace(base=new._replace(cut=old.cut, is_sure=old.is_sure))
 
     def from_put(self, version: Version) -> CounterState:
         """Return a counter state that starts from this put or delete, and resets no increments."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvnode.core.versions.dvvset import Dot, Record, Version, assemble
+from kvnode.core.versions.paxos_note import is_proposal, paxos_note_of
 from kvnode.core.versions.types.base import CleanupRule, EncodedState, ValueType
 from kvnode.core.versions.types.blob import BLOB
 from kvnode.core.versions.types.counter import COUNTER
@@ -87,6 +88,17 @@ def without_replaced_tombstones(record: Record, now_ms: int) -> Record:
     if has_state or not plain or is_absence(record, now_ms):
         return record
     return assemble(record.context, plain, record.votes)
+
+
+def ruling_proposal(record: Record) -> Version | None:
+    """Return the conditional write that holds the value of a former counter or typed key."""
+    proposal = next((one for one in record.versions if is_proposal(one.extension)), None)
+    if proposal is None or type_of(record) is not COUNTER:
+        return None
+    state = COUNTER.state_of(record.versions)
+    if state.base is None or not state.is_plain() or state.base.stamp > proposal.timestamp:
+        return None
+    return proposal if state.base.touched <= paxos_note_of(proposal.extension).horizon else None
 
 
 def supersede(kept: dict[Dot, Version], merged: Sequence[Version]) -> None:

@@ -22,6 +22,8 @@ HISTORIES = {
     "new key": [],
     "deleted counter": ["INCR k", "DEL k"],
     "expired counter": ["INCR k", "PEXPIRE k 1"],
+    "deleted list": ["RPUSH k x", "DEL k"],
+    "emptied list": ["RPUSH k x", "LPOP k"],
 }
 
 
@@ -99,9 +101,10 @@ def test_getset_keeps_an_increment_that_arrives_between_its_read_and_its_write(m
 
 def test_a_command_waits_for_the_lease_of_a_dead_node_to_expire():
     async def test(site):
-        redis = await absent_after(site, "deleted counter")
+        redis = site.connect()
+        await redis("INCR k")
         await on_lease(site, Action.PUT, ttl_ms=50)
-        assert await redis("SETNX k 1") == 1
+        assert await redis("GETDEL k") == b"1"
         assert (await on_lease(site, Action.READ)).value is None
 
     on_a_node(test)
@@ -127,11 +130,12 @@ def test_a_holder_that_outlives_its_lease_is_no_winner_and_does_not_undo_the_nex
             monkeypatch.undo()
             lose_latches(monkeypatch)
             await on_lease(site, Action.DELETE)
-            assert await site.connect()("SET k second NX") == b"OK"
+            assert await site.connect()("SET k second XX") == b"OK"
 
-        redis = await absent_after(site, "deleted counter")
+        redis = site.connect()
+        await redis("INCR k")
         before_the_write(monkeypatch, be_overtaken)
-        assert (await redis("SET k first NX")).code == "UNCERTAIN"
+        assert (await redis("SET k first XX")).code == "UNCERTAIN"
         assert await redis("GET k") == b"second"
 
     on_a_node(test)
@@ -149,9 +153,10 @@ def test_a_write_that_too_few_replicas_confirm_is_uncertain(monkeypatch):
             monkeypatch.setattr(rewrites, "execute", with_other_replicas)
             monkeypatch.setattr(type(site.node.topology), "current_replicas", lambda *_: (1, 2, 3))
 
-        redis = await absent_after(site, "deleted counter")
+        redis = site.connect()
+        await redis("INCR k")
         before_the_write(monkeypatch, add_replicas)
-        assert (await redis("SET k 1 NX")).code == "UNCERTAIN"
+        assert (await redis("SET k v XX")).code == "UNCERTAIN"
         assert (await on_lease(site, Action.READ)).value is None
 
     on_a_node(test)

@@ -1,0 +1,109 @@
+"""Conditional operations on keys that were counters or typed keys."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.features import CURRENT_LEVEL, FeatureLevel
+from kvnode.core.versions.hlc import timestamp
+from kvnode.core.versions.types.counter import COUNTER, CounterState
+from kvnode.core.versions.types.header import Header
+from kvnode.core.versions.types.table import visible
+from kvnode.core.writes.increment import Increment
+from kvnode.core.writes.join import Join
+from kvnode.core.writes.put import Delete, Put
+from kvnode.core.writes.touch import Touch
+from kvproto.conditional import Action, Condition, Verdict
+from kvproto.typed_keys import KeyType
+from tests.support.conditional_cluster import ConditionalCluster
+
+READ, PUT, DELETE, ADD = Action
+
+
+def increment(cluster, total):
+    writer = (cluster.wall_ms // 60_000 << 37).to_bytes(8) + total.to_bytes(8)
+    cluster.run(cluster.write(Increment(b"%d" % total))._replace(write_id=writer))
+
+
+def join(cluster, header):
+    cluster.run(cluster.write(Join.of(COUNTER, CounterState(header=header))))
+
+
+def create_list(cluster):
+    join(cluster, Header(created=timestamp(cluster.wall_ms), key_type=KeyType.LIST))
+
+
+def plain_values(cluster):
+    shown = [visible(cluster.record(node), cluster.wall_ms)[0] for node in cluster.replicas]
+    return {None if one.is_absence(cluster.wall_ms) else one.value for one in shown}
+
+
+@pytest.fixture(params=["deleted counter", "expired counter", "deleted list", "expired list"])
+def cluster(request):
+    """Provide a cluster whose key is absent. The last replica has missed the key's end."""
+    made = ConditionalCluster()
+    for node in made.nodes.values():
+        for peer in made.nodes:
+            node.replica.peer_levels.record(peer, CURRENT_LEVEL)
+    increment(made, 7)
+    made.advance(2)
+    if "list" in request.param:
+        create_list(made)
+    made.advance(2)
+    made.disconnect(made.replicas[-1])
+    made.run(made.write(Delete() if "deleted" in request.param else Touch(made.wall_ms + 1)))
+    made.advance(5)
+    made.connect(made.replicas[-1])
+    return made
+
+
+def test_the_key_is_absent_and_reading_it_writes_nothing(cluster):
+    assert cluster.call(READ)[:3] == (Verdict.WON, 0, None)
+    assert cluster.call(DELETE, Condition.PRESENT)[:2] == (Verdict.UNRECORDED, 0)
+    assert cluster.stats().accepts == 0
+
+
+def test_conditional_writes_are_decided_and_old_increments_do_not_return(cluster):
+    version = cluster.call(PUT, Condition.ABSENT, b"10").version
+    assert plain_values(cluster) == {b"10"}
+    assert cluster.call(PUT, Condition.ABSENT, b"20")[:3] == (Verdict.UNRECORDED, version, b"10")
+    assert cluster.stats().accepts == 1
+    cluster.disconnect(cluster.replicas[0])
+    assert cluster.call(READ, to=cluster.replicas[1])[1:3] == (version, b"10")
+    cluster.connect(cluster.replicas[0])
+    delete = cluster.attempt(DELETE, Condition.VERSION, version=version)
+    cluster.send(delete)
+    cluster.advance(200)
+    assert plain_values(cluster) == {None}
+    assert [cluster.call(ADD, amount=1, is_exclusive=True).value for _ in "12"] == [b"1", b"2"]
+    increment(cluster, 8)
+    assert plain_values(cluster) == {b"3"}
+    assert "is a counter" in cluster.call(READ).message
+
+
+def test_a_sweep_keeps_the_receipts(cluster):
+    first = cluster.attempt(PUT, Condition.ABSENT, b"v")
+    won = cluster.run(first)
+    join(cluster, Header(created=1, key_type=KeyType.LIST, cleared=won.version, swept=won.version))
+    assert cluster.run(cluster.attempt(PUT, Condition.ABSENT, b"v", like=first)) == won
+    assert plain_values(cluster) == {b"v"}
+
+
+def test_later_plain_writes_replace_a_conditional_write(cluster):
+    cluster.call(PUT, Condition.ABSENT, b"v")
+    cluster.advance(2)
+    cluster.run(cluster.write(Put(b"plain")))
+    assert cluster.call(PUT, Condition.EQUALS, b"w", expected=b"plain").verdict is Verdict.WON
+    cluster.advance(2)
+    cluster.run(cluster.write(Touch(cluster.wall_ms + 1)))
+    cluster.advance(2)
+    assert cluster.call(PUT, Condition.ABSENT, b"x", ttl_ms=1).verdict is Verdict.WON
+    cluster.advance(2)
+    create_list(cluster)
+    assert "holds a list" in cluster.call(READ).message
+
+
+def test_the_key_is_refused_while_a_member_runs_release_0_3(cluster):
+    first, second, _ = cluster.replicas
+    cluster.nodes[first].replica.peer_levels.record(second, FeatureLevel.V0_3)
+    assert "0.4.0 or later" in cluster.call(PUT, Condition.ABSENT, b"v").message
