@@ -134,3 +134,23 @@ def test_lock_on_an_ordinary_key_reports_that_its_value_never_expires(db) -> Non
     db.put("not a lock", b"data", w=3)
     with pytest.raises(kvclient.LockTimeout, match="has a value that never expires"):
         db.lock("not a lock", wait=0).acquire()
+
+
+@pytest.mark.parametrize("history", ["RPUSH DEL", "RPUSH LPOP", "SADD SPOP", "INCRBY DEL"])
+def test_absent_key_is_absent_whatever_it_was_before(db, history) -> None:
+    create, remove = history.split()
+    keys = read, put, sequence, lock = [f"{history} {number}" for number in range(4)]
+    for key in keys:
+        db.run_commands([(create, key, 7)])
+        with pytest.raises(kvclient.InvalidRequest):
+            db.put_if(key, b"1", absent=True)
+        db.run_commands([(remove, key)])
+    assert db.get_latest(read) is None
+    version = db.put_if(put, b"1", absent=True)
+    assert (db.get(put), db.run_commands([("SETNX", put, 2)])) == (b"1", [0])
+    db.delete_if(put, version=version)
+    assert db.get(put) is None
+    assert db.run_commands([("RPUSH", put, "again")]) == [1]
+    assert [db.next_number(sequence), db.next_number(sequence)] == [1, 2]
+    with db.lock(lock, ttl=600, wait=0) as lease:
+        lease.renew()

@@ -8,6 +8,7 @@ linearizable; docs/guarantees.md states the promise and its limits.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -17,10 +18,12 @@ from kvclient._base.key_names import Name
 from kvclient._base.ttl import TTL
 from kvclient._calls import conditions, validation
 from kvclient._calls.connection import Connection
+from kvclient._calls.connection_base import LEAST_S
+from kvclient._calls.emptied_keys import retire_if_empty
 from kvclient._calls.keyspace_view import KeyspaceView
 from kvclient._calls.validation import Key, Value
 from kvclient._routing.conditional import ConditionalOperation
-from kvclient.errors import Unavailable, Uncertain
+from kvclient.errors import Unavailable, Uncertain, WrongType
 from kvclient.results import Latest
 from kvproto.conditional import Action
 
@@ -143,7 +146,7 @@ class Conditional(KeyspaceView[Connection]):
             KVError: The read failed. The error is never `Uncertain`.
         """
         operation = conditions.read(self._name, self._full_name(key))
-        self._connection.finish(operation, timeout, self._session, as_stored=True)
+        operation = self._decide(operation, timeout)
         return conditions.latest_of(operation)
 
     def next_number(self, key: Key, *, timeout: float | None = None) -> int:
@@ -183,7 +186,7 @@ class Conditional(KeyspaceView[Connection]):
 
         Entering the block takes the lock, and raises LockTimeout if the wait runs out. Leaving it
         releases the lock, and raises LockLost if the lease ended early, unless the block itself
-        raised. The lock is not reentrant, and waiters get it in no particular order.
+        raised. The lock is not reentrant, and waiters get it in the order of their arrival.
 
         Args:
             key: The lock's key, as str or bytes. It must never get plain writes.
@@ -215,6 +218,23 @@ class Conditional(KeyspaceView[Connection]):
     def _full_name(self, key: Key) -> Name:
         return validation.full_name(key, collection=self._collection)
 
+    def _decide(
+        self, operation: ConditionalOperation, timeout: float | None
+    ) -> ConditionalOperation:
+        """Run an operation and return it, or its repetition if it met an emptied typed key."""
+        connection = self._connection
+        until = time.monotonic() + validation.timeout_seconds(timeout, connection.timeout_s)
+        connection.finish(operation, timeout, self._session, as_stored=True)
+        if isinstance(operation.error, WrongType) and retire_if_empty(
+            connection, self._name, operation.key, max(LEAST_S, until - time.monotonic())
+        ):
+            operation = ConditionalOperation(
+                self._name, operation.key, operation.request, expires_at_ms=operation.expires_at_ms
+            )
+            left_s = max(LEAST_S, until - time.monotonic())
+            connection.finish(operation, left_s, self._session, as_stored=True)
+        return operation
+
     def _write_conditionally(
         self,
         operation: ConditionalOperation,
@@ -223,7 +243,7 @@ class Conditional(KeyspaceView[Connection]):
     ) -> int:
         """Run a conditional write and convert its result. An Uncertain error can be resolved."""
         try:
-            self._connection.finish(operation, timeout, self._session, as_stored=True)
+            operation = self._decide(operation, timeout)
         except Unavailable as error:  # A forked child could not connect.
             if not operation.may_have_applied:
                 raise

@@ -5,7 +5,13 @@
 A lock is a key whose value names its holder. It is taken by a put on the condition that the key is
 absent, and renewed and released on the condition that the key still has the holder's version.
 
+Waiters add themselves to a queue in that value (kvclient._calls.lock_state). If there are any, a
+release does not delete the key, but reserves it briefly for the first one. The queue expires with
+the key, so dead waiters need no cleanup, and the others then queue again.
+
 Invariants:
+- `acquire` and `renew` return only if the lease had time left after their last response.
+- A waiter changes neither the holder nor the expiry of a lock that is held.
 - Each attempt to take a lock writes a value that no other attempt has.
 - `remaining` is counted from before the write that set the key's expiry, so it errs on the short
   side.
@@ -26,6 +32,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from random import SystemRandom
@@ -37,6 +44,8 @@ from kvclient._base.clock import slept_s
 from kvclient._base.key_names import Name
 from kvclient._calls import conditions, validation
 from kvclient._calls.connection import Connection
+from kvclient._calls.emptied_keys import retire_if_empty
+from kvclient._calls.lock_state import WAITERS_MAX, LockState
 from kvclient._routing.conditional import ConditionalOperation
 from kvclient._sessions.session import Session
 from kvclient.errors import (
@@ -44,17 +53,33 @@ from kvclient.errors import (
     KVError,
     LockLost,
     LockTimeout,
+    Timeout,
     Unavailable,
     Uncertain,
+    WrongType,
 )
 from kvproto.conditional import Action
 
 RENEW_AFTER = 1 / 3
 """The fraction of the TTL after which a lease is renewed."""
-_RETRY_AFTER = 1 / 20
-"""The fraction of the TTL after which a failed renewal is repeated."""
-_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.01, 0.25
-"""The limits of the random pause between attempts to take a lock. It doubles after each one."""
+_RETRY_AFTER = 1 / 50
+"""The fraction of the lease's remaining time after which a failed renewal is repeated."""
+_LONGEST_RETRY_S = 1.0
+"""The longest pause after a failed renewal, which also applies once the lease has ended."""
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.005, 0.25
+"""The limits of the random pause between attempts to take a lock. It doubles while the queue does
+not move.
+"""
+RESERVED_S = 1.0
+"""How long a released lock is reserved for the first waiter, which may have died."""
+_RACES_MAX = 8
+"""How often in a row a waiter tries again without a pause after the lock has changed."""
+_YIELD_ROUND_TRIPS = 1.5, 3.0
+"""How long a worker leaves a lock free before it takes it again. A lock that is held for less than
+a round trip changes too fast for anyone to join its queue, so the others need this gap.
+"""
+_last_release: ContextVar[tuple[object, float, float]] = ContextVar("release", default=(None, 0, 0))
+"""The lock that this thread or task has released last, with the start and the end of that gap."""
 
 _INTERRUPTIONS = asyncio.CancelledError, KeyboardInterrupt, SystemExit
 
@@ -103,10 +128,14 @@ class Lease:
         self._timeout_s = validation.timeout_seconds(timeout, connection.timeout_s)
         self._label = f"the lock {name if isinstance(name, bytes) else name.key!r}"
         self._owner = b""
-        """The value that the latest attempt to take the lock has written."""
+        """The holder's name that the latest attempt to take the lock has written."""
+        self._waiter = b""
+        """This lease's id in the queue, once it has tried to join."""
+        self._seen = LockState()
+        """The latest known state of the key."""
         self._taking: ConditionalOperation | None = None
         """The put of that attempt, unless it is known to have failed."""
-        self._token = self._version = 0
+        self._token = 0
         self._ends_at = -math.inf
         self._pid = os.getpid()
         self._is_used = self._is_held = self._is_lost = False
@@ -162,7 +191,7 @@ class Lease:
         """Take the lock, and wait for it if necessary. Entering a `with` block calls this.
 
         Returns:
-            This lease.
+            This lease, which has time remaining.
 
         Raises:
             LockTimeout: Another holder still had the lock when the wait ran out, or the key has a
@@ -175,10 +204,22 @@ class Lease:
             raise RuntimeError("a lease can be acquired only once: call lock() again")
         self._is_used, self._pid = True, os.getpid()
         try:
-            self._wait_for_lock()
+            try:
+                self._wait_for_lock()
+            except WrongType:
+                if not retire_if_empty(
+                    self._connection, self._keyspace, self._name, self._timeout_s
+                ):
+                    raise
+                self._wait_for_lock()
         except _INTERRUPTIONS:
-            if self._taking is not None:
+            if self._taking is not None or self._waiter:
                 self._connection.cleanups.run(partial(self._abandon, self._taking))
+            raise
+        except LockTimeout:
+            if self._waiter in self._seen.waiters:
+                with suppress(KVError):  # The others then lose RESERVED_S.
+                    self._withdraw()
             raise
         self._is_held = True
         if self._renews:
@@ -188,13 +229,27 @@ class Lease:
 
     def _wait_for_lock(self) -> None:
         until, backoff_s = _now() + self._wait_s, _FIRST_BACKOFF_S
+        lock, gap_start, gap_end = _last_release.get()
+        if lock == (self._keyspace, self._name) and gap_start <= (now := _now()) < gap_end:
+            sleep(gap_end - now)
+        races = 0
         while True:
+            before = self._seen
             try:
                 self._try_to_acquire()
             except (ConditionFailed, LockLost):
                 failed, self._taking = self._taking, None
+                if self._seen.is_reserved_for(self._waiter):
+                    continue
                 if _now() >= until:
                     raise LockTimeout(self._explain_timeout(failed)) from None
+                while self._seen.admits(self._waiter) and races < _RACES_MAX and _now() < until:
+                    races += 1
+                    if not self._join_queue():
+                        break
+                if not self._seen.version and races < _RACES_MAX:
+                    races += 1
+                    continue
             except KVError as error:
                 if not error.retry_safe or _now() >= until:
                     if self._taking is None or error.outcome != "uncertain":
@@ -203,8 +258,22 @@ class Lease:
                     raise Uncertain(message, replies=error.replies) from None
             else:
                 return
-            sleep(max(0.0, min(_random.uniform(0, backoff_s), until - _now())))
+            races, ahead = 0, self._seen.ahead_of(self._waiter)
+            if ahead < before.ahead_of(self._waiter):
+                backoff_s = _FIRST_BACKOFF_S
+            pause_s = _random.uniform(0, min(backoff_s * (1 + ahead), _LONGEST_BACKOFF_S))
+            sleep(max(0.0, min(pause_s, until - _now())))
             backoff_s = min(2 * backoff_s, _LONGEST_BACKOFF_S)
+
+    def _join_queue(self) -> bool:
+        """Try once to join the queue. Return whether the key's state is known afterwards."""
+        self._waiter = self._waiter or os.urandom(8).hex().encode()
+        joined = self._seen._replace(waiters=(*self._seen.waiters, self._waiter))
+        try:
+            self._write(self._put(joined, RESERVED_S, keep_ttl=True))
+        except KVError as error:  # The next attempt to take the lock reports a lasting failure.
+            return isinstance(error, ConditionFailed)
+        return True
 
     def _explain_timeout(self, put: ConditionalOperation | None) -> str:
         """Return the message for a wait that ran out, given the put of the last attempt."""
@@ -222,45 +291,55 @@ class Lease:
         if self._taking is None or not self._taking.may_have_applied:
             self._owner = f"{socket.gethostname()}:{self._pid}:{os.urandom(16).hex()}".encode()
             self._ends_at, self._is_lost = _now() + self._ttl_s, False
-            self._taking = self._put(absent=True)
+            free = self._seen if self._seen.is_reserved_for(self._waiter) else LockState()
+            taken = LockState(free.version, self._owner, free.waiters[1:])
+            self._taking = self._put(taken, self._ttl_s)
         else:
             self._taking = self._taking.resumed()
         try:
-            self._version = self._write(self._taking)
+            self._write(self._taking)
         except Uncertain as error:
             self._taking.may_have_applied = True
-            self._version = self._recover_acquisition(error)
-        token = self._version
-        if self._taking.may_have_applied and _now() >= self._ends_at:
-            self._extend()  # The success may be so old that the lock has expired since.
+            self._recover_acquisition(error)
+        token = self._seen.version
+        self._require_time_left()
         self._token = token
 
-    def _recover_acquisition(self, error: Uncertain) -> int:
-        """Return the version of an uncertain acquisition if the key shows that it succeeded."""
+    def _recover_acquisition(self, error: Uncertain) -> None:
+        """Raise an error unless the key shows that an uncertain acquisition has succeeded."""
         try:
-            version = self._own_version()
+            found = self._read()
         except KVError:
             raise error from None
-        if version is None:
+        if found.holder != self._owner:
             self._taking = None
             raise Unavailable(f"{self._label} was not acquired: {error}", replies=error.replies)
-        return version
 
     def _abandon(self, put: ConditionalOperation | None = None) -> None:
-        """Free the lock if it is this lease's, after a call was cancelled or interrupted.
+        """Free the lock or leave its queue, after a call was cancelled or interrupted.
 
         An unfinished `put` is decided first, because it could otherwise arrive after the delete.
         """
         try:
             if put is not None and put.write_id:
                 self._send(put.resumed())
-            with suppress(ConditionFailed):
-                conditions.version_of(self._send(self._delete(equals=self._owner)))
+            self._read()
+            self._withdraw()
         except (KVError, RuntimeError) as error:
             self._warn_not_released(str(error))
         except _INTERRUPTIONS:
             self._warn_not_released("the cleanup was interrupted")
             raise
+
+    def _withdraw(self) -> None:
+        """Remove this lease from the key, as its holder or as a waiter."""
+        for _ in range(WAITERS_MAX):
+            seen = self._seen
+            if seen.holder != self._owner and self._waiter not in seen.waiters:
+                return
+            with suppress(ConditionFailed):
+                self._write(self._removal(seen))
+        raise Unavailable(f"other clients kept changing {self._label}")
 
     # ---- renewing ----
 
@@ -276,10 +355,21 @@ class Lease:
         if not self._is_holder():
             raise RuntimeError(f"{self._label} is not held, so it cannot be renewed")
         self._extend()
+        self._require_time_left()
+
+    def _require_time_left(self) -> None:
+        """Renew the lease if the response to its last write came only after it had ended."""
+        if _now() >= self._ends_at:
+            self._extend()
+        if _now() >= self._ends_at:
+            raise Timeout(
+                f"the requests for {self._label} took longer than its TTL of {self._ttl_s:g} s: "
+                "use a longer ttl"
+            )
 
     def _extend(self) -> None:
         began = _now()
-        self._write_as_holder(lambda version: self._put(version=version))
+        self._write_as_holder(lambda seen: self._put(seen, self._ttl_s))
         self._ends_at = max(self._ends_at, began + self._ttl_s)
 
     def _renew_in_background(self) -> float | None:
@@ -289,7 +379,8 @@ class Lease:
         except (LockLost, RuntimeError):  # RuntimeError: it was released, or the client was closed.
             return None
         except KVError:
-            return self._ttl_s * _RETRY_AFTER
+            pause_s = self.remaining * _RETRY_AFTER or _LONGEST_RETRY_S
+            return min(max(pause_s, _FIRST_BACKOFF_S), _LONGEST_RETRY_S, self._ttl_s / 20)
         return self._until_renewal_s()
 
     def _until_renewal_s(self) -> float:
@@ -313,7 +404,10 @@ class Lease:
         try:
             if self._renewer is not None:
                 self._renewer.stop()
-            self._delete_key(was_valid=was_valid)
+            began = _now()
+            self._free(was_valid=was_valid)
+            gap_s = min(_random.uniform(*_YIELD_ROUND_TRIPS) * (_now() - began), _LONGEST_BACKOFF_S)
+            _last_release.set(((self._keyspace, self._name), _now(), _now() + gap_s))
         except LockLost:
             raise
         except KVError as error:
@@ -327,59 +421,71 @@ class Lease:
             self._connection.cleanups.run(self._abandon)
             raise
 
-    def _delete_key(self, *, was_valid: bool) -> None:
+    def _free(self, *, was_valid: bool) -> None:
         try:
-            self._write_as_holder(lambda version: self._delete(version=version))
+            self._write_as_holder(self._removal)
         except Uncertain:
-            if self._own_version() is not None:
+            if (self._read()).holder == self._owner:
                 with suppress(LockLost):  # The first delete may have arrived just now.
-                    self._write_as_holder(lambda version: self._delete(version=version))
+                    self._write_as_holder(self._removal)
             elif not was_valid:
                 raise  # The key is gone, but it may have expired before the delete.
 
     # ---- requests ----
 
-    def _put(self, *, absent: bool = False, version: int | None = None) -> ConditionalOperation:
-        request = conditions.request_for(Action.PUT, absent=absent, version=version, exclusive=True)
-        return conditions.put(self._keyspace, self._name, request, self._owner, self._ttl_s)
-
-    def _delete(
-        self, *, version: int | None = None, equals: bytes | None = None
+    def _put(
+        self, state: LockState, ttl_s: float, *, keep_ttl: bool = False
     ) -> ConditionalOperation:
+        """Build the put of a state, on the condition that the key still has the state's version."""
         request = conditions.request_for(
-            Action.DELETE, version=version, equals=equals, exclusive=True
+            Action.PUT, absent=not state.version, version=state.version or None, exclusive=True
         )
+        return conditions.put(
+            self._keyspace, self._name, request, state.encode(), ttl_s, keep_ttl=keep_ttl
+        )
+
+    def _removal(self, seen: LockState) -> ConditionalOperation:
+        """Build the write that removes this lease from the key, and passes its turn on."""
+        rest = seen.without(self._owner, self._waiter)
+        if rest.holder or rest.waiters:
+            has_turn = seen.holder == self._owner or seen.is_reserved_for(self._waiter)
+            return self._put(rest, RESERVED_S, keep_ttl=not has_turn)
+        request = conditions.request_for(Action.DELETE, version=seen.version, exclusive=True)
         return ConditionalOperation(self._keyspace, self._name, request)
 
     def _send(self, operation: ConditionalOperation) -> ConditionalOperation:
         self._connection.finish(operation, self._timeout_s, self._session, as_stored=True)
         return operation
 
-    def _write(self, operation: ConditionalOperation) -> int:
-        """Run a write and return its version. If it is uncertain, ask once more for its outcome."""
+    def _write(self, operation: ConditionalOperation) -> None:
+        """Run a write and note the key's state. An uncertain write is sent once more."""
         try:
-            return conditions.version_of(self._send(operation))
-        except Uncertain:
-            return conditions.version_of(self._send(operation.resumed()))
-
-    def _own_version(self) -> int | None:
-        """Return the key's version if the key holds this lease's value, and otherwise None."""
-        latest = conditions.latest_of(self._send(conditions.read(self._keyspace, self._name)))
-        return latest.version if latest is not None and latest.value == self._owner else None
-
-    def _write_as_holder(self, build: Callable[[int], ConditionalOperation]) -> None:
-        """Run the write that `build` returns for the lease's version, or raise LockLost."""
-        while not self._is_lost:
             try:
-                self._version = self._write(build(self._version))
-            except ConditionFailed as failure:
-                version = self._own_version() if failure.version else None
-                if version is None:
-                    self._is_lost = True
-                else:
-                    self._version = version
+                version = conditions.version_of(self._send(operation))
+            except Uncertain:
+                version = conditions.version_of(self._send(operation.resumed()))
+        except ConditionFailed as failure:
+            if failure.version and failure.value is None:
+                self._read()  # A failure that is answered from its receipt has no value.
             else:
+                self._seen = LockState.decode(failure.version, failure.value)
+            raise
+        self._seen = LockState.decode(version, operation.request.value)
+
+    def _read(self) -> LockState:
+        latest = conditions.latest_of(self._send(conditions.read(self._keyspace, self._name)))
+        self._seen = (
+            LockState() if latest is None else LockState.decode(latest.version, latest.value)
+        )
+        return self._seen
+
+    def _write_as_holder(self, build: Callable[[LockState], ConditionalOperation]) -> None:
+        """Run the write that `build` returns for the key's state, or raise LockLost."""
+        while not self._is_lost and (seen := self._seen).holder == self._owner:
+            with suppress(ConditionFailed):
+                self._write(build(seen))
                 return
+        self._is_lost = True
         raise LockLost(
             f"{self._label} was lost: its TTL of {self._ttl_s:g} s ran out, or another client "
             "changed its key"

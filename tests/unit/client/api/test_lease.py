@@ -8,12 +8,14 @@ import math
 import threading
 import weakref
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
 import kvclient
 from kvclient import InvalidRequest, LockLost, LockTimeout, Unavailable, Uncertain
 from kvclient._api import async_lease, lease
+from kvclient._calls.lock_state import WAITERS_MAX, LockState
 from tests.unit.client.registers import (
     FORGET,
     LOSE_REQUEST,
@@ -329,3 +331,114 @@ def test_timeout_on_a_key_without_a_ttl_says_that_the_value_never_expires(nodes,
     with pytest.raises(LockTimeout, match="has a value that never expires"):
         lock(wait=0).acquire()
     assert nodes.value(b"door") == b"data"
+
+
+def after_next_request(nodes, action):
+    def finish(*arguments, **options):
+        del nodes.finish
+        nodes.finish(*arguments, **options)
+        action()
+
+    nodes.finish = finish
+
+
+def test_lock_that_passed_on_while_the_response_was_in_flight_is_not_acquired(nodes, lock):
+    after_next_request(nodes, lock(ttl=100).acquire)
+    with pytest.raises(LockTimeout):
+        lock(ttl=1, wait=5).acquire()
+
+
+def test_lock_that_passed_on_while_the_response_was_in_flight_is_not_renewed(nodes, lock):
+    held = lock(ttl=1).acquire()
+    after_next_request(nodes, lock().acquire)
+    with pytest.raises(LockLost):
+        held.renew()
+
+
+def test_lease_that_ended_in_flight_is_taken_again(nodes, lock):
+    after_next_request(nodes, lambda: nodes.sleep(2))
+    assert lock(ttl=1).acquire().remaining == pytest.approx(1)
+
+
+def test_refused_renewal_is_repeated_many_times_before_the_lease_ends(nodes, lock):
+    held = lock(ttl=5).acquire()
+    nodes.now += 2
+    nodes.faults += [REFUSE] * 100
+    for _ in range(101):
+        nodes.sleep(held._renew_in_background())
+    assert held.remaining > 3
+
+
+@pytest.mark.parametrize(
+    ("workers", "hold_steps"), [(2, 0), (2, 1), (2, 2), (2, 9), (3, 3), (4, 9)]
+)
+def test_workers_that_take_the_lock_again_at_once_take_turns(monkeypatch, rng, workers, hold_steps):
+    nodes, tokens, passed_over = AsyncRegisters(), [], []
+
+    async def sleep(seconds):
+        for _ in range(math.ceil(seconds * 1_000)):
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(async_lease, "async_sleep", sleep)
+    monkeypatch.setattr(async_lease, "_now", lambda: nodes.now)
+    monkeypatch.setattr(async_lease, "_random", rng)
+
+    async def work():
+        for _ in range(10):
+            before = len(tokens)
+            async with kvclient.AsyncKeyspace(nodes, "default", None).lock(
+                "door", renew=False
+            ) as held:
+                passed_over.append(len(tokens) - before)
+                for _ in range(hold_steps):
+                    await asyncio.sleep(0)
+                tokens.append(held.token)
+
+    async def run():
+        working = asyncio.gather(*(work() for _ in range(workers)))
+        while not working.done():
+            nodes.now += 0.001  # One round trip.
+            await asyncio.sleep(0)
+        await working
+
+    asyncio.run(run())
+    assert max(passed_over) <= 3
+    assert tokens == sorted(set(tokens))
+    assert nodes.value(b"door") is None
+
+
+def end_while_waiting(monkeypatch, waiter, error):
+    with monkeypatch.context() as patched, pytest.raises(error):
+        patched.setattr(lease, "sleep", Mock(side_effect=error))
+        waiter.acquire()
+
+
+def test_dead_waiters_delay_the_next_holder_by_one_reservation(nodes, lock, monkeypatch):
+    with lock(ttl=100) as held:
+        for _ in range(WAITERS_MAX + 1):
+            end_while_waiting(monkeypatch, lock(), MemoryError)
+        held.renew()
+    assert len(LockState.decode(1, nodes.value(b"door")).waiters) == WAITERS_MAX
+    lock().acquire()
+    assert 0.99 <= nodes.now <= 1.25
+
+
+def test_waiters_that_give_up_leave_the_queue_and_the_expiry_as_they_were(nodes, lock, monkeypatch):
+    with lock(ttl=100):
+        before = nodes.keys[b"door"]
+        with pytest.raises(LockTimeout):
+            lock(wait=5).acquire()
+        end_while_waiting(monkeypatch, lock(), KeyboardInterrupt)
+        after = nodes.keys[b"door"]
+        assert (after.value, after.expires_ms) == (before.value, before.expires_ms)
+    assert nodes.value(b"door") is None
+
+
+def test_waiter_does_not_change_the_lock_of_a_client_of_release_0_3(nodes, lock):
+    keys = kvclient.Keyspace(nodes, "default", None)
+    version = keys.put_if("door", b"host:17:00ff", absent=True, ttl=10)
+    with pytest.raises(LockTimeout):
+        lock(wait=5).acquire()
+    keys.delete_if("door", version=version)
+    with lock(), pytest.raises(kvclient.ConditionFailed):
+        keys.put_if("door", b"host:17:00ff", absent=True, ttl=10)
